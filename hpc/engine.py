@@ -471,7 +471,7 @@ class Engine:
         state.progress.seconds = self.reporter.seconds()
         shared, per_rank = state.checkpoint_state(self.components)
         if self.components.exchange.replicated:
-            self._check_replicas_equal(shared["network"]["parameters"])
+            self._check_replicas_equal(shared)
         if self.components.training.shards is not None:
             self._check_same_calls(self.components.training.shards.call_order)
             shared, per_rank = split_shards(
@@ -491,12 +491,14 @@ class Engine:
         if len(set(self.components.exchange.shard_comm.all_gather(call_order, "compare the called layers"))) > 1:
             raise RunError("compute.shard: the ranks of a group have called different layers; change that, or give 1")
 
-    def _check_replicas_equal(self, parameters: dict[str, torch.Tensor]) -> None:
+    def _check_replicas_equal(self, shared: dict[str, Any]) -> None:
         """Check that all ranks hold the same parameters. A difference would silently corrupt all later steps."""
+        parameters = shared["network"]["parameters"]
         digest = state_checksum(parameters.values()) if self.components.comm.size > 1 else 0
         digests = self.components.comm.all_gather(digest, "compare the networks of all ranks")
         shard = self.components.config.compute.shard
-        if any(digest != digests[rank % shard] for rank, digest in enumerate(digests)):
+        are_equal = all(digest == digests[rank % shard] for rank, digest in enumerate(digests))
+        if not are_equal and not self._shares.remove_rounding_drift(shared):
             step, strategy = self.state.progress.step, self.components.config.exchange.name
             raise RunError(
                 f"after step {step} the ranks hold different networks (checksums {digests}), though "
@@ -506,7 +508,7 @@ class Engine:
     def _causes_of_drift(self) -> str:
         hardware = (
             "a device or the network between them is faulty, or the ranks have different kinds of processor, which "
-            "round differently"
+            f"round differently; {self._shares.drift_advice}"
         )
         suspects = [
             f"{key}: {section.name}"

@@ -5,10 +5,12 @@ unequal size. They need no accumulation, but change all three, and each change w
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from torch import distributed, nn
 
+from structlearn.hpc.balance.rounding_drift import MAX_DRIFT, adopt_first_replica
 from structlearn.hpc.balance.share_policy import SharePolicy
 from structlearn.hpc.balance.step_shares import FIRST_WINDOW, WARMUP_STEPS, StepShares, name_ranks
 from structlearn.hpc.balance.work_clock import Pace
@@ -48,6 +50,11 @@ class BalancedShares(StepShares):
         ConfigError: the model communicates in each forward pass.
     """
 
+    drift_advice = (
+        f"exchange.balance corrects only up to {MAX_DRIFT:g} of the weights' norm at each checkpoint, so use one kind, "
+        f"or float32 weights, no powersgd, compute.tf32: false and a lower checkpoint.every_steps"
+    )
+
     def __init__(self, reporter: Reporter, proportions: tuple[float, ...] | None) -> None:
         super().__init__(reporter)
         self._proportions, self._policy = proportions, SharePolicy()
@@ -55,6 +62,7 @@ class BalancedShares(StepShares):
         self._schedule = _ShareSchedule((accumulate,) * comm.size, comm.rank)
         self._seconds = [math.nan] * len(self.shares)
         """Each rank's time for a batch, by which the coming shares were chosen."""
+        self._has_warned_of_drift = False
         _refuse_collective_layers(self._components.model)
 
     @property
@@ -101,6 +109,21 @@ class BalancedShares(StepShares):
         if self.have_just_changed and self._state.local_steps < self._state.length.total_steps:
             fastest, slowest = 1e3 * min(self._seconds), 1e3 * max(self._seconds)
             self._adopt(self._schedule.coming, f"a batch took from {fastest:.1f} to {slowest:.1f} ms")
+
+    def remove_rounding_drift(self, shared: Mapping[str, Any]) -> bool:
+        """Give all ranks the state of rank 0, and return whether rounding explains the difference. Collective."""
+        drift = adopt_first_replica(shared, self._components.comm)
+        if drift > MAX_DRIFT:
+            return False
+        if not self._has_warned_of_drift:
+            self._has_warned_of_drift = True
+            self._reporter.warn(
+                f"exchange.balance: the ranks' weights differ by {drift:.1e} of their norm, so all continue from those "
+                f"of rank 0 at each checkpoint. Devices of different kinds round differently; if yours are of one "
+                f"kind, check them, and any code of yours that changes weights",
+                "attempt",
+            )
+        return True
 
     def _compare(self, paces: list[Pace]) -> None:
         shares = self._policy.decide(paces, self.shares)

@@ -1,8 +1,8 @@
 """What the training loop knows of shares: which batches this rank takes in a step, and when it works on them."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, ClassVar, Final
 
 from structlearn.hpc.balance.work_clock import Pace, WorkClock, estimate_pace
 from structlearn.hpc.data.loading.batch_loader import Batch
@@ -19,6 +19,9 @@ _MAX_NAMED_RANKS: Final = 8
 
 class StepShares:
     """Every rank takes `accumulate` batches in each step. Subclasses measure the ranks, and may change that."""
+
+    drift_advice: ClassVar[str] = "use one kind, or sync with exchange.balance, which corrects differences of rounding"
+    """What to do if different kinds of processor have led to different weights."""
 
     def __init__(self, reporter: Reporter) -> None:
         self._reporter, self._state = reporter, reporter.state
@@ -80,6 +83,10 @@ class StepShares:
             self._measure(WINDOW)
             if None not in paces:
                 self._compare([Pace(*pace) for pace in paces])
+
+    def remove_rounding_drift(self, shared: Mapping[str, Any]) -> bool:
+        """Return whether the run may continue, although the ranks' states for a checkpoint differ. Collective."""
+        return False
 
     def _measure(self, steps: int, *, after: int = 0) -> None:
         """Let the next measurement take ``steps`` steps, which begin ``after`` so many from now."""

@@ -12,7 +12,7 @@ PROGRAM = str(Path(__file__).parent / "programs" / "balance_bodies.py")
 GROUPS = {
     "loaders": "augmented host dataset images stream resumed_stream ticket",
     "methods": "summed alrao budget closure float16 powersgd statistics synchronized_batch_norm",
-    "decisions": "fewer_ranks waits_and_compilation warns",
+    "decisions": "fewer_ranks waits_and_compilation warns rounding",
 }
 
 

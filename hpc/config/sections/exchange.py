@@ -57,6 +57,8 @@ class Sync(ExchangeOptions):
       last shares, and measures again. Only a list gives a run that repeats bit for bit.
     - While the shares are unequal, the ranks also all-reduce the loss, and callbacks get that of the global batch.
       BatchNorm's running statistics and `record.smoothness_every` weight the ranks by their shares.
+    - If the ranks' weights differ at a checkpoint by at most 0.001 of their norm, all continue with the weights and
+      the optimizer state of rank 0, after one warning. A larger difference is an error.
     - It is refused with `compute.shard` and `data.carry`, and `true` with `compute.deterministic`. Your own
       code must not communicate between the ranks in each batch.
     """

@@ -15,14 +15,16 @@ import pytest
 import torch
 from PIL import Image
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import Dataset, IterableDataset
 
 from structlearn.hpc.balance import slow_ranks, step_shares, work_clock
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.run import _start_engine
 from structlearn.hpc.run_warnings import read_warnings_and_notes
-from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task import gradient_accumulation
 
 CLOCK = SimpleNamespace(now=0.0, perf_counter=lambda: CLOCK.now)
@@ -198,6 +200,32 @@ def warns(folder, comm):
     assert not warnings("briefly", lambda step, rank: [1, 4 if step < 9 else 1, 1][rank])
 
 
+def rounding(folder, comm):
+    """Rank 1 changes its weights a little in each step."""
+    values = {"optimizer": {"name": "adamw", "lr": 0.01}, "ema": {}, "checkpoint": {"every_steps": 6}}
+
+    def drifting(name, error, **options):
+        def disturb(optimizer, *_):
+            if comm.rank == 1:
+                weight = optimizer.param_groups[0]["params"][0]
+                weight.data.mul_(1 + error)
+                weight.grad.mul_(1 + error)
+
+        with register_optimizer_step_pre_hook(disturb):
+            return run(folder / name, comm, values, **options)
+
+    drifting("small", 1e-6, stop_at=5, balance=[4, 4, 1])
+    engine = drifting("small", 1e-6, balance=[4, 4, 1])
+    shared, _ = engine.state.checkpoint_state(engine.components)
+    checksum = state_checksum([shared["network"]["parameters"], shared["network"]["optimizer"], shared["average"]])
+    assert comm.all_gather(checksum, "compare") == [checksum] * 3
+    assert sum("rank 0" in text for text in read_warnings_and_notes(folder / "small")[0]) == 1
+    assert_same(run(folder / "exact", comm, values), engine, 1e-3)
+    for name, error, balance in (("large", 1e-2, True), ("plain", 1e-6, False)):
+        with pytest.raises(RunError, match=r"different networks.*exchange\.balance"):
+            drifting(name, error, balance=balance)
+
+
 WEIGHTED = {"loss": {"name": "torch.nn:CrossEntropyLoss", "weight": [1, 0.1, 8]}}
 STREAM = {"data": {"name": "__main__:Stream", "batch_size": 2}}
 CONSTANT = {"schedule": {"name": "constant"}}
@@ -218,6 +246,7 @@ CASES = {
     "closure": partial(equals_plain_sync, SETTINGS["closure"], tolerance=1e-3),
     "float16": partial(equals_plain_sync, {"compute": {"device": "cpu", "precision": "float16"}}, tolerance=1e-3),
     "powersgd": partial(equals_plain_sync, {}, compress="powersgd", rank=1),
+    "rounding": rounding,
     "resume": partial(resumes, CONSTANT),
     "resumed_stream": partial(resumes, CONSTANT | STREAM),
     **{
