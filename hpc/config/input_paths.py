@@ -20,13 +20,10 @@ _PATH_KEY: Final = re.compile(r"model\.(options\.)?weights|regularizers\.\d+\.te
 def input_paths(config: Config) -> dict[str, str]:
     """Return the paths, by their dotted keys."""
     # Only the sections of _PATH_KEY: `submit` calls this for every run, and converting them all is slow.
-    sections = {
-        "model": asdict(config.model),
-        "regularizers": [asdict(regularizer) for regularizer in config.regularizers],
-        "sparsity": None if config.sparsity is None else asdict(config.sparsity),
-        "exchange": asdict(config.exchange),
-    }
-    values = flatten_keys(sections, into_lists=True)
+    sections: dict[str, Any] = {"model": config.model, "sparsity": config.sparsity, "exchange": config.exchange}
+    sections |= {f"regularizers.{index}": section for index, section in enumerate(config.regularizers)}
+    converted = {key: asdict(section) for key, section in sections.items() if section is not None}
+    values = flatten_keys(converted, into_lists=True)
     return {key: value for key, value in values.items() if isinstance(value, str) and _PATH_KEY.fullmatch(key)}
 
 

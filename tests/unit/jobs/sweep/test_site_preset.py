@@ -102,7 +102,9 @@ def test_submit_says_which_preset_it_has_read(preset, capsys) -> None:
         ("lumi", "gpus-per-node=4 cpus-per-task=7 mem-per-gpu=60G partition=small-g", " singularity run "),
         ("alliance", "gpus-per-node=a100:4 cpus-per-task=12 mem-per-cpu=10G", " python -m "),
         ("alps", "gpus-per-node=4 cpus-per-task=72 partition=normal", "--environment="),
-        ("generic", "gpus-per-node=4 cpus-per-task=8 mem-per-cpu=2G partition=gpu", sys.executable),
+        pytest.param(
+            "generic", "gpus-per-node=4 cpus-per-task=8 mem-per-cpu=2G partition=gpu", sys.executable, id="generic"
+        ),
     ],
 )
 def test_the_imagenet_example_leaves_the_sites_choices_to_its_preset(site, options, python, capsys, monkeypatch):
