@@ -6,10 +6,19 @@ import tarfile
 from pathlib import Path
 
 RELEASES = Path(__file__).with_name("releases")
+NEXT = Path(__file__).with_name("next")
 ARCHIVE = "stored.tar.xz"
 STORED_FOLDER = "/data/example"
 """The folder in which the stored sweeps say that they ran."""
-FILES_WITH_PATHS = ("launch.json", "submissions.jsonl", "config.yaml", "output.log")
+FILES_WITH_PATHS = (
+    "launch.json",
+    "submissions.jsonl",
+    "config.yaml",
+    "output.log",
+    "tuning.json",
+    "code.json",
+    "code/*.json",
+)
 
 
 def pack(folder, release):

@@ -14,15 +14,22 @@ from PIL import Image
 
 from structlearn import __version__
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
-from tests.compat.archive import RELEASES, pack
+from tests.compat.archive import NEXT, RELEASES, pack
 from tests.compat.surface import whole_surface
 
-NEXT = Path(__file__).with_name("next")
 FINISHED = {"alrao": 2, "pruned": 2, "photos": 1, "table": 1}
 """Runs that are stored at their end, with their numbers of ranks."""
-STOPPED = {"stopped": (2, 55), "sharded": (2, 35), "gossip": (2, 27), "async": (2, 27), "frozen": (1, 50)}
+STOPPED = {
+    "stopped": (2, 55),
+    "sharded": (2, 35),
+    "gossip": (2, 27),
+    "async": (2, 27),
+    "frozen": (1, 50),
+    "custom": (2, 25),
+    "balanced": (2, 25),
+}
 """Runs that are stored in their middle, with their numbers of ranks and the step that asks for the stop."""
-REPRODUCIBLE = ("stopped", "frozen")
+REPRODUCIBLE = ("stopped", "frozen", "custom", "balanced")
 """Those of them whose summary without a stop is stored too."""
 
 
@@ -77,6 +84,20 @@ def make_runs(folder):
     shutil.rmtree(folder / "objects")  # methods.py trains this run each time
 
 
+def make_study(folder):
+    """Train a tuned study before and after an edit of its code, so that it also has outdated runs."""
+    code = folder / "mine.py"
+    edited = code.read_text()
+    code.write_text(edited.replace("Tanh", "ReLU"))
+    structlearn(folder, "submit study.yaml --cluster debug")
+    code.write_text(edited)
+    structlearn(folder, "submit study.yaml --cluster debug --outdated")
+    structlearn(folder, "collect study --out study.h5")
+    structlearn(folder, "paper study.h5 --out paper")
+    shutil.move(folder / "paper/table.csv", folder / "study-table.csv")
+    shutil.rmtree(folder / "paper")
+
+
 def main():
     release = RELEASES / __version__
     if release.exists():
@@ -87,6 +108,7 @@ def main():
         folder = shutil.copytree(NEXT, Path(temporary, "example").resolve())
         make_data(folder)
         make_runs(folder)
+        make_study(folder)
         shutil.copytree(NEXT, release)
         pack(folder, release)
     (release / "surface.txt").write_text("".join(f"{line}\n" for line in added))

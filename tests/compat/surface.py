@@ -2,7 +2,9 @@
 
 import inspect
 import pkgutil
+import re
 from importlib import import_module
+from pathlib import Path
 
 import typer
 from pydantic import TypeAdapter
@@ -14,6 +16,7 @@ from structlearn.jobs.sweep.expansion import SweepFile
 from structlearn.jobs.sweep.script_runs import ScriptOptions
 
 INTERNAL = ("structlearn.hpc", "structlearn.jobs")
+REFERENCE = Path(__file__).parents[2] / "docs/reference/python"
 
 
 def whole_surface():
@@ -23,7 +26,24 @@ def whole_surface():
     for module in ("structlearn", *modules):
         if module not in INTERNAL and "._" not in module:
             lines.update(exported_names(module))
+    for path in _reference_headings():
+        if path not in lines:
+            lines.update(documented_name(path))
     return lines
+
+
+def _reference_headings():
+    """Yield what the Python reference documents, as ``module:name`` or ``module:Class.member``."""
+    for page in REFERENCE.glob("*.md"):
+        for level, name in re.findall(r"^(###?) .*`(structlearn[\w.]+)`$", page.read_text("utf-8"), re.MULTILINE):
+            module, *attributes = name.rsplit(".", len(level) - 1)
+            yield f"{module}:{'.'.join(attributes)}"
+
+
+def documented_name(path):
+    """Yield a name that only the reference makes public, with its arguments."""
+    yield f"documented {path}"
+    yield from _arguments(f"documented {path}", pkgutil.resolve_name(path))
 
 
 def exported_names(module_name):
@@ -39,7 +59,10 @@ def exported_names(module_name):
 
 def _members(path, cls):
     bases = [base for base in cls.__mro__ if base.__module__.startswith("structlearn")]
-    for name in {name for base in bases for name in vars(base) if not name.startswith("_")}:
+    names = {name for base in bases for name in (*vars(base), *inspect.get_annotations(base))}
+    for name in names:
+        if name.startswith("_"):
+            continue
         yield f"{path}.{name}"
         member = getattr(cls, name, None)
         if inspect.isfunction(member):

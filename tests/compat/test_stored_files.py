@@ -2,6 +2,7 @@
 
 import json
 import runpy
+import shutil
 import sys
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 from safetensors.torch import load_file
 
 from structlearn import analysis
-from tests.compat.archive import RELEASES
+from tests.compat.archive import NEXT, RELEASES
 
 pytestmark = [pytest.mark.cpu("the stored results are those of a CPU"), pytest.mark.usefixtures("stored")]
 
@@ -22,7 +23,9 @@ def releases_with(*patterns):
         for pattern in patterns:
             names = sorted(file.stem for file in release.glob(pattern))
             cases += [pytest.param(release, name, id=f"{release.name}-{name}") for name in names]
-    assert cases, patterns
+    if not cases:
+        assert all(any(NEXT.glob(pattern)) for pattern in patterns), patterns
+        return pytest.mark.skip("only the next release will store this")
     return pytest.mark.parametrize(("release", "name"), cases)
 
 
@@ -60,7 +63,7 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
 
 
 @pytest.mark.parallel
-@releases_with("stopped.yaml", "pairs.yaml", "frozen.yaml")
+@releases_with("stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml")
 def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
     # With auto and cuts, a release's own code ends up to 1.3e-4 apart on different CPUs.
     tolerance = 5e-4 if "name: auto" in Path(f"{name}.yaml").read_text() else 1e-4
@@ -76,6 +79,26 @@ def test_a_stopped_run_whose_end_varies_continues_to_learn(resume, name):
     """The compressed run also goes from two ranks to one."""
     ranks, accuracy = {"sharded": (2, 0.92), "gossip": (2, 0.86), "async": (2, 0.86), "compressed": (1, 0.94)}[name]
     assert resume(name, ranks=ranks)["test_accuracy"] >= accuracy
+    if name == "async":
+        assert (analysis.load(name).exchange.steps_per_round >= 1).all()
+
+
+@releases_with("custom.yaml")
+def test_records_have_a_custom_series_and_the_length_of_asynchronous_rounds(name):
+    epochs = analysis.load(name).epochs
+    assert len(epochs) > 0
+    assert epochs.means.tolist() == (epochs.step // 3).tolist()
+    assert (analysis.load("async").exchange.steps_per_round >= 1).tolist() == [True, True]
+
+
+@pytest.mark.parallel
+@releases_with("balanced.yaml")
+def test_a_balanced_run_resumes_with_the_shares_that_it_had_measured(resume, name):
+    before, stopped_at = analysis.load(name).shares, read_json(f"{name}/status.json")["step"]
+    assert before.batches.tolist() == [2, 2, 3, 1]
+    resume(name)
+    after = analysis.load(name).shares  # a start with other shares would add rows
+    pd.testing.assert_frame_equal(after[after.step <= stopped_at + 1], before)
 
 
 @pytest.mark.parallel
@@ -130,6 +153,39 @@ def test_a_sweep_file_names_the_same_finished_runs(structlearn, name):
 def test_a_collected_file_gives_a_report(structlearn, name):
     structlearn(f"report {name}.h5 --out report")
     assert "optimizer.lr" in Path("report/index.html").read_text(encoding="utf-8")
+
+
+@releases_with("study.yaml")
+def test_a_wider_range_trains_only_the_new_trial_and_its_seeds(structlearn, name):
+    """With --outdated, the old runs would also train if their code now had another checksum."""
+    statuses = {path: path.read_bytes() for path in Path(name).glob("*/status.json")}
+    wider = "--sweep.variants.mine.tune.optimizer.lr '[0.0001, 0.003, 0.1]'"
+    structlearn(f"submit {name}.yaml --cluster debug --outdated {wider}")
+    assert {path: path.read_bytes() for path in statuses} == statuses
+    assert len(list(Path(name).glob("*/status.json"))) == len(statuses) + 3
+    runs = analysis.load(name).runs
+    rates = runs.groupby("stage")["config.optimizer.lr"].apply(sorted)
+    assert (rates["tuning"], rates["final"]) == ([0.0001, 0.003, 0.1], [0.1, 0.1])
+    assert set(runs.state) == {"done"}
+    assert len(set(runs.code_checksum)) == 1
+
+
+@releases_with("study.yaml")
+def test_a_run_of_a_study_is_evaluated_with_the_copy_of_its_code(structlearn, name):
+    run = analysis.load(name).runs.query("stage == 'final'").iloc[0]
+    Path("mine.py").write_text("raise RuntimeError('edited')\n")
+    scores = json.loads(structlearn(f"evaluate {name}/{run.run_id} --json"))
+    assert scores["test_loss"] == pytest.approx(run.test_loss, abs=1e-5)
+
+
+@releases_with("study.yaml")
+def test_a_collected_study_gives_the_table_that_it_gave_with_its_published_values(structlearn, name):
+    shutil.rmtree(name)
+    Path("published.csv").unlink()
+    structlearn(f"paper {name}.h5 --out paper")
+    expected = pd.read_csv(f"{name}-table.csv")
+    pd.testing.assert_frame_equal(pd.read_csv("paper/table.csv")[expected.columns], expected)
+    assert "91.7" in Path("paper/table.tex").read_text(encoding="utf-8")
 
 
 @releases_with("search.yaml")

@@ -6,7 +6,7 @@ from operator import attrgetter
 import pytest
 
 from tests.compat.archive import RELEASES
-from tests.compat.surface import command_lines, configuration_keys, exported_names
+from tests.compat.surface import command_lines, configuration_keys, documented_name, exported_names
 
 
 def each_release(name):
@@ -21,7 +21,9 @@ def flags_and_keys():
 @each_release("surface.txt")
 def test_exported_names_flags_and_keys_are_offered(file, flags_and_keys):
     missing = set(file.read_text().splitlines()) - flags_and_keys
-    for module in {line.partition(":")[0] for line in missing if not line.startswith(("$ ", "key "))}:
+    for path in [line.split()[1] for line in missing if line.startswith("documented ") and "(" not in line]:
+        missing -= set(documented_name(path))
+    for module in {line.partition(":")[0] for line in missing if " " not in line}:
         missing -= set(exported_names(module))
     assert not missing, "\n".join(sorted(missing))
 
