@@ -174,7 +174,7 @@ def test_a_wider_range_trains_only_the_new_trial_and_its_seeds(structlearn, name
 def test_a_run_of_a_study_is_evaluated_with_the_copy_of_its_code(structlearn, name):
     run = analysis.load(name).runs.query("stage == 'final'").iloc[0]
     Path("mine.py").write_text("raise RuntimeError('edited')\n")
-    scores = json.loads(structlearn(f"evaluate {name}/{run.run_id} --json"))
+    scores = json.loads(structlearn(f"evaluate {name}/{run.run} --json"))
     assert scores["test_loss"] == pytest.approx(run.test_loss, abs=1e-5)
 
 
