@@ -1,7 +1,7 @@
-"""Train the runs of ``balance.yaml`` that are missing, and write ``balance.csv`` and ``table-balance.md``.
+"""Train the runs of ``balance.yaml`` that are missing, and write ``balance.csv``.
 
 Start it from the root of the repository, on an idle machine. Further options, such as ``--callbacks.0.seconds 0.1``,
-go to ``structlearn submit``; give these another ``--work``. Without ``--data``, it only makes the table again.
+go to ``structlearn submit``; give these another ``--work``.
 """
 
 import argparse
@@ -15,8 +15,9 @@ import pandas as pd
 
 import structlearn
 from experiments._shared.sweep import run_command
+from experiments.methods.many_ranks.tasks import load_splits
 from structlearn.analysis import load
-from structlearn.analysis.experiment import publish_results, save_measurements
+from structlearn.analysis.experiment import save_measurements
 from structlearn.hpc.config.yaml_io import dump_yaml, load_yaml
 
 HERE: Final = Path(__file__).parent
@@ -68,47 +69,18 @@ def measure_pair(work: Path, overrides: list[str]) -> pd.DataFrame:
     return pair
 
 
-def balance_table(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the means and deviations over the seeds. Each time is divided by that of plain sync with its seed."""
-    from experiments.methods.many_ranks.figure import spread
-
-    rows = []
-    for (batch_norm, slowdown), setting in runs.groupby(["batch_norm", "slowdown"], sort=False):
-        plain = setting[~setting["balance"]].set_index("seed")
-        for balance, side in setting.set_index("seed").groupby("balance"):
-            rows.append(
-                {
-                    "ranks": "equal" if slowdown == 1 else f"every fourth {slowdown:g} times slower",
-                    "BatchNorm": "yes" if batch_norm else "no",
-                    "steps": str(side["steps"].max()),
-                    "side": "balance" if balance else "all-reduce",
-                    "test accuracy, %": spread(100 * side["test_accuracy"], ".2f"),
-                    "time, s": spread(side["seconds"], ".1f"),
-                    "time, of all-reduce's": spread(side["seconds"] / plain["seconds"], ".3f") if balance else "",
-                    "changes of shares": ", ".join(map(str, side["changes"])) if balance else "",
-                    "largest difference of weights": spread(side["weight_difference"], ".1e"),
-                }
-            )
-    return pd.DataFrame(rows)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    parser.add_argument("--data", type=Path, help="the folder with CIFAR-10")
+    parser.add_argument("data", type=Path, help="the folder with CIFAR-10")
     parser.add_argument("--work", type=Path, default=Path("runs/many_ranks"), help="where the sweeps' folders go")
     parser.add_argument("--out", type=Path, default=HERE / "results")
     options, overrides = parser.parse_known_args()
-    if options.data:
-        from experiments.methods.many_ranks.tasks import load_splits
-
-        load_splits(options.data, "cnn")  # or all ranks would prepare the data at once
-        options.work.mkdir(parents=True, exist_ok=True)
-        overrides += ["--data.folder", str(options.data.resolve())]
-        pair = measure_pair(options.work, overrides)
-        timed = measure(HERE / "balance.yaml", options.work / "balance", overrides)
-        save_measurements({"balance": pd.concat([timed, pair]).drop(columns="run")}, options.out)
-    runs = pd.read_csv((options.out if options.data else HERE / "results") / "balance.csv")
-    publish_results({"table-balance": balance_table(runs)}, {}, options.out)
+    load_splits(options.data, "cnn")  # or all ranks would prepare the data at once
+    options.work.mkdir(parents=True, exist_ok=True)
+    overrides += ["--data.folder", str(options.data.resolve())]
+    pair = measure_pair(options.work, overrides)
+    timed = measure(HERE / "balance.yaml", options.work / "balance", overrides)
+    save_measurements({"balance": pd.concat([timed, pair]).drop(columns="run")}, options.out)
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ sys.path.append(str(Path(__file__).resolve().parents[3]))
 import pandas as pd
 from matplotlib.figure import Figure
 
-from experiments.methods.many_ranks.plan import AUTO_TASK, SLOWDOWN, STEPS
+from experiments.methods.many_ranks.plan import AUTO_TASK, LONG_STEPS, SLOWDOWN, STEPS
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
 
@@ -187,10 +187,33 @@ def host_lead_table(runs: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
+def balance_table(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the means and deviations over the seeds. Each time is divided by that of plain sync with its seed."""
+    rows = []
+    for (batch_norm, slowdown), setting in runs.groupby(["batch_norm", "slowdown"], sort=False):
+        plain = setting[~setting["balance"]].set_index("seed")
+        for balance, side in setting.set_index("seed").groupby("balance"):
+            rows.append(
+                {
+                    "ranks": "equal" if slowdown == 1 else f"every fourth {slowdown:g} times slower",
+                    "BatchNorm": "yes" if batch_norm else "no",
+                    "steps": str(side["steps"].max()),
+                    "side": "balance" if balance else "all-reduce",
+                    "test accuracy, %": spread(100 * side["test_accuracy"], ".2f"),
+                    "time, s": spread(side["seconds"], ".1f"),
+                    "time, of all-reduce's": spread(side["seconds"] / plain["seconds"], ".3f") if balance else "",
+                    "changes of shares": ", ".join(map(str, side["changes"])) if balance else "",
+                    "largest difference of weights": spread(side["weight_difference"], ".1e"),
+                }
+            )
+    return pd.DataFrame(rows)
+
+
 def main() -> None:
     """Write the tables and the figure."""
     results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     runs = pd.read_csv(results / "runs.csv")
+    long, runs = runs[runs.steps == LONG_STEPS], runs[runs.steps != LONG_STEPS]
     even, slow = runs[~runs.slow], with_time_unit(runs[runs.slow])
     baselines = even[even["mode"] == "baseline"]
     tables = {
@@ -198,6 +221,13 @@ def main() -> None:
         "table-slow-ranks": time_table(slow, tuned_runs(baselines)),
         "table-tuning": tuning_table(baselines),
     }
+    if len(long):
+        baselines = long[long["mode"] == "baseline"]
+        scores = score_table(long[long["mode"] != "baseline"], baselines)
+        tables["table-long"] = scores.loc[:, (scores != "").any()]
+        tables["table-long-tuning"] = tuning_table(baselines)
+    if (results / "balance.csv").exists():
+        tables["table-balance"] = balance_table(pd.read_csv(results / "balance.csv"))
     if (results / "host-lead.csv").exists():
         tables["table-host-lead"] = host_lead_table(pd.read_csv(results / "host-lead.csv"))
     publish_results(tables, {"figure": figure(slow)}, out)

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 STEPS: Final = 300
+LONG_STEPS: Final = 3000
 SLOWDOWN: Final = 4
 """How many times as long the step of a slow rank takes."""
 LOOKAHEAD: Final = 2
