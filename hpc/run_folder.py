@@ -240,6 +240,11 @@ def write_final_status(run_dir: Path, state: str, error: str, exit_code: int) ->
         log.write(f"structlearn: {error}\n")
 
 
+def is_in_sweep_job(run_dir: Path) -> bool:
+    """Return whether a sweep's job has launched this process for the run, and captures its output."""
+    return os.environ.get(CAPTURED_VARIABLE) == run_dir.name
+
+
 class OutputLog(io.TextIOBase):
     """Appends text to a run's output log. A failing write is ignored: it must not end the run."""
 
@@ -251,7 +256,7 @@ class OutputLog(io.TextIOBase):
     @classmethod
     def unless_captured(cls, run_dir: Path) -> TextIO | None:
         """Return the log; None if a job already redirects all output into it."""
-        return None if os.environ.get(CAPTURED_VARIABLE) == run_dir.name else cast("TextIO", cls(run_dir))
+        return None if is_in_sweep_job(run_dir) else cast("TextIO", cls(run_dir))
 
     def write(self, text: str) -> int:
         """Append a text. The file is closed each time, so that other machines see it at once."""

@@ -17,7 +17,14 @@ from structlearn.hpc.files.heartbeat import describe_last_heartbeats, find_unres
 from structlearn.hpc.machine.launcher import LaunchInfo, WorldSizeMismatchError, detect_launch
 from structlearn.hpc.recovery.hung_mpiexec import kill_open_mpi_launcher
 from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
-from structlearn.hpc.run_folder import LOGS_DIR, has_results, is_resumable, read_status, write_final_status
+from structlearn.hpc.run_folder import (
+    LOGS_DIR,
+    has_results,
+    is_in_sweep_job,
+    is_resumable,
+    read_status,
+    write_final_status,
+)
 from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import (
     EXIT_STOPPED,
@@ -61,7 +68,8 @@ def abort_all_ranks(
     if left or hangs:
         code = EXIT_STOPPED if is_resumable(run_dir) else 1
         message += _describe_other_ranks(error, config, comm, lost=lost, hangs=hangs, holding=holding)
-        message += "\nRun the same command again to resume from the last checkpoint." if code == EXIT_STOPPED else ""
+        if code == EXIT_STOPPED and not is_in_sweep_job(run_dir):
+            message += "\nRun the same command again to resume from the last checkpoint."
     if isinstance(error, RunError) and rank > 0:
         time.sleep(0.5)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
     _exit_if_reported(comm, code)

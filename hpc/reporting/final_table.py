@@ -10,7 +10,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.reporting.learning_failure import learning_failure_advice
 from structlearn.hpc.reporting.progress_display import format_duration
-from structlearn.hpc.run_folder import RECORD_FILE
+from structlearn.hpc.run_folder import RECORD_FILE, is_in_sweep_job
 from structlearn.hpc.runtime.console import (
     SafeOutput,
     format_count,
@@ -81,6 +81,8 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False, custom
 
     run_dir = Path(summary["run_dir"])
     reason, failed = _END_REASONS.get(summary["ended_by"], ""), _FAILED.get(summary.get("failed", ""), "")
+    if summary["ended_by"] == "signal" and is_in_sweep_job(run_dir):
+        reason = " by a signal; a requeued job resumes it by itself (see structlearn status)"
     monitor = summary.get("monitor", "")
     reason = reason.format(score=monitor or "the validation loss")
     metrics = ({monitor: summary[monitor]} if monitor.endswith("_loss") else {}) | metric_scores(summary)

@@ -68,7 +68,7 @@ def status(
         bool, typer.Option("--follow", "-f", help="Keep a live table with curves until all runs end.")
     ] = False,
 ) -> None:
-    """Show the state, progress and latest scores of a run, or of the runs of a sweep."""
+    """Show the state, progress and scores of a run, or of the runs of a sweep."""
     from structlearn.jobs.commands.status import print_status
 
     raise typer.Exit(print_status(folder, everything=everything, as_json=as_json, follow=follow))

@@ -255,6 +255,8 @@ def _squeue_rows(names: Sequence[str], form: str, *options: str) -> list[list[st
 def _explain_reason(job: str, reason: str, start: str) -> str:
     if reason == "BeginTime":
         return f"it resumes at {start.replace('T', ' ')}"
+    if reason == "JobArrayTaskLimit":
+        return f"{reason}: it starts when another job of the sweep ends; resources.parallel limits how many run at once"
     if reason == "PartitionTimeLimit" or "MaxWallDurationPerJob" in reason:
         return (
             f"{reason}: the job asks for more time than is allowed, so it will not start; run structlearn cancel, "

@@ -246,6 +246,11 @@ def _run_sbatch(script: Path, env: dict[str, str], *options: str) -> str:
     output = "; ".join(lines[-2:]) or f"it ended with code {done.returncode}"
     if done.returncode < 0 or not lines or _NO_ANSWER.search(lines[-1]):
         raise _unknown_outcome_error(output.removeprefix("sbatch: "))
+    if "Invalid generic resource" in done.stderr:
+        output += (
+            "; choose a resources.partition that has the requested GPUs, "
+            "or submit with --resources.gpus_per_rank 0 to train on CPUs"
+        )
     raise RunError(f"SLURM rejected the jobs: {output}")
 
 

@@ -71,7 +71,11 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
         about |= {key: value for key, value in sections.items() if value}
         print_line(json.dumps(about | {"runs": runs}), sys.stdout)
     elif console is not None:
-        _print_table(console, path, snapshot, None if everything else MAX_ROWS, curves=follow)
+        headline = status_headline(path, snapshot.states)
+        if tuning and tuning["final_to_come"]:
+            headline.append(f"; {tuning['final_to_come']:,} more will follow the trials")
+        console.print(headline)
+        _print_table(console, snapshot, None if everything else MAX_ROWS, curves=follow)
         if halving:
             console.print(render_halving(halving))
         if search:
@@ -95,9 +99,8 @@ def _open_console(out: TextIO) -> Console:
     return Console(file=file, highlight=False)  # type: ignore[arg-type]
 
 
-def _print_table(console: Console, path: Path, snapshot: Snapshot, max_rows: int | None, *, curves: bool) -> None:
+def _print_table(console: Console, snapshot: Snapshot, max_rows: int | None, *, curves: bool) -> None:
     states = snapshot.states
-    console.print(status_headline(path, states))
     table = runs_table(states, max_rows, console.width, curve_levels(console) if curves else "")
     console.print(Group("", table, "") if curves else table)
     if max_rows is not None and len(states) > max_rows:

@@ -220,7 +220,7 @@ def _score_names(states: Sequence[RunStatus]) -> tuple[list[str], list[str]]:
 
 def _format_score(state: RunStatus, name: str) -> str:
     """Format the latest value of a score. A finished run shows that of its selected model, if it has one."""
-    value = state.metrics.get(name)
+    value = state.metrics.get(name, state.selected.get(name))
     if name in state.latest and (value is None or state.kind != "done") and (value := state.latest[name]) is None:
         return "nan"
     if value is None:

@@ -10,7 +10,7 @@ from rich.text import Text
 from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.commands.status_table import printable
 from structlearn.jobs.sweep.run_labels import make_labels
-from structlearn.jobs.sweep.run_states import RunStatus, count_states
+from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES, RunStatus, count_states
 from structlearn.jobs.sweep.tuning.cell import Cell
 from structlearn.jobs.sweep.tuning.state import Study
 
@@ -31,11 +31,13 @@ def summarize_study(study: Study, states: Sequence[RunStatus]) -> dict[str, Any]
 
 
 def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, Any]:
-    ended, failed = 0, []
+    done, cancelled, failed = 0, 0, []
     for trial in cell.trials:
         runs = [states[run] for run in trial.runs if run in states]
-        if any(run.cancelled for run in runs) or all(run.kind == "done" for run in runs):
-            ended += 1
+        if any(run.cancelled for run in runs):
+            cancelled += 1
+        elif all(run.kind == "done" for run in runs):
+            done += 1
         else:
             failed += [run.id for run in runs if run.kind == "failed"]
     winner = None if cell.winner is None else cell.trials[cell.winner]
@@ -45,7 +47,8 @@ def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, An
         "point": cell.point,
         "objective": cell.objective,
         "trials": len(cell.trials),
-        "ended": ended,
+        "ended": done + cancelled,
+        "done": done,
         "cancelled": sum(trial.state == "cancelled" for trial in cell.trials),
         "failed": failed,
         "decided": cell.decided,
@@ -64,7 +67,8 @@ def render_study(about: Mapping[str, Any], path: Path, *, has_jobs: bool, everyt
         text.append(f", {about['final_to_come']:,} waiting for a winner")
     if about["replaced"]:
         text.append(f"; replaced by a new winner: {format_count(about['replaced'], 'run')}")
-    rows = [(cell, _cell_problems(cell, shlex.quote(str(path)), has_jobs=has_jobs)) for cell in about["cells"]]
+    folder = shlex.quote(str(path))
+    rows = [(cell, _cell_problems(cell, folder)) for cell in about["cells"]]
     if len(rows) > MAX_CELLS and not everything:
         rows = sorted(rows, key=lambda row: (not row[1], row[0]["decided"]))[:MAX_CELLS]
     for cell, problems in rows:
@@ -73,13 +77,18 @@ def render_study(about: Mapping[str, Any], path: Path, *, has_jobs: bool, everyt
             text.append(f"\n  {printable(problem)}", "yellow")
     if len(rows) < len(about["cells"]):
         text.append(f"\nand {len(about['cells']) - len(rows):,} more; status --all shows them", "dim")
+    stalled = any(cell["ended"] == cell["trials"] and not (cell["decided"] or cell["error"]) for cell in about["cells"])
+    # With stopped, lost or new runs, the advice at the end of the status names `retry` already.
+    if stalled and not has_jobs and SUBMITTABLE_STATES.isdisjoint([*about["tuning"], *about["final"]]):
+        text.append(f"\nstructlearn retry {printable(folder)}   continues the study", "yellow")
     return text
 
 
 def _cell_progress(cell: Mapping[str, Any]) -> str:
     trials, winner = format_count(cell["trials"], "trial"), cell["winner"]
     if not cell["decided"]:
-        return f"{cell['ended']:,} of {trials} ended"
+        cancelled = cell["ended"] - cell["done"]
+        return f"{cell['done']:,} of {trials} done" + (f", {cancelled:,} cancelled" if cancelled else "")
     if cell["cancelled"]:
         trials = f"{format_count(cell['trials'] - cell['cancelled'], 'trial')} ({cell['cancelled']:,} more cancelled)"
     if not winner:
@@ -88,7 +97,7 @@ def _cell_progress(cell: Mapping[str, Any]) -> str:
     return f"{values} is the best of {trials}, with {cell['objective']} {format_metric(winner['score'])}"
 
 
-def _cell_problems(cell: Mapping[str, Any], folder: str, *, has_jobs: bool) -> list[str]:
+def _cell_problems(cell: Mapping[str, Any], folder: str) -> list[str]:
     """Return what the user should know or do about a cell."""
     if cell["decided"] and cell["winner"]:
         return list(cell["edges"])
@@ -99,6 +108,4 @@ def _cell_problems(cell: Mapping[str, Any], folder: str, *, has_jobs: bool) -> l
         return [f"it waits for failed trials: retry them, or structlearn cancel {folder} {' '.join(cell['failed'])}"]
     if cell["error"]:
         return [f"the winner's runs could not be created: {cell['error']}", f"structlearn retry {folder}   tries again"]
-    if cell["ended"] == cell["trials"] and not has_jobs:
-        return [f"structlearn retry {folder}   continues it"]
     return []

@@ -103,7 +103,8 @@ def print_summary(about: dict[str, Any], *, as_json: bool) -> None:
             f"end, by {format_count(search['workers'], 'job')}"
         )
     if stages := about.get("stages"):
-        later = f", of which {stages['final_to_come']:,} will follow the trials" if stages["final_to_come"] else ""
+        which = "which" if stages["final_to_come"] == stages["final"] else f"of which {stages['final_to_come']:,}"
+        later = f", {which} will follow the trials" if stages["final_to_come"] else ""
         _print_line(
             f"tuning: {format_count(stages['tuning'], 'run')} in {format_count(stages['cells'], 'cell')}; "
             f"final: {format_count(stages['final'], 'run')}{later}"
@@ -115,8 +116,6 @@ def print_summary(about: dict[str, Any], *, as_json: bool) -> None:
         )
         return
     needs = format_count(about["ranks"], "rank")
-    needs += f", at most {about['core_hours']:g} core hours" if about["core_hours"] else ""
-    needs += f" and {about['gpu_hours']:g} GPU hours" if about["gpu_hours"] else ""
     if "jobs" in about:
         first, last = about["jobs"][0], about["jobs"][-1]
         names = first if first == last else f"{first} to {last}"
@@ -124,6 +123,17 @@ def print_summary(about: dict[str, Any], *, as_json: bool) -> None:
         _print_line(f"submitted {runs}, {needs}: {jobs} of {about['cluster']}, {names}")
     else:
         _print_line(f"to be submitted: {format_count(about['submitted'], 'run')}, {needs}")
+    if about["core_hours"]:
+        _print_line(_describe_hours(about))
+
+
+def _describe_hours(about: dict[str, Any]) -> str:
+    """Return the hours of a submission, with the runs that they count and what they assume."""
+    amounts = {"core": about["core_hours"], "GPU": about["gpu_hours"]}
+    hours = [f"{count:g} {kind} {'hour' if count == 1 else 'hours'}" for kind, count in amounts.items() if count]
+    has_later_runs = about.get("stages", {}).get("final_to_come") or about.get("search", {}).get("remaining")
+    later = ", including the runs that follow" if has_later_runs else ""
+    return f"the time limits add up to {' and '.join(hours)}{later}; a run that needs longer resumes and costs more"
 
 
 def preview_lines(

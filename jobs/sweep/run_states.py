@@ -76,6 +76,7 @@ class RunStatus:
         warnings: what it has warned of, such as a pruner that removed nothing.
         notes: what it has found, left out or assumed at its start, such as rows without a target.
         code_checksum: the checksum of the user's code that has trained it; empty if that is not known.
+        selected: the validation score in `latest`, but of the selected model; empty unless it is done.
     """
 
     id: str
@@ -107,6 +108,7 @@ class RunStatus:
     notes: tuple[str, ...] = ()
     stage: str = ""
     code_checksum: str = ""
+    selected: Mapping[str, float | None] = field(default_factory=dict, hash=False)
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -234,6 +236,7 @@ def derive_run_state(
     finished = [each for each in attempts if each.how not in {RETRIED, CANCELLED}]
     under_way = status.get("started", 0) > max((each.ended for each in finished), default=0)  # not in the history yet
     error = str(status.get("error", "")).partition("\n")[0] if kind in {"failed", "lost", "stopped"} else ""
+    validated = [name for name in status.get("latest", {}) if name.startswith("valid_") and name in status]
     return RunStatus(
         id=run.id,
         label=run.label,
@@ -262,6 +265,7 @@ def derive_run_state(
         ranks=status.get("world_size", run.resources.ranks),
         communication=str(status.get("communication", "")),
         code_checksum=str(status.get("code_checksum", "")),
+        selected={name: status[name] for name in validated} if kind == "done" else {},
     )
 
 

@@ -5,7 +5,8 @@
 # The MaxMin CNN gets translations, flips, ZCA whitening, dropout and local response normalization.
 # The source leaves open: the batch size (128); when the rate falls, which was done by hand (after a plateau); the
 # scaling of inputs; the seeds; how linear layers start (hidden ones like the filters, the last one as in torch).
-# Its rate is 0.1. Torch7 dampens momentum by default, which makes that 0.01 here, so validation chooses between both.
+# The source's rate is 0.1. If it kept Torch7's default dampening of momentum, its steps equal those of our rate 0.01.
+# So the study tries both rates.
 # Also open are the validation set (a tenth), the translations (up to 4 pixels), the dropout (0.5), and which of its
 # networks it took (validation chooses among the first one, and those of 5M and 45M parameters). The whitening follows
 # a contrast normalization, as in Goodfellow 2013, which the source cites.

@@ -7,7 +7,8 @@
 # 30K and 2M, and the text gives 74.44 % for the network of 145,578 parameters.
 # The source leaves open: the batch size (128); when the rate falls, which was done by hand (after a plateau); the
 # scaling of inputs; the seeds; how linear layers start (hidden ones like the filters, the last one as in torch).
-# Its rate is 0.1. Torch7 dampens momentum by default, which makes that 0.01 here, so validation chooses between both.
+# The source's rate is 0.1. If it kept Torch7's default dampening of momentum, its steps equal those of our rate 0.01.
+# So the study tries both rates.
 # Also open are the validation set (a tenth), the filters at each size (in the ratio 1:1:2), and whether the hidden
 # linear layer has MaxMin, too (yes).
 run_dir: runs/blot-maxmin-cifar10

@@ -5,7 +5,8 @@
 # Three convolutions of 64 filters, each with local response normalization, have ReLU or MaxMin.
 # The source leaves open: the batch size (128); when the rate falls, which was done by hand (after a plateau); the
 # scaling of inputs; the seeds; how linear layers start (hidden ones like the filters, the last one as in torch).
-# Its rate is 0.1. Torch7 dampens momentum by default, which makes that 0.01 here, so validation chooses between both.
+# The source's rate is 0.1. If it kept Torch7's default dampening of momentum, its steps equal those of our rate 0.01.
+# So the study tries both rates.
 # It trains on 50,000 images, and calls the other 10,000 both test and validation set. We validate on them, and test
 # on MNIST's test set.
 run_dir: runs/blot-maxmin-mnist

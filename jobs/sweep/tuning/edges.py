@@ -73,17 +73,27 @@ def _continue_values(values: Sequence[float]) -> list[float]:
     before, last = values[-2:]
     first = values[-3] if len(values) > 2 else math.nan
     step = last - before
+    is_whole = all(isinstance(value, int) for value in values)
     if max(before, _CLOSE_TO_ONE) < last < 1:
         return [1 - (1 - last) / 2, 1 - (1 - last) / 10]
     if before * last <= 0 or (math.isclose(before - first, step) and last + step > 0):
         further = [last + step, last + 2 * step]
-    elif first * last > 0:
-        further = [before * last / first, last * last / first]
     else:
-        further = [last * last / before, last * last / before * last / before]
-    is_whole = all(isinstance(value, int) for value in values)
+        ratio = last / before
+        further = [last * ratio, last * ratio * ratio]
+        factor = max(ratio, before / last)
+        is_binary = is_whole and math.log2(factor).is_integer()  # as widths and batch sizes are
+        if factor >= 2 and not is_binary:  # finer steps could be rounded back to the last value
+            further = [_nearest_round_value(each) for each in further if 0 < abs(each) < math.inf]
     rounded = [round(each) if is_whole else float(f"{each:.3g}") for each in further if math.isfinite(each)]
     return [each for each in dict.fromkeys(rounded) if each * last > 0 and each != last]
+
+
+def _nearest_round_value(value: float) -> float:
+    """Return the nearest of 1, 2, 3 and 5 times a power of ten, on a logarithmic scale."""
+    exponent, rest = divmod(math.log10(abs(value)), 1)
+    leading = min((1, 2, 3, 5, 10), key=lambda each: abs(math.log10(each) - rest))
+    return math.copysign(leading * 10**exponent, value)
 
 
 def _position(kind: str, inner: float, outer: float, value: float) -> float:

@@ -5,7 +5,8 @@ import re
 
 from typer.testing import CliRunner
 
-from structlearn.hpc.reporting.final_table import build_sizes_table
+from structlearn.hpc.reporting.final_table import build_final_table, build_sizes_table
+from structlearn.hpc.run_folder import CAPTURED_VARIABLE
 from structlearn.jobs.cli import app
 
 
@@ -26,3 +27,12 @@ def test_the_table_of_sizes_calls_only_a_squared_error_mse():
     summary = {"sizes": [{"size": 0.5, "test_loss": 9.0, "test_rmse": 3.0}]}
     tables = [build_sizes_table(summary, custom_loss=custom) for custom in (False, True)]
     assert [table.columns[1].header for table in tables] == ["test mse", "test loss"]
+
+
+def test_only_a_run_outside_a_sweep_is_told_to_repeat_its_command(monkeypatch):
+    summary = {"run_dir": "runs/a", "state": "stopped", "ended_by": "signal"}
+    summary |= dict.fromkeys(("steps", "epochs", "seconds", "world_size", "parameters"), 1)
+    summary |= dict.fromkeys(("test_loss", "test_accuracy", "valid_accuracy"))
+    assert "same command" in next(build_final_table(summary).columns[1].cells)
+    monkeypatch.setenv(CAPTURED_VARIABLE, "a")
+    assert "same command" not in next(build_final_table(summary).columns[1].cells)

@@ -234,3 +234,15 @@ def test_a_signal_earlier_than_sbatch_allows_is_refused() -> None:
     assert Resources(signal_s=65535, timeout_min=2000).problems() == []
     (problem,) = Resources(signal_s=65536, timeout_min=2000).problems()
     assert "at most 65535" in problem
+
+
+def test_a_cluster_without_gpus_gets_advice(fake, pair) -> None:
+    refusal = "echo 'sbatch: error: Invalid generic resource (gres) specification' >&2; exit 1"
+    fake(srun="", scontrol=slurm_config(10), sbatch=refusal)
+    with pytest.raises(RunError, match=r"resources\.partition.*gpus_per_rank 0"):
+        list(submit_jobs(calls(2), Resources(gpus_per_rank=1), pair.logs, "n"))
+
+
+def test_the_limit_of_an_array_is_explained_by_its_key(fake) -> None:
+    fake(squeue="echo '7_1|JobArrayTaskLimit|N/A'")
+    assert "resources.parallel" in query_pending_reasons(["7_1"])["7_1"]

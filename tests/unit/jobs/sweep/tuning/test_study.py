@@ -367,3 +367,28 @@ def test_a_replaced_winner_that_wins_again_after_a_fix_trains_the_fix(script_lab
         assert script_lab.finish().keys() == {"done"}
         assert script_lab.final_versions() == [best]
     assert len(list(script_lab.folder.path.rglob("record.h5"))) == script_lab.starts.total()
+
+
+def test_a_cancelled_study_counts_its_runs_and_advises_one_retry(lab, capsys):
+    lab.send(grid={"data.batch_size": [10, 100]})
+    assert "including the runs that follow" in capsys.readouterr().out
+    cancel_sweep(lab.folder.path, [])
+    capsys.readouterr()
+    text = " ".join(lab.status(capsys).split())
+    assert "4 more will follow" in text
+    assert text.count("0 of 3 trials done, 3 cancelled") == 2
+    assert text.count("structlearn retry") == 1
+    assert lab.status(capsys, as_json=True)["tuning"]["cells"][0]["ended"] == 3
+
+
+@pytest.mark.parametrize(("state", "shown", "hidden"), [("done", "0.9792", "0.9236"), ("stopped", "0.9236", "0.9792")])
+def test_a_finished_trial_shows_the_score_with_which_it_competes(lab, capsys, state, shown, hidden):
+    lab.send(rates=[0.1])
+    run_dir = lab.folder.run_dir(next(iter(lab.folder.runs())))
+    lab._train(run_dir, None)
+    latest = {"train_loss": 0.1, "valid_accuracy": 0.9236}
+    (run_dir / "status.json").write_text(json.dumps({"state": state, "valid_accuracy": 0.9792, "latest": latest}))
+    text = lab.status(capsys)
+    assert shown in text
+    assert hidden not in text
+    assert lab.status(capsys, as_json=True)["runs"][0]["latest"] == latest
