@@ -73,6 +73,8 @@ def choose_exchange(config: Config, built: RunModel, loader: BatchLoader, comm: 
         return {}
     began, candidates = perf_counter(), _candidates(config, comm)
     work, link = measure(config, built, loader, comm, candidates)
+    if config.accumulate == 1:  # the reason names balance if nothing else prevents it
+        candidates += [each for each in _candidates(replace(config, accumulate=2), comm) if each.balance]
     choice = describe_choice(work, link, comm.size, candidates, built.training.cuts.final_fraction or 1.0)
     choice["measured"]["seconds"] = round(perf_counter() - began, 3)
     choice = dict(comm.all_gather(choice, "hear which exchange is chosen")[0])
@@ -86,8 +88,12 @@ def apply_choice(config: Config, choice: Choice, ranks: int) -> Config:
     """Return a configuration with the chosen exchange in place of ``auto``; without a choice, with the most exact."""
     if not isinstance(config.exchange, AutoExchange):
         return config
-    section = build_section(choice["exchange"]) if choice else allowed_candidates(config, ranks)[0].section()
-    return config.with_exchange(section)
+    if choice:
+        return config.with_exchange(build_section(choice["exchange"]))
+    # In place of persyn, async_mean would rule out torchrun and NCCL, and not fit the checkpoint of a single rank.
+    allowed = allowed_candidates(config, ranks)
+    first = next((each for each in allowed if each.name != "async_mean"), allowed[0])
+    return config.with_exchange(first.section())
 
 
 def measure(
@@ -149,13 +155,15 @@ def _read_choice(config: Config) -> Choice:
 
 
 def _candidates(config: Config, comm: Communicator) -> list[Candidate]:
-    """Return the candidates that the configuration and the launcher allow. Only MPI carries gossip."""
-    return [each for each in allowed_candidates(config, comm.size) if comm.has_channels or each.name != "gossip"]
+    """Return the candidates that the configuration and the launcher allow. Only MPI carries asynchronous ones."""
+    allowed = allowed_candidates(config, comm.size)
+    return [each for each in allowed if comm.has_channels or not each.section().is_asynchronous]
 
 
 def _is_allowed(choice: Choice, candidates: list[Candidate]) -> bool:
-    name, compress = choice["exchange"]["name"], choice["exchange"].get("compress", "none")
-    return any((each.name, each.compress) == (name, compress) for each in candidates)
+    section = choice["exchange"]
+    chosen = section["name"], section.get("compress", "none"), section.get("balance", False)
+    return any((each.name, each.compress, each.balance) == chosen for each in candidates)
 
 
 def measure_link(comm: Communicator, device: torch.device) -> Link:
@@ -199,11 +207,11 @@ def measure_link(comm: Communicator, device: torch.device) -> Link:
 def measure_detours(comm: Communicator) -> dict[str, Link]:
     """Return the link between the hosts, for the strategies that take it although all-reduces do not. Collective.
 
-    Gossip always goes through MPI and the host. So does compressed local SGD, unless NCCL or gloo carries it.
+    Gossip and async_mean always go through MPI and the host. So does compressed local SGD, without NCCL or gloo.
     """
     cpu = torch.device("cpu")
     if isinstance(comm, TorchCommunicator) and comm.has_channels:
-        return {"gossip": measure_link(comm.host, cpu)}
+        return dict.fromkeys(("gossip", "async_mean"), measure_link(comm.host, cpu))
     if comm.device_pointers:
-        return dict.fromkeys(("gossip", "persyn"), measure_link(comm, cpu))
+        return dict.fromkeys(("gossip", "async_mean", "persyn"), measure_link(comm, cpu))
     return {}

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from structlearn.hpc.accelerator.narrow_convolutions import NarrowConvolutionGuard
 from structlearn.hpc.comm.communicator import Communicator, uses_nccl
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.exchange_choice.candidates import Candidate
+from structlearn.hpc.config.exchange_choice.candidates import MIN_SLOWDOWN, Candidate
 from structlearn.hpc.config.exchange_choice.throughput_model import (
     OWN_MESSAGE_BYTES,
     POWERSGD_RANK,
@@ -27,7 +27,6 @@ from structlearn.hpc.config.exchange_choice.throughput_model import (
     codec_key,
 )
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.exchange import NCCL_BUCKET_MB
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.messages.low_rank import matrix_shape, shrinks
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
@@ -39,8 +38,6 @@ LABEL: Final = "measure a step (exchange.name: auto)"
 _MIN_PASSES: Final = 2
 _MAX_PASSES: Final = 8
 _ENOUGH_MS: Final = 20
-MIN_SLOWDOWN: Final = 1.5
-"""A rank counts as slow from this factor on. Equal cores of a shared machine differ by less for seconds at a time."""
 _SAMPLE_SIZE: Final = {"cpu": 2**18, "cuda": 2**24}
 """About how many numbers stand in for a larger model. Its time is extrapolated."""
 _CALLS: Final = 3
@@ -111,14 +108,14 @@ def measure_codecs(
 ) -> dict[str, float]:
     """Return the seconds that each candidate computes for one exchange, by :func:`codec_key`.
 
-    The strategies themselves run, on stand-ins and without messages. A swap of gossip is timed as a round of persyn,
-    which has the same arithmetic.
+    The strategies themselves run, on stand-ins and without messages. Gossip and async_mean need other ranks, so a round
+    of persyn is timed in their place.
     """
-    in_step = (replace(each, name="persyn") if each.name == "gossip" else each for each in candidates)
-    distinct = {codec_key(each.name, each.compress): each for each in in_step if each.compress != "none"}
-    return {
-        key: _measure_exchange(config.with_exchange(each.section()), parameters, comm) for key, each in distinct.items()
-    }
+    seconds = {}
+    for key in dict.fromkeys(codec_key(each.name, each.compress) for each in candidates if each.compress != "none"):
+        name, compress = key.split()
+        seconds[key] = _measure_exchange(config.with_exchange(Candidate(name, compress).section()), parameters, comm)
+    return seconds
 
 
 def _measure_exchange(config: Config, parameters: Sequence[Tensor], comm: Communicator) -> float:
@@ -157,17 +154,17 @@ def measure_workload(config: Config, model: nn.Module, task: Task, batch: Batch,
         layers=sum(4 * each >= OWN_MESSAGE_BYTES for each in sizes),
         gpu=task.device.type == "cuda",
         accumulate=config.accumulate,
+        without_nccl=not uses_nccl(comm, task.device),
     )
-    if uses_nccl(comm, task.device):
-        work = replace(work, layers=1, bucket_mb=NCCL_BUCKET_MB)  # it packs the large gradients too
     steps: list[float] = []
     for _ in range(2):
         steps += time_steps(config, model, task, batch, comm)
-        step_s, slowest = find_straggler(comm.all_gather([min(steps), median(steps)], LABEL))
-        work = replace(work, step_s=step_s, slowest=slowest if slowest >= MIN_SLOWDOWN else 1.0)
-        if work.slowest == 1:
-            break
-    return work
+        times = comm.all_gather([min(steps), median(steps)], LABEL)
+        step_s, slowest = find_straggler(times)
+        if slowest < MIN_SLOWDOWN:
+            return replace(work, step_s=step_s)
+    rank_times = tuple(min(usual / step_s, slowest) for _, usual in times)
+    return replace(work, step_s=step_s, slowest=slowest, rank_times=rank_times)
 
 
 def time_steps(config: Config, model: nn.Module, task: Task, batch: Batch, comm: Communicator) -> list[float]:

@@ -192,23 +192,31 @@ def forecast(
         float | None, typer.Option(help="Std. deviation of step times over their mean; default: the run's, or 0.05.")
     ] = None,
     slowest: Annotated[float, typer.Option(help="Slowdown factor of one straggling rank.")] = 1.0,
-    layers: Annotated[int, typer.Option(help="Layers with 65,536+ weights; each is one all-reduce in sync.")] = 1,
-    gpu: Annotated[bool, typer.Option("--gpu", help="Train on GPUs, so that CPU cores can communicate.")] = False,
-    tau: Annotated[int, typer.Option(help="exchange.tau of persyn; gossip has rho 1 / tau.")] = 10,
-    bucket_mb: Annotated[float, typer.Option(help="exchange.bucket_mb of sync; with NCCL, runs take 25.")] = 2.0,
-    compress: Annotated[str, typer.Option(help="exchange.compress: none, bf16, int8, sign or powersgd.")] = "none",
+    accumulate: Annotated[
+        int | None, typer.Option(help="Batches in that step, which balance shares out; default: the run's, or 1.")
+    ] = None,
+    layers: Annotated[int, typer.Option(help="Layers with 65,536+ weights; on CPUs, each is one all-reduce.")] = 1,
+    gpu: Annotated[bool, typer.Option("--gpu", help="Train on GPUs, with NCCL.")] = False,
+    tau: Annotated[
+        int | None, typer.Option(help="exchange.tau of persyn; gossip has rho 1 / tau. Default: as in a run.")
+    ] = None,
+    bucket_mb: Annotated[float | None, typer.Option(help="exchange.bucket_mb of sync; default: as in a run.")] = None,
+    compress: Annotated[
+        str | None,
+        typer.Option(help="exchange.compress: none, bf16, int8, int4, sign or powersgd; default: as in a run."),
+    ] = None,
     ranks: Annotated[list[int] | None, typer.Option(help="May be repeated; default: 8, 16, ... 4,096.")] = None,
     out: Annotated[Path | None, typer.Option(help="Write a figure, .png or .pdf (overwritten).")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Predict the throughput of sync, persyn and gossip on many ranks, and recommend an exchange."""
+    """Predict the throughput of the exchanges on many ranks, and recommend one."""
     from structlearn.jobs.commands import forecast as command
     from structlearn.jobs.forecast.recommendation import CAUTION
 
     numbers = {
         "latency_us": latency_us, "bandwidth_gb": bandwidth_gb, "ranks_per_node": ranks_per_node,
         "parameters": parameters, "step_ms": step_ms, "spread": spread, "slowest": slowest, "layers": layers,
-        "tau": tau, "bucket_mb": bucket_mb,
+        "tau": tau, "bucket_mb": bucket_mb, "accumulate": accumulate,
     }  # fmt: skip
     result = command.make_forecast(run, numbers, ranks or [], gpu=gpu, compress=compress)
     if out is not None:
