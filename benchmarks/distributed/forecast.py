@@ -38,12 +38,16 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config.exchange_choice import throughput_model
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.exchange.gossip import GossipStrategy
+from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.jobs.doctor.network_benchmark import measure_link
 from structlearn.jobs.forecast.recommendation import EXCHANGES
 
 PARTS = ("costs", "training", "waiting")
-SECTIONS = {"sync": {}, "persyn": {"tau": 10}, "gossip": {"rho": 0.1}}
+SECTIONS = {
+    **{name: {"name": name} for name in EXCHANGES},
+    "persyn, tau 10": {"name": "persyn", "tau": 10, "compress": "none"},
+    "gossip, rho 0.1": {"name": "gossip", "rho": 0.1, "compress": "none"},
+}
 STEPS = 20
 SLEEP_S, SPREAD = 0.04, 0.3
 
@@ -76,7 +80,7 @@ def steps(comm: Communicator, trainer: Trainer, strategy: exchange.Exchange | No
             strategy.after_step(trainer.step)
             strategy.check_pause(trainer.step, requested=False)
         times.append(time.perf_counter() - began)
-    if isinstance(strategy, GossipStrategy):
+    if isinstance(strategy, AsynchronousExchange):
         while strategy.check_pause(trainer.step, requested=True) is None:
             time.sleep(1e-3)
         strategy.quiesce()
@@ -90,8 +94,9 @@ def compare(comm: Communicator, make: Callable[[], Trainer], link: throughput_mo
     """Return a row for each exchange: its step over a step alone, expected and measured."""
     times: list[float] = []
     sides, strategies = {"alone": partial(steps, comm, make(), None, times)}, []
-    for name, section in SECTIONS.items():
-        trainer, config = make(), validate_config({"exchange": {"name": name, **section}})
+    configs = {name: validate_config({"exchange": section}) for name, section in SECTIONS.items()}
+    for name, config in configs.items():
+        trainer = make()
         agenda = exchange.PauseSchedule(10**9, None, comm.size)
         strategies.append(exchange.build_exchange(config, comm, trainer.model, trainer.optimizer, agenda))
         sides[name] = partial(steps, comm, trainer, strategies[-1], [])
@@ -105,8 +110,9 @@ def compare(comm: Communicator, make: Callable[[], Trainer], link: throughput_mo
     )
     about = f"{1e6 * link.latency_s:.1f} us, {link.bandwidth / 1e9:.1f} GB/s | {parameters:,}"
     rows = []
-    for name, step in EXCHANGES.items():
-        expected, real = step(work, link, comm.size) / work.step_s, found[name] / found["alone"]
+    for name, config in configs.items():
+        step_s = EXCHANGES[config.exchange.name](work.with_exchange(config.exchange), link, comm.size)
+        expected, real = step_s / work.step_s, found[name] / found["alone"]
         rows.append(
             f"{about} | {1e3 * work.step_s:.1f}, {work.spread:.2f} | {name} | {expected:.3f} | {format_median(real)} | "
             f"{expected / np.median(real):.2f}"

@@ -175,7 +175,8 @@ and gossip never wait, but send less often on a slow link. Compression sends few
 and decode them.
 
 It leaves out congested switches, faster links within a node, evaluations and checkpoints. It has been compared with up
-to eight ranks on one machine, without compression or GPUs. The times of NCCL and of async_mean's rounds are estimates.
+to eight ranks on one machine, without compression or GPUs. The times of NCCL, of compression and of async_mean's rounds
+are estimates.
 
 In the JSON, `exchanges` has the options of the columns. A row has the advice as a section in `auto_exchange`, its
 `auto_reason`, and async_mean's `round_steps`. Its `take` is only the first of sync, persyn and gossip with 80 % of

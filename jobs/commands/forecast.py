@@ -13,10 +13,9 @@ from pathlib import Path
 from statistics import NormalDist, median
 from typing import Any, Final
 
-import yaml
-
 from structlearn.hpc.config.exchange_choice.candidates import BALANCE_ADVICE, MAX_COST, MAX_ROUND_STEPS, MIN_SLOWDOWN
 from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload, push_rate
+from structlearn.hpc.config.yaml_io import parse_yaml
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import RECORD_FILE
 from structlearn.hpc.runtime.console import format_count, print_line
@@ -189,14 +188,14 @@ def read_workload(run: Path) -> dict[str, Any]:
         with open_unlocked(file) as record:
             sizes, ends = (record["epochs"][name][()].tolist() for name in ("parameters", "step"))
             seconds = map(sum, zip(*(record["profile"][name][()].tolist() for name in _PHASES), strict=True))
-            config = dict(yaml.safe_load(record.attrs.get("config", "{}")))
+            config = dict(parse_yaml(str(record.attrs.get("config", "{}")), f"the configuration in {file}"))
         accumulate = int(config.get("accumulate", 1))
         epochs = [
             (end - start, took / (end - start))
             for size, (start, end), took in zip(sizes, pairwise([0, *ends]), seconds, strict=False)
             if size == sizes[-1] and end > start and 0 < took < math.inf
         ]
-    except (OSError, RuntimeError, KeyError, ValueError, TypeError, yaml.YAMLError) as error:  # a damaged file
+    except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:  # h5py's errors for a damaged file
         raise ConfigError(f"{file}: not the record of a run ({' '.join(str(error).split())}); {_ADVICE}") from None
     if not epochs:
         raise ConfigError(f"{file}: no epoch has finished; {_ADVICE}")

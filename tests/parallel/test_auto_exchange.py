@@ -58,7 +58,7 @@ class Runs:
         assert self.told is not None, "it has measured again"
         (work, link), (bandwidth, slowest) = self.measure(*arguments), self.told
         assert min(work.step_s, link.bandwidth, link.allreduce_s, *work.codec_s.values()) > 0
-        return replace(work, step_s=1.0, slowest=slowest, codec_s={}), Link(0.0, bandwidth, 0.0)
+        return replace(work, step_s=1.0, slowest=slowest, rank_times=(), codec_s={}), Link(0.0, bandwidth, 0.0)
 
     def train(self, folder, bandwidth=None, slowest=1.0, *, alone=False, **sections):
         """Return (the key `exchange` of --json, the messages). Without a bandwidth, the run must not measure."""
@@ -122,9 +122,20 @@ def keeps_its_choice_without_a_checkpoint(runs, folder):
 
 def chooses_once_it_has_ranks(runs, folder):
     assert "chosen" not in runs.train(folder, alone=True, epochs=1)[0]
-    assert runs.train(folder, FAST, slowest=4.0)[0]["chosen"]["name"] == "gossip"
-    found, _ = runs.train(folder, FAST, slowest=4.0, epochs=3, record={"noise_every": 5})  # that forbids gossip
+    found, _ = runs.train(folder, FAST, slowest=4.0)
+    assert found["chosen"]["name"] == "async_mean"
+    assert "accumulate" in found["reason"]
+    found, _ = runs.train(folder, FAST, slowest=4.0, epochs=3, record={"noise_every": 5})  # that forbids it
     assert found["chosen"] == {"name": "sync"}
+
+
+def keeps_its_choice_for_a_slow_rank(runs, folder):
+    balanced = {"name": "sync", "balance": True}
+    assert runs.train(folder / "balance", FAST, slowest=3.0, epochs=1, accumulate=2)[0]["chosen"] == balanced
+    assert runs.train(folder / "balance", accumulate=2)[0]["chosen"] == balanced
+    assert runs.train(folder / "balance", alone=True, epochs=3, accumulate=2)[0]["chosen"] == balanced
+    assert runs.train(folder / "gossip", SLOW, slowest=4.0, epochs=1)[0]["chosen"]["name"] == "gossip"
+    assert runs.train(folder / "gossip")[0]["chosen"]["name"] == "gossip"
 
 
 def main(comm, folder):
@@ -135,6 +146,7 @@ def main(comm, folder):
     resumes_with_its_choice(runs, folder, whole)
     keeps_its_choice_without_a_checkpoint(runs, folder / "killed")
     chooses_once_it_has_ranks(runs, folder / "grown")
+    keeps_its_choice_for_a_slow_rank(runs, folder / "unequal")
 
 
 if __name__ == "__main__":

@@ -47,7 +47,10 @@ ASYNC_PEER_S: Final = 0.2e-3
 ASYNC_POLLING_STEPS: Final = 1 / 12
 """The steps for which a round of async_mean waits for polls: four times half of the interval between two."""
 ASYNC_CODING_FACTOR: Final = 1.5
-"""How many times as long async_mean computes for a round as persyn does with int8."""
+"""How many times as long async_mean computes for a round as persyn does with int8.
+
+On two CPU ranks with a million parameters, they take 25 and 13 ms. BUSY_POLLING_FRACTION explains about 6 of the 25.
+"""
 MEMORY_BANDWIDTH: Final = 10e9
 """Bytes per second that a rank copies, adds or mixes."""
 TCP_BANDWIDTH: Final = 2e9

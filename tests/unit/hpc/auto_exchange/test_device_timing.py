@@ -7,7 +7,7 @@ from devices import ON_CUDA, rng_state
 from structlearn.hpc.auto_exchange import step_timing
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.exchange_choice.candidates import CANDIDATES
-from structlearn.hpc.config.exchange_choice.throughput_model import CODEC_S
+from structlearn.hpc.config.exchange_choice.throughput_model import CODEC_S, codec_key
 from structlearn.hpc.config.run_config import Config
 
 pytestmark = pytest.mark.placed
@@ -18,7 +18,7 @@ def test_every_compression_is_timed_without_touching_the_model_or_the_generator(
     parameters = [torch.nn.Parameter(torch.randn(shape, dtype=dtype)) for shape in ((40, 30), (40,), (8, 4, 3, 3), ())]
     before, state = [each.clone() for each in parameters], rng_state()
     timed = step_timing.measure_codecs(Config(), parameters, CANDIDATES, SingleProcess())
-    assert {key.split()[1] for key in timed} == {each.compress for each in CANDIDATES} - {"none"}
+    assert timed.keys() == {codec_key(each.name, each.compress) for each in CANDIDATES if each.compress != "none"}
     assert timed.keys() <= CODEC_S.keys()
     assert min(*timed.values(), step_timing.measure_optimizer(parameters, adaptive=True)) > 0
     assert all(each.grad is None and torch.equal(each, old) for each, old in zip(parameters, before, strict=True))

@@ -61,11 +61,13 @@ def test_beside_nccl_gossip_is_judged_by_the_link_between_the_hosts(monkeypatch)
     work, link = choice.measure(Mock(), built, Mock(), comm, list(CANDIDATES))
     assert link.for_strategy("gossip").bandwidth == pytest.approx(1e6, rel=0.02)
     assert link.for_strategy("persyn").bandwidth == nccl.bandwidth
-    assert recommend_exchange(work, nccl, 2).first_fit.candidate.tau == 1
-    assert recommend_exchange(work, link, 2).first_fit.candidate.tau > 10
+    assert recommend_exchange(work, nccl, 2).first_fit.candidate.name == "async_mean"
+    assert recommend_exchange(work, link, 2).first_fit.candidate.tau == 7  # half of the 13 steps of a message
 
 
 def test_cuda_aware_mpi_carries_compressed_messages_through_the_host(monkeypatch):
     monkeypatch.setattr(choice, "measure_link", lambda _, device: device.type)
-    assert choice.measure_detours(Mock(device_pointers=True)) == {"gossip": "cpu", "persyn": "cpu"}
+    assert choice.measure_detours(Mock(device_pointers=True)) == dict.fromkeys(
+        ("gossip", "async_mean", "persyn"), "cpu"
+    )
     assert choice.measure_detours(Mock(device_pointers=False)) == {}

@@ -12,6 +12,7 @@ import h5py
 import numpy as np
 import pytest
 
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.cli import app
 from structlearn.jobs.commands.forecast import read_workload
@@ -58,7 +59,7 @@ def test_the_last_network_counts_and_options_win(ask: Ask, tmp_path: Path) -> No
 @pytest.mark.parametrize(
     "option",
     ["latency-us 9", "bandwidth-gb 1", "ranks-per-node 4", "parameters 9", "step-ms 9", "spread 0", "slowest 2",
-     "layers 9", "gpu", "tau 3", "bucket-mb 9", "ranks 3", "compress sign", "compress powersgd"],
+     "layers 9", "gpu", "tau 3", "bucket-mb 9", "ranks 3", "compress none", "compress powersgd", "accumulate 2"],
 )  # fmt: skip
 def test_every_option_changes_the_rows(option: str, ask: Ask) -> None:
     assert json.loads(ask(f"{WHOLE} --json --{option}"))["rows"] != json.loads(ask(f"{WHOLE} --json"))["rows"]
@@ -71,6 +72,7 @@ def test_every_option_changes_the_rows(option: str, ask: Ask) -> None:
         (LINK, "--parameters and --step-ms"),
         (f"{WHOLE} --spread nan", "--spread: got nan; give a number from 0 to 0.5"),
         (f"{WHOLE} --bandwidth-gb 0", "--bandwidth-gb: got 0"),
+        (f"{WHOLE} --accumulate 0", "--accumulate: got 0"),
         (f"{WHOLE} --ranks 1", "--ranks: got 1"),
         (f"{WHOLE} --compress zip", "--compress: got zip; give one of none, bf16"),
         (f"{WHOLE} --out a.txt", ".png or .pdf"),
@@ -85,15 +87,48 @@ def test_mistakes_are_told(words: str, message: str, ask: Ask, tmp_path: Path) -
         ask(words)
 
 
-def test_advice_for_gossip_on_many_ranks_names_async_mean(ask: Ask) -> None:
-    assert "try async_mean" in ask(f"{WHOLE} --slowest 4 --ranks 32")
-    few = ask(f"{WHOLE} --slowest 4 --ranks 4")
-    assert "Take gossip" in few
-    assert "async_mean" not in few
+@pytest.mark.parametrize(
+    ("flags", "sections"),
+    [
+        ("", {}),
+        ("--tau 4", {"persyn": {"tau": 4}, "gossip": {"rho": 0.25}}),
+        ("--compress int8", {name: {"compress": "int8"} for name in ("persyn", "gossip", "async_mean")}),
+        ("--compress powersgd", {"sync": {"compress": "powersgd"}}),
+    ],
+)
+def test_the_columns_have_the_options_of_runs(flags: str, sections: dict[str, Any], ask: Ask) -> None:
+    found = json.loads(ask(f"{WHOLE} --ranks 8 --json {flags}"))
+    assert found["exchanges"].keys() == found["rows"][0]["speedup"].keys()
+    for name, options in found["exchanges"].items():
+        of_run = validate_config({"exchange": {"name": name, **sections.get(name, {})}}).exchange
+        assert options == {key: getattr(of_run, key) for key in options}
+
+
+def test_options_of_named_exchanges_do_not_change_auto(ask: Ask) -> None:
+    flags = ("", "--tau 7 --compress bf16 --bucket-mb 0.01")
+    plain, other = (json.loads(ask(f"{WHOLE} --ranks 8 --json {each}"))["rows"][0] for each in flags)
+    assert (plain["auto"], plain["auto_speedup"]) == (other["auto"], other["auto_speedup"])
+
+
+def test_a_slow_rank_gets_balance_if_the_run_accumulates(ask: Ask, tmp_path: Path) -> None:
+    words = f"{write(tmp_path, [100], [1000])} {LINK} --slowest 3 --ranks 2 --spread 0"
+    without = ask(words)
+    assert "Take async_mean" in without
+    assert "--accumulate" in without
+    with h5py.File(tmp_path / "record.h5", "a") as file:
+        file.attrs["config"] = "accumulate: 2"
+    (row,) = json.loads(ask(f"{words} --json"))["rows"]
+    assert row["auto_exchange"] == {"name": "sync", "balance": True}
+    assert row["auto_speedup"] == row["speedup"]["balance"] == pytest.approx(1 + 1 / 3, rel=0.001)
+
+
+def test_long_rounds_are_told(ask: Ask) -> None:
+    assert "a round of async_mean" in ask(f"{WHOLE} --ranks 8 --bandwidth-gb 0.001")
+    assert "a round of async_mean" not in ask(f"{WHOLE} --ranks 8")
 
 
 def test_skipped_pushes_are_told(ask: Ask) -> None:
-    assert "Gossip sends only 11 %" in ask(f"{WHOLE} --bandwidth-gb 0.001")
+    assert "Gossip sends only 11 %" in ask(f"{WHOLE} --tau 10 --bandwidth-gb 0.001")
     assert "Gossip sends only" not in ask(WHOLE)
 
 

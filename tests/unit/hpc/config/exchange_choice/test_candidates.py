@@ -5,7 +5,13 @@ from dataclasses import replace
 import pytest
 
 from structlearn.hpc.config.checks.all_checks import allowed_candidates, check_config
-from structlearn.hpc.config.exchange_choice.candidates import MAX_COST, MAX_TAU, Candidate, recommend_exchange
+from structlearn.hpc.config.exchange_choice.candidates import (
+    CANDIDATES,
+    MAX_COST,
+    MAX_TAU,
+    Candidate,
+    recommend_exchange,
+)
 from structlearn.hpc.config.exchange_choice.throughput_model import CODEC_S, Link, Workload
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.runtime.errors import ConfigError
@@ -85,6 +91,45 @@ def test_gossip_is_for_ranks_that_differ_in_speed():
     assert taken(replace(WORK, slowest=4), link(1)).name == "gossip"
 
 
+@pytest.mark.parametrize(
+    ("ranks", "changes", "bandwidth", "label"),
+    [
+        (16, {"accumulate": 4}, 1e9, "sync"),
+        (16, {"slowest": 1.4}, 1e9, "sync"),  # a run takes that for noise
+        (4, {"slowest": 4, "accumulate": 4}, 1e9, "sync (balance true)"),
+        (4, {"slowest": 4}, 1e9, "async_mean (compress int4)"),
+        (4, {"slowest": 10, "accumulate": 2}, 1e9, "async_mean (compress int4)"),  # even one batch is too much
+        (16, {}, 4e6, "async_mean (compress int4)"),
+        (4, {}, 4e6, "persyn (tau 1, compress int8)"),
+        (16, {}, 8e5, "persyn (tau 1, compress sign)"),  # a message of async_mean takes 0.6 steps
+        (16, {"slowest": 4}, 8e5, "gossip (rho 1.0, compress int8)"),
+    ],
+)
+def test_the_order_of_preference_follows_accuracy(ranks, changes, bandwidth, label):
+    assert recommend_exchange(replace(WORK, **changes), link(bandwidth), ranks).taken.candidate.label == label
+
+
+def test_balance_counts_every_slow_rank():
+    work = replace(WORK, accumulate=3, slowest=2 / 1.2, rank_times=tuple(each / 1.2 for each in (1, 1, 2, 2)))
+    found = recommend_exchange(work, link(1e15), 4).taken
+    assert found.candidate.balance
+    assert found.cost == pytest.approx(0, abs=1e-6)  # with the shares 4, 4, 2 and 2
+
+
+def test_the_reason_names_what_prevents_a_more_exact_exchange():
+    slow, forbidden = replace(WORK, slowest=4), [each for each in CANDIDATES if not each.balance]
+    assert "accumulate" in recommend_exchange(slow, link(1e9), 4).reason
+    assert "accumulate" not in recommend_exchange(slow, link(1e9), 4, forbidden).reason
+    assert "accumulate" not in recommend_exchange(WORK, link(1e9), 4).reason
+    assert "async_mean would take 2.3 steps" in recommend_exchange(slow, link(8e5), 16).reason
+
+
+def test_the_rounds_of_async_mean_must_also_be_short_for_the_pruned_model():
+    slow = replace(WORK, slowest=4)
+    assert recommend_exchange(slow, link(1e9, 0.1), 8).taken.candidate.name == "async_mean"
+    assert recommend_exchange(slow, link(1e9, 0.1), 8, final_fraction=0.1).taken.candidate.name == "gossip"
+
+
 def test_a_budget_makes_the_latency_weigh_more():
     assert taken(WORK, link(1e8), final_fraction=0.05).label == "sync"
     assert taken(WORK, link(1e9, 0.02)).label == "sync"
@@ -104,10 +149,10 @@ def test_a_slower_link_never_gets_more_bytes(ranks):
 @pytest.mark.parametrize(
     ("given", "names"),
     [
-        ({}, {"sync", "persyn", "gossip"}),
+        ({}, {"sync", "persyn", "gossip", "async_mean"}),
         ({"record": {"noise_every": 5}}, {"sync"}),
-        ({"optimizer": {"name": "alrao", "rates": "per_rank"}}, {"persyn", "gossip"}),
-        ({"compute": {"fault_tolerance": "shrink"}}, {"gossip"}),
+        ({"optimizer": {"name": "alrao", "rates": "per_rank"}}, {"persyn", "gossip", "async_mean"}),
+        ({"compute": {"fault_tolerance": "shrink"}}, {"gossip", "async_mean"}),
     ],
 )
 def test_the_rest_of_the_configuration_leaves_candidates_out(given, names, tmp_path):
