@@ -72,8 +72,10 @@ def choose_exchange(config: Config, built: RunModel, loader: BatchLoader, comm: 
     if not isinstance(config.exchange, AutoExchange) or comm.size == 1:
         return {}
     began, candidates = perf_counter(), _candidates(config, comm)
+    if config.compute.deterministic:
+        candidates = [each for each in candidates if not each.section().is_asynchronous] or candidates
     work, link = measure(config, built, loader, comm, candidates)
-    if config.accumulate == 1:  # the reason names balance if nothing else prevents it
+    if config.accumulate == 1 and work.slowest > 1:  # the reason names balance if nothing else prevents it
         candidates += [each for each in _candidates(replace(config, accumulate=2), comm) if each.balance]
     choice = describe_choice(work, link, comm.size, candidates, built.training.cuts.final_fraction or 1.0)
     choice["measured"]["seconds"] = round(perf_counter() - began, 3)

@@ -1,11 +1,13 @@
-"""Which exchange a run with ``auto`` has before it measures."""
+"""How a run's other keys and its stored choice limit ``exchange.name: auto``."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
-from structlearn.hpc.auto_exchange.choice import apply_choice, earlier_choice
+from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
 
@@ -39,3 +41,23 @@ def test_a_stored_choice_is_kept_while_it_is_allowed(section, accumulate, has_mp
     comm = SingleProcess()
     comm.size, comm.has_channels = 2, has_mpi
     assert earlier_choice(config, comm) == (choice if is_kept else {})
+
+
+@pytest.mark.parametrize(
+    ("compute", "has_mpi", "name", "advises_balance"),
+    [
+        ({}, True, "async_mean", True),
+        ({}, False, "sync", True),
+        ({"fault_tolerance": "shrink"}, True, "async_mean", False),
+        ({"deterministic": True}, True, "sync", False),
+    ],
+)
+def test_a_slow_rank_gets_what_the_run_allows(compute, has_mpi, name, advises_balance, tmp_path, monkeypatch):
+    measured = Workload(parameters=1000, step_s=1.0, slowest=4.0), Link(0.0, 1e9, 0.0)
+    monkeypatch.setattr("structlearn.hpc.auto_exchange.choice.measure", lambda *_: measured)
+    config = validate_config({"exchange": {"name": "auto"}, "compute": compute, "run_dir": str(tmp_path)})
+    comm = SingleProcess()
+    comm.size, comm.has_channels = 2, has_mpi
+    choice = choose_exchange(config, Mock(training=Mock(cuts=Mock(final_fraction=1.0))), Mock(), comm)
+    assert choice["exchange"]["name"] == name
+    assert ("accumulate" in choice["reason"]) == advises_balance
