@@ -203,17 +203,18 @@ class AutoExchange(ExchangeOptions):
 
     It takes the first of these that adds less than 10 % to a step:
 
-    1. `sync`, then `sync` with `bf16`.
-    2. `persyn` with `int8` at `tau: 1`.
-    3. `persyn` with `sign`, at the smallest `tau` and `delay` that fit. Before a `tau` above 8 it tries PowerSGD.
-    4. `gossip` with `int8` or `sign`, only if one rank takes at least 1.5 times as long as the others.
+    1. `sync`, then `sync` with `bf16`. If a rank is slow, each is also tried with `balance`, which needs `accumulate`.
+    2. `async_mean`, if a round should take at most 1.5 steps, and a rank is slow or there are more than four ranks.
+    3. `persyn` with `int8` at `tau: 1`.
+    4. `persyn` with `sign`, at the smallest `tau` and `delay` that fit. Before a `tau` above 8 it tries PowerSGD.
+    5. `gossip` with `int8` or `sign`, only if a rank is slow.
 
     An earlier one wins if it is expected to reach a loss sooner. That estimate also decides if none fits. Exchanges
     that other keys or the launcher forbid are skipped. With a `budget`, the exchange must fit both the whole and the
-    pruned model.
+    pruned model. A rank is slow if it takes at least 1.5 times as long as the others.
 
-    - The run is bit-identical to one that names the chosen exchange, unless that is gossip. Its id stays that of
-      `auto`.
+    - The run is bit-identical to one that names the chosen exchange, except with `balance`, `async_mean` and `gossip`,
+      which depend on timing. With `compute.deterministic`, it avoids those. Its id stays that of `auto`.
     - The choice is stored in `exchange.json`, the checkpoints, the record and `--json`. Each run of a sweep chooses for
       itself.
     - A resumed run keeps its choice on any number of ranks. It chooses again if new keys forbid the choice, or after it
