@@ -40,6 +40,8 @@ _ALLOWED_RANGES: Final[dict[str, tuple[float, float]]] = {
     "parameters": (1, 10**13), "step_ms": (0.001, 10**8), "spread": (0, MAX_SPREAD), "slowest": (1, 1000),
     "layers": (1, 10**6), "tau": (1, 10**5), "bucket_mb": (0.001, 10**6), "accumulate": (1, 10**6),
 }  # fmt: skip
+_INTERNAL_FIELDS: Final = ("without_nccl", "rank_times", "balance", "payload", "delay")
+"""The fields of a workload that the JSON leaves out. No option sets them."""
 _PHASES: Final = ("data", "forward", "backward", "optimizer")
 _MIN_EPOCHS_FOR_SPREAD: Final = 5
 """Minimum number of epochs for estimating the spread."""
@@ -141,9 +143,10 @@ def print_forecast(forecast: Forecast, figure: Path | None, *, as_json: bool) ->
             "caution": CAUTION,
             "figure": str(figure) if figure else None,
         }
-        print_line(
-            json.dumps(asdict(forecast) | {"pushes_sent": sent, "exchanges": forecast.exchanges} | words), sys.stdout
-        )
+        fields = asdict(forecast) | {"pushes_sent": sent, "exchanges": forecast.exchanges}
+        del fields["given"]
+        fields["work"] = {key: value for key, value in fields["work"].items() if key not in _INTERNAL_FIELDS}
+        print_line(json.dumps(fields | words), sys.stdout)
         return
     lines = [forecast.title, "", "Expected speedup over a single rank:"]
     lines.append(f"{'ranks':>9}{''.join(f'{name:>12}' for name in forecast.rows[0].speedup)}{'auto':>12}")
@@ -188,7 +191,9 @@ def read_workload(run: Path) -> dict[str, Any]:
         with open_unlocked(file) as record:
             sizes, ends = (record["epochs"][name][()].tolist() for name in ("parameters", "step"))
             seconds = map(sum, zip(*(record["profile"][name][()].tolist() for name in _PHASES), strict=True))
-            config = dict(parse_yaml(str(record.attrs.get("config", "{}")), f"the configuration in {file}"))
+            stored = record.attrs.get("config", "{}")
+        text = stored.decode() if isinstance(stored, bytes) else str(stored)
+        config = dict(parse_yaml(text, f"the configuration in {file}"))
         accumulate = int(config.get("accumulate", 1))
         epochs = [
             (end - start, took / (end - start))

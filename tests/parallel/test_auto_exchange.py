@@ -33,6 +33,9 @@ def test_two_ranks(ranks, tmp_path):
 
     from structlearn import analysis
     from structlearn.analysis.html_report.page_content import template_context
+    from structlearn.jobs.commands.forecast import read_workload
+
+    assert read_workload(tmp_path / "fast" / "auto")["accumulate"] == 2
 
     records = analysis.load(tmp_path / "slow")
     runs = records.runs.set_index("run")

@@ -116,7 +116,7 @@ def test_a_slow_rank_gets_balance_if_the_run_accumulates(ask: Ask, tmp_path: Pat
     assert "Take async_mean" in without
     assert "--accumulate" in without
     with h5py.File(tmp_path / "record.h5", "a") as file:
-        file.attrs["config"] = "accumulate: 2"
+        file.attrs["config"] = np.bytes_("accumulate: 2")
     (row,) = json.loads(ask(f"{words} --json"))["rows"]
     assert row["auto_exchange"] == {"name": "sync", "balance": True}
     assert row["auto_speedup"] == row["speedup"]["balance"] == pytest.approx(1 + 1 / 3, rel=0.001)
