@@ -17,7 +17,9 @@ module and one line of registration. The options cannot be in that module, becau
 3. End the module with a function `build_strategy`. Name the module like the exchange, or in its `strategy_module`.
 
 It then works everywhere, and captions show its name and options. Only ``exchange: auto`` and the forecast leave it out,
-until ``hpc/config/exchange_choice/`` has its measured gain and a model of its time.
+until ``hpc/config/exchange_choice/`` knows it. There, ``throughput_model.py`` needs its time in `STEP_TIMES` and its
+options in `Workload.with_exchange`, and ``candidates.py`` its section and a `Candidate` with its measured gain. The
+forecast lists its options in `COMPRESSIONS` and `Forecast.exchanges`. If it bypasses NCCL, add it to `measure_detours`.
 
 To test it, compare it with a plain loop in ``tests/parallel/test_equivalence.py``. A row with suitable options puts it
 into the shared tests: of resuming in ``tests/parallel/test_stop_and_resume.py`` (if asynchronous,
