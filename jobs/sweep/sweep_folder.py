@@ -4,7 +4,7 @@
 
 | file | content |
 |---|---|
-| `ID/` | the [folder of a run](#run-folder), named by its `run_id` |
+| `ID/` | the [folder of a run](#run-folder), named by the ID that `status` shows |
 | `sweep/runs.json` | under `runs`, each run's `label`, `resources` and any `variant`, by id; replaced atomically |
 | `sweep/submissions.jsonl` | a line for each submission |
 | `sweep/defaults.json` | the `defaults_version` that the sweep began with |

@@ -38,7 +38,7 @@ MIN_SLOWDOWN: Final = 1.5
 MAX_ROUND_STEPS: Final = 1.5
 """The longest round with which async_mean is chosen.
 
-The CNN of experiments/methods/many_ranks keeps 88 % of sync's gain on 16 ranks with rounds of one step, and 60 % with
+The CNN of experiments/methods/many_ranks keeps 88 % of sync's gain on 16 ranks with rounds of one step, and 59 % with
 rounds of 2.2 steps. It keeps 82 % under persyn, and 66 % under gossip.
 """
 FEW_RANKS: Final = 4
