@@ -125,7 +125,7 @@ def make_forecast(
         given["step_s"] = given.pop("step_ms") / 1e3
     if compress is not None:
         given["compress"] = compress
-    of_exchanges = {name: given.pop(name) for name in ("tau", "compress") if name in given}
+    of_exchanges: dict[str, Any] = {name: given.pop(name) for name in ("tau", "compress") if name in given}
     work = Workload(**(read_workload(run) if run else {}) | given, gpu=gpu)
     rows = compare_exchanges(work, link, sorted(set(ranks or DEFAULT_RANK_COUNTS)), of_exchanges)
     persyn = workload_of("persyn", work, of_exchanges)  # the JSON's `work` has the defaults filled in
