@@ -38,8 +38,8 @@ MIN_SLOWDOWN: Final = 1.5
 MAX_ROUND_STEPS: Final = 1.5
 """The longest round with which async_mean is chosen.
 
-The CNN of experiments/methods/many_ranks keeps 88 % of sync's gain on 16 ranks with rounds of one step, and 59 % with
-rounds of 2.2 steps. It keeps 82 % under persyn, and 66 % under gossip.
+On 16 simulated ranks, the CNN of experiments/methods/many_ranks keeps 84 % of tuned all-reduce's gain with rounds of
+1.2 steps, and 59 % with rounds of 2.2. With those slow messages, it keeps 82 % under persyn, and 65 % under gossip.
 """
 FEW_RANKS: Final = 4
 """Up to this many equally fast ranks, persyn keeps about as much of the gain as async_mean, and is deterministic."""

@@ -242,7 +242,7 @@ def async_mean_step_time(work: Workload, link: Link, ranks: int) -> float:
 def round_steps(work: Workload, link: Link, ranks: int) -> float:
     """Return the steps that a round of async_mean takes: one until all ranks have joined, and then their messages.
 
-    In experiments/methods/many_ranks, two messages of 0.1 steps give rounds of 1.3 steps, and two of 0.6 steps 2.2.
+    In experiments/methods/many_ranks, two messages of 0.1 steps give rounds of 1.2 steps, and two of 0.6 steps 2.2.
     """
     messages_s = direct_mean_time(work.size, link, ranks) + ASYNC_ROUND_S + (ranks - 1) * ASYNC_PEER_S
     copies_s = 2 * work.size / MEMORY_BANDWIDTH
