@@ -24,6 +24,11 @@ from structlearn.methods.exchange import async_mean
 
 MAX_COST: Final = 0.1
 """The time that an exchange may add to a step, as a fraction of the step."""
+MAX_BALANCE_COST: Final = 0.25 + MAX_COST
+"""Up to this cost, balanced sync is preferred to the exchanges that learn less. Whole batches rarely divide evenly.
+
+In experiments/methods/many_ranks, a quarter more samples did not bring async_mean to tuned all-reduce's accuracy.
+"""
 MAX_TAU: Final = 128
 """The most steps between two exchanges."""
 HALF_GAIN_TAU: Final = 10
@@ -210,6 +215,8 @@ def recommend_exchange(
         if cost < MAX_COST:
             break
     first_fit = tried[-1] if tried[-1].cost < MAX_COST else None
+    if any(each.candidate.balance and each.cost < MAX_BALANCE_COST for each in tried):
+        tried = [each for each in tried if each.candidate.name == "sync"]
     soonest = min(tried, key=lambda each: (1 + each.cost) * each.candidate.relative_steps(ranks))
     if round_length > MAX_ROUND_STEPS and soonest.candidate.name != "sync":
         notes.append(f"a round of async_mean would take {round_length:,.1f} steps, which is too long")

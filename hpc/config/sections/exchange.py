@@ -227,7 +227,8 @@ class AutoExchange(ExchangeOptions):
 
     An earlier one wins if it is expected to reach a loss sooner. That estimate also decides if none fits. Exchanges
     that other keys or the launcher forbid are skipped. With a `budget`, the exchange must fit both the whole and the
-    pruned model. A rank is slow if it takes at least 1.5 times as long as the others.
+    pruned model. A rank is slow if it takes at least 1.5 times as long as the others. `sync` with `balance` is kept
+    if it adds less than 35 % to a step, because it costs no accuracy.
 
     - The run is bit-identical to one that names the chosen exchange, except with `balance`, `async_mean` and `gossip`,
       which depend on timing. With `compute.deterministic`, it avoids those. Its id stays that of `auto`.

@@ -97,7 +97,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
         deadline_s: longest wait for another rank, in seconds.
     """
 
-    slow_rounds_advice = "use gossip, which sends less and tolerates late messages"
+    slow_rounds_advice = "send less with local_sgd, or with gossip if the ranks differ in speed"
 
     def __init__(
         self,

@@ -97,6 +97,7 @@ def test_gossip_is_for_ranks_that_differ_in_speed():
         (16, {"accumulate": 4}, 1e9, "sync"),
         (16, {"slowest": 1.4}, 1e9, "sync"),  # a run takes that for noise
         (4, {"slowest": 4, "accumulate": 4}, 1e9, "sync (balance true)"),
+        (32, {"slowest": 4, "accumulate": 4}, 1e9, "sync (balance true)"),  # though a fifth batch costs a quarter
         (4, {"slowest": 4}, 1e9, "async_mean (compress int4)"),
         (4, {"slowest": 10, "accumulate": 2}, 1e9, "async_mean (compress int4)"),  # even one batch is too much
         (16, {}, 4e6, "async_mean (compress int4)"),
