@@ -34,6 +34,8 @@ _NUM_THREADS: Final = 16
 """Number of threads that read files. On a network file system they mostly wait for the server."""
 _RUNS_PER_TASK: Final = 32
 """Number of runs in one task of the thread pool."""
+_MIN_WAIT_S: Final = 0.05
+"""Seconds of waiting for files before threads are used."""
 
 SchedulerState = Literal["pending", "running"]
 """State of a job in a scheduler. Finished jobs are not listed."""
@@ -183,11 +185,24 @@ def read_run_states(
 def _map_in_threads(
     state: Callable[[PlannedRun], RunStatus | None], runs: Sequence[PlannedRun]
 ) -> dict[str, RunStatus]:
-    """Call `state` for all runs in a thread pool; return the results that are not None, by run id."""
-    parts = [runs[start : start + _RUNS_PER_TASK] for start in range(0, len(runs), _RUNS_PER_TASK)]
+    """Call `state` for all runs; return the results that are not None, by run id.
+
+    Threads take over once most of the time has gone to waiting. Where the files are cached, they would only compete
+    for the interpreter lock, and take several times as long.
+    """
+    found: list[RunStatus | None] = []
+    began, cpu_began = time.monotonic(), time.thread_time()
+    for run in runs:
+        found.append(state(run))
+        worked_s = time.thread_time() - cpu_began
+        waited_s = time.monotonic() - began - worked_s
+        if waited_s > max(worked_s, _MIN_WAIT_S):
+            break
+    parts = [runs[start : start + _RUNS_PER_TASK] for start in range(len(found), len(runs), _RUNS_PER_TASK)]
     with ThreadPoolExecutor(_NUM_THREADS) as pool:
-        apply = pool.map if len(parts) > 1 else map  # a single task gains nothing from a thread
-        return {each.id: each for part in apply(lambda part: list(map(state, part)), parts) for each in part if each}
+        for states in pool.map(lambda part: list(map(state, part)), parts):
+            found.extend(states)
+    return {each.id: each for each in found if each}
 
 
 def find_job_log(folder: SweepFolder, job: str) -> Path | None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import threading
+import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -155,3 +157,17 @@ def test_a_folder_that_is_none_is_told(tmp_path) -> None:
     (tmp_path / METADATA_DIR / RUNS_FILE).write_text('{"runs": {"a": {}}}')
     with pytest.raises(ConfigError, match=r"runs\.json: cannot be read"):
         SweepFolder.existing(tmp_path).runs()
+
+
+def test_threads_read_the_runs_on_a_slow_file_system(tmp_path, monkeypatch) -> None:
+    folder, readers = SweepFolder(tmp_path), set()
+    folder.add_runs(runs(tmp_path, "a", "b", "c"))
+
+    def read_slowly(_run_dir):
+        readers.add(threading.current_thread())
+        time.sleep(0.1)
+        return {"state": "done"}
+
+    monkeypatch.setattr("structlearn.jobs.sweep.run_states.read_status", read_slowly)
+    assert [(each.id, each.kind) for each in read_run_states(folder, {})] == [(name, "done") for name in "abc"]
+    assert len(readers) > 1
