@@ -16,7 +16,7 @@ from structlearn.hpc.balance.step_shares import FIRST_WINDOW, WARMUP_STEPS, Step
 from structlearn.hpc.balance.work_clock import Pace
 from structlearn.hpc.config.batch_shares import declared_shares
 from structlearn.hpc.data.loading.batch_loader import Batch
-from structlearn.hpc.exchange.sync_ddp import GradientAveraging
+from structlearn.hpc.exchange.gradient_averaging import GradientAveraging
 from structlearn.hpc.reporting.reporter import Reporter
 from structlearn.hpc.runtime.errors import ConfigError
 

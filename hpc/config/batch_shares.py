@@ -10,6 +10,7 @@ def shares_for(seconds_per_batch: Sequence[float], batches: int) -> tuple[int, .
     Each further batch goes to the rank that would finish it first. A tie goes to the rank with fewer batches, and then
     to the lower one.
 
+    >>> from structlearn.hpc.config.batch_shares import shares_for
     >>> shares_for([1.0, 1.0, 1.0, 4.0], 16)
     (5, 5, 5, 1)
     """

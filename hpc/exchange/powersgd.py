@@ -26,12 +26,12 @@ from structlearn.hpc.comm.communicator import Communicator, PendingMean, uses_nc
 from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
+from structlearn.hpc.exchange.gradient_averaging import GradientAveraging
 from structlearn.hpc.exchange.messages.exchanged_tensors import summed_tensors_of
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.low_rank import MatrixBatch, matrix_shape, shrinks
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
-from structlearn.hpc.exchange.sync_ddp import GradientAveraging
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.seeding import make_generator
 

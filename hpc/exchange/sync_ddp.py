@@ -15,25 +15,12 @@ from torch.optim import Optimizer
 from structlearn.hpc.comm.communicator import Communicator, sum_over_ranks_, uses_nccl
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
+from structlearn.hpc.exchange.gradient_averaging import GradientAveraging
 from structlearn.hpc.exchange.messages.exchanged_tensors import summed_tensors_of
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.gradient_buckets import GradientObserver, GradientReducer
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
-
-
-class GradientAveraging(Exchange):
-    """Base class of the strategies of ``sync``, whose ranks may take unequal shares of a step's batches."""
-
-    relative_share = 1.0
-    """This rank's batches in a step, over the mean of all ranks. Only `balance` changes it."""
-
-    def _to_consensus(self, values: list[torch.Tensor]) -> None:
-        """Weight the ranks by their shares. Running statistics then lag as many steps behind as with equal ones."""
-        if self.relative_share != 1:
-            with torch.no_grad():
-                torch._foreach_mul_(values, self.relative_share)
-        super()._to_consensus(values)
 
 
 class SyncStrategy(GradientAveraging):

@@ -1,6 +1,6 @@
 """Train the runs of ``balance.yaml`` that are missing, and write ``balance.csv``.
 
-Start it from the root of the repository, on an idle machine. Further options, such as ``--callbacks.0.seconds 0.1``,
+Start it from the root of the repository, on an idle machine. Overrides, such as ``--set callbacks.0.seconds=0.1``,
 go to ``structlearn submit``; give these another ``--work``.
 """
 
@@ -70,11 +70,13 @@ def measure_pair(work: Path, overrides: list[str]) -> pd.DataFrame:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data", type=Path, help="the folder with CIFAR-10")
     parser.add_argument("--work", type=Path, default=Path("runs/many_ranks"), help="where the sweeps' folders go")
     parser.add_argument("--out", type=Path, default=HERE / "results")
-    options, overrides = parser.parse_known_args()
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="a further override")
+    options = parser.parse_args()
+    overrides = [f"--{override}" for override in options.set]
     load_splits(options.data, "cnn")  # or all ranks would prepare the data at once
     options.work.mkdir(parents=True, exist_ok=True)
     overrides += ["--data.folder", str(options.data.resolve())]
