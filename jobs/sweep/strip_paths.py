@@ -1,6 +1,6 @@
 """Remove the absolute paths that structlearn has added to a record or a collected file (`collect --strip-paths`).
 
-The file is written anew, because HDF5 leaves the bytes of a replaced attribute in its free space.
+The whole file is rewritten, because HDF5 leaves the bytes of a replaced attribute in its free space.
 
 This is not `collect`'s default: a collected file promises the same data frames as its folder, and programs find a run's
 checkpoints by their column `config.run_dir`. Paths that the user wrote stay, because settings may differ only in them.

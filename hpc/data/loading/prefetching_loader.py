@@ -189,7 +189,7 @@ class StreamLoader(PrefetchingLoader):
 
     @property
     def committed_batches(self) -> int:
-        """Those that are read ahead or on their way to the device. Going back would replay the stream."""
+        """The batches read ahead or on their way to the device. Going back would replay the stream."""
         return self._ahead + 1
 
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
