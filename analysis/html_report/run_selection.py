@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import json
-import math
-import operator
-import re
 from collections import Counter
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +21,14 @@ from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import PALETTE
 from structlearn.analysis.what_ran import loss_headings, name_adamw
+from structlearn.arguments.conditions import (
+    COMPARISONS,
+    matches_item,
+    normalize_text,
+    parse_condition,
+    split_items,
+    to_number,
+)
 from structlearn.arguments.spellings import ALIASES, KeyAlias, released_value, value_aliases
 
 if TYPE_CHECKING:
@@ -33,7 +37,6 @@ if TYPE_CHECKING:
     from structlearn.analysis.html_report.report_options import ReportOptions
     from structlearn.analysis.load import Records
 
-_COMPARISONS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _MAX_LABEL_CHARS: Final = 60
 _MAX_KEYS_IN_NAME: Final = 4  # keys in the name of a setting, unless more are needed to tell settings apart
 
@@ -60,19 +63,18 @@ def match_conditions(runs: pd.DataFrame, conditions: Sequence[str], flag: str) -
     """Return a mask of the runs that meet all conditions. Raises OptionError, with the flag, if there are none."""
     mask = np.ones(len(runs), dtype=bool)
     for condition in conditions:
-        if not (parts := re.fullmatch(r"([^=!<>]+)(!=|<=|>=|==?|<|>)(.+)", condition)):
-            raise OptionError(f"{flag}: got {condition!r}; write KEY=VALUE, KEY=A,B, KEY!=VALUE or 'KEY<=NUMBER'")
-        key, sign, text = (part.strip() for part in parts.groups())
+        try:
+            key, sign, text = parse_condition(condition)
+        except ValueError as error:
+            raise OptionError(f"{flag}: {error}") from None
         column = grouping.run_outcomes(runs) if key == "state" else runs[resolve_column(runs, key, flag)]
-        if sign not in _COMPARISONS:
+        if sign not in COMPARISONS:
             # A state may be asked for that no run is in just now.
             also = grouping.OUTCOMES if key == "state" else ()
             positions = _match_positions(column, text, f"{flag} {key}", also, runs)
             mask &= np.isfinite(positions) != (sign == "!=")
-        elif math.isnan(bound := _to_number(text)):
-            raise OptionError(f"{flag}: got {condition!r}; give a number after {sign}, such as 0.01")
         else:
-            mask &= _COMPARISONS[sign](np.array([_to_number(value) for value in column]), bound)
+            mask &= COMPARISONS[sign](np.array([to_number(value) for value in column]), to_number(text))
     if not mask.any():
         raise OptionError(f"{flag}: none of the {len(runs)} runs has {' and '.join(conditions)}; loosen a condition")
     return mask
@@ -285,16 +287,12 @@ def _match_positions(
     In a column from `name_adamw`, `adam` matches AdamW only if no run has plain Adam.
     """
     key = str(column.name).removeprefix("config.")
-    values = [_normalize_text(value_text(value)) for value in column.tolist()]
-    whole = [each for each in (text, f"[{text}]") if _normalize_text(each) in values]
+    values = [normalize_text(value_text(value)) for value in column.tolist()]
+    whole = [each for each in (text, f"[{text}]") if normalize_text(each) in values]
     positions = np.full(len(values), np.inf)
-    for position, word in enumerate(whole[:1] or re.split(r",(?![^\[]*\])", text)):
-        alias = None if _normalize_text(word) in values else value_aliases(key).get(_normalize_text(word))
-        pattern, number = _normalize_text(alias.released if alias else word).replace("[", "[[]"), _to_number(word)
-        near = (number, _to_number(f"{number:g}")) if not word.strip().isdecimal() else (number,)  # as tables round
-        found = np.array(
-            [fnmatchcase(value, pattern) or any(_to_number(value) == each for each in near) for value in values]
-        )
+    for position, word in enumerate(whole[:1] or split_items(text)):
+        alias = None if normalize_text(word) in values else value_aliases(key).get(normalize_text(word))
+        found = np.array([matches_item(value, alias.released if alias else word) for value in values])
         if column.name == VARIANT and word.strip() in column.tolist():  # a name may hold a star
             found = (column == word.strip()).to_numpy()
         if alias and runs is not None:
@@ -302,19 +300,8 @@ def _match_positions(
                 name = f"{str(column.name).rpartition('.')[0]}.{implied}"
                 found &= name in runs and runs[name].isin([value]).to_numpy()
         if not found.any():
-            found = np.array([released_value(key, value) == _normalize_text(word) for value in values])
+            found = np.array([released_value(key, value) == normalize_text(word) for value in values])
         if not found.any() and word.strip() not in also:
             raise unknown_value_error(what, word.strip(), also or map(value_text, sorted_unique(column)))
         positions[found] = np.minimum(positions[found], position)
     return positions
-
-
-def _normalize_text(text: str) -> str:
-    return "".join(text.lower().split())
-
-
-def _to_number(value: Any) -> float:
-    try:
-        return float(value)
-    except (TypeError, ValueError):
-        return math.nan

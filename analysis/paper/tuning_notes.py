@@ -45,7 +45,7 @@ def describe_tuning(loaded: Records, cells: Sequence[TunedCell], *, advise: bool
     }
     sentences = [f"{text}: {_list_cells(labels)}." for text, labels in named.items() if labels]
     if loaded.study.replaced:
-        sentences.append(f"Runs left out because their winner was replaced: {len(loaded.study.replaced)}.")
+        sentences.append(f"Runs left out because the study has replaced them: {len(loaded.study.replaced)}.")
     if loaded.study.unreadable:
         files = ", ".join(loaded.study.unreadable)
         sentences.append(f"Left out as unreadable: {files}; copy or submit the sweep again.")

@@ -29,7 +29,7 @@ from structlearn.analysis.records.record_schema import (
     RecordError,
 )
 from structlearn.analysis.records.storage import PackedRecord, read_packed_copy, to_python_value, unpack_entries
-from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, STAGE, TUNING_FILE, one_line
+from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, REPLACED, STAGE, TUNING_FILE, one_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -222,12 +222,17 @@ def _read_plan(sweep: Path) -> dict[Path, PlannedRun]:
     file = sweep / SWEEP_DIR / PLAN_FILE
     try:
         return {
-            sweep / run: PlannedRun(one_line(entry["label"]), str((entry.get("variant") or {}).get(STAGE) or ""))
+            sweep / run: PlannedRun(one_line(entry["label"]), _planned_stage(entry))
             for run, entry in json.loads(_read_sweep_file(sweep, PLAN_FILE))["runs"].items()
         }
     except (OSError, RuntimeError, LookupError, ValueError, TypeError, AttributeError):  # the records may be whole
         logging.getLogger(__name__).warning("%s cannot be read, so runs that have not begun are not named", file)
         return {}
+
+
+def _planned_stage(entry: dict[str, Any]) -> str:
+    """Return a listed run's stage. Any obsolete run counts as replaced, so that no table misses it."""
+    return REPLACED if entry.get("obsolete") else str((entry.get("variant") or {}).get(STAGE) or "")
 
 
 def iter_prefetched(places: Sequence[RunLocation], ahead: int = 128) -> Iterator[RunLocation]:

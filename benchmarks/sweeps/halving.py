@@ -11,10 +11,11 @@ import time
 from pathlib import Path
 
 from benchmarks.measure import publish_table
-from structlearn.jobs.sweep.halving_rule import MAX_TRIALS, Halving, Trial
-from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.halving_rule import MAX_TRIALS, Halving
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.search.halving.promotion import Trial
+from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 

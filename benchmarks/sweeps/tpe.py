@@ -17,10 +17,10 @@ from benchmarks.measure import format_median, publish_section
 from structlearn.jobs.sweep.expansion import parse_sweep
 from structlearn.jobs.sweep.random_search import sample_settings
 from structlearn.jobs.sweep.run_queue import RunQueue
-from structlearn.jobs.sweep.search.drawing import advance_search, expand_settings, open_runs
-from structlearn.jobs.sweep.search.planning import new_search
-from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
-from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
+from structlearn.jobs.sweep.search.tpe.drawing import advance_search, expand_settings, open_runs
+from structlearn.jobs.sweep.search.tpe.planning import new_search
+from structlearn.jobs.sweep.search.tpe.sampler import Result, suggest_setting
+from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
 from structlearn.jobs.sweep.sweep_section import MAX_SEARCH_RUNS, MAX_SETTINGS
 from structlearn.jobs.sweep.training_runs import TrainingKind

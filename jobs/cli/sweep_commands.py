@@ -23,6 +23,13 @@ def submit(
     outdated: Annotated[
         bool, typer.Option("--outdated", help="Also train the runs again whose own code has changed.")
     ] = False,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUE",
+            help="Submit only these runs, such as variant=NAME, and leave the others as they are. As for paper.",
+        ),
+    ] = None,
     no_code_copy: Annotated[
         bool, typer.Option("--no-code-copy", help="Let runs read your files as they are when they start.")
     ] = False,
@@ -34,11 +41,14 @@ def submit(
     Resubmitting a sweep starts only the missing runs; a finished run is trained again only with --outdated, which
     keeps its old result in sweep/outdated. Runs use a copy of your code as it is now, of at most 2,000 files and 50 MB.
     """
+    from structlearn.hpc.config.loading import load_raw_values
     from structlearn.jobs.commands.submit import submit_sweep
     from structlearn.jobs.sweep.script_runs import has_command
 
     if rehearse and outdated:
         raise UsageError("--rehearse tries every kind of run, and changes no result; leave --outdated out", context)
+    if rehearse and only:
+        raise UsageError("--rehearse tries every kind of run; leave --only out", context)
     if cluster is None:
         if not rehearse:
             raise UsageError(f"Missing option '--cluster'. Choose from: {', '.join(get_args(Cluster))}", context)
@@ -47,6 +57,8 @@ def submit(
     with contextlib.suppress(ConfigError):  # reported below
         is_script = has_command(sweep, context.args)
     overrides = context.args if is_script else override_args(context, context.args)  # a script may have --clusters
+    if is_script and only and "only" in load_raw_values(sweep):  # the script has a key of that name
+        overrides, only = [*overrides, *(f"--only={value}" for value in only)], None
     if rehearse:
         from structlearn.jobs.commands.rehearse import rehearse_sweep
 
@@ -55,7 +67,14 @@ def submit(
         )
     raise typer.Exit(
         submit_sweep(
-            sweep, overrides, cluster, dry_run=dry_run, as_json=as_json, outdated=outdated, copy_code=not no_code_copy
+            sweep,
+            overrides,
+            cluster,
+            dry_run=dry_run,
+            as_json=as_json,
+            outdated=outdated,
+            copy_code=not no_code_copy,
+            only=only or (),
         )
     )
 

@@ -11,12 +11,11 @@ from structlearn.jobs.clusters.debug import run_once
 from structlearn.jobs.clusters.rank_environment import choose_mpi_plugin
 from structlearn.jobs.clusters.slurmjob import SlurmJob
 from structlearn.jobs.sweep.attempts import is_cancelled, read_attempts
-from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.job_names import split_job_name
+from structlearn.jobs.sweep.plan import Plan
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_queue import RunQueue
 from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, newest_jobs, read_run_states
-from structlearn.jobs.sweep.search.state import mark_waiting_runs
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 ClusterName = Literal["slurm", "local", "debug"]
@@ -146,12 +145,19 @@ def runs_per_job(resources: Resources, cluster: ClusterName) -> int:
     return resources.pack * (resources.side_by_side if cluster == "slurm" else 1)
 
 
+def runs_at_a_time(resources: Resources, cluster: ClusterName) -> int:
+    """Return the most runs with these resources that train at the same time."""
+    if cluster == "slurm":
+        return resources.parallel * resources.side_by_side
+    return min(resources.parallel, local.jobs_that_fit(resources) if cluster == "local" else 1)
+
+
 def query_run_states(folder: SweepFolder) -> list[RunStatus]:
-    """Return the state of every run of a sweep, from its folder and from the clusters that hold its jobs."""
-    halving = HalvingState.read(folder)  # read first, so that each assigned run's job is in the submission log
+    """Return the states of a sweep's runs, from its folder, its plan, and the clusters that hold its jobs."""
+    plan = Plan(folder)  # read first, so that each assigned run's job is in the submission log
     known, unreachable = query_schedulers(folder)
-    states, live = read_run_states(folder, known, unreachable=unreachable), bool(known or unreachable)
-    return mark_waiting_runs(folder, halving.adjust_states(states, live=live) if halving else states, live=live)
+    states = read_run_states(folder, known, unreachable=unreachable)
+    return plan.adjust_states(states, live=bool(known or unreachable))
 
 
 def query_schedulers(folder: SweepFolder) -> tuple[dict[str, SchedulerState], set[str]]:

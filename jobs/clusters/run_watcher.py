@@ -15,10 +15,9 @@ from structlearn.hpc.run_folder import CONFIG_FILE, is_locked, process_state, re
 from structlearn.hpc.run_warnings import read_warnings_and_notes
 from structlearn.jobs.clusters.backends import query_pending_reasons, query_schedulers
 from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.plan import Plan
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, derive_run_state, newest_jobs, read_run_states
-from structlearn.jobs.sweep.search.state import mark_waiting_runs
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, PlannedRun, SweepFolder
 
 SLURM_POLL_S: Final = 30.0
@@ -44,14 +43,14 @@ class Snapshot:
     Attributes:
         states: in the sweep's order.
         ended: whether no run trains, and none will without a command from the user.
-        halving: the sweep's halving state, as of the last poll in which a run changed its state.
+        plan: the sweep's plan, as of the last poll in which a run changed its state.
         unreachable: whether a scheduler did not respond to the last query.
         has_jobs: whether a job of the sweep may be pending or running, perhaps between two runs.
     """
 
     states: list[RunStatus]
     ended: bool
-    halving: HalvingState | None = field(default=None, compare=False)
+    plan: Plan | None = field(default=None, compare=False)
     unreachable: bool = False
     has_jobs: bool = False
 
@@ -142,14 +141,15 @@ class SweepWatcher:
         self._read_under: dict[str, object] = {}
         """For each run, its number of submissions and the state of its job when it was read."""
         self._shown: dict[str, RunStatus] = {}
-        """The states after halving has adjusted them."""
-        self._halving: HalvingState | None = None
-        self._halving_inputs: object = None
+        """The states after the plan has adjusted them."""
+        self._plan: Plan | None = None
+        self._plan_inputs: object = None
 
     def poll(self) -> Snapshot:
         """Return the current states. The scheduler is only queried if that is due."""
         now = time.monotonic()
-        halving = HalvingState.read(self._folder)  # read first, so that each assigned run's job is in the log
+        version = Plan.version(self._folder)
+        plan = Plan(self._folder)  # read first, so that each assigned run's job is in the log
         submissions = self._folder.submissions()
         jobs = {run: job for run, (_, job) in newest_jobs(submissions).items()}
         if queried := now >= self._queried_at + self._query_interval():
@@ -159,15 +159,19 @@ class SweepWatcher:
         scheduled: dict[str, SchedulerState] = dict.fromkeys(set(jobs.values()) - self._queried_jobs, "pending")
         scheduled |= self._jobs
         counts = Counter(run for each in submissions for runs in each.jobs.values() for run in runs)
-        ids = [self._only] if self._only else list(self._folder.runs())
+        planned = self._folder.runs()
+        ids = [run for run in planned if self._only in {None, run}]
         under = {run: (counts[run], scheduled.get(jobs.get(run, ""))) for run in ids}
         due = self._runs_to_read(under, confirming=queried and self._idle_since is not None)
-        for state in read_run_states(self._folder, scheduled, unreachable=self._unreachable, only=due):
+        to_read = [planned[run] for run in ids if run in due]
+        for state in read_run_states(self._folder, scheduled, unreachable=self._unreachable, only=to_read):
             self._read.pop(state.id, None)
             self._read[state.id], self._read_under[state.id] = state, under[state.id]
         states = [self._read[run] for run in ids if run in self._read]
         live = bool(scheduled or self._unreachable)
-        states = mark_waiting_runs(self._folder, self._apply_halving(halving, states, live=live), live=live)
+        if self._only:  # a run that the user names is shown even if it is obsolete
+            states = [replace(state, obsolete=False) for state in states]
+        states = self._apply_plan(plan, version, states, live=live)
         self._shown = {state.id: state for state in states}
         if any(state.kind in _ACTIVE for state in states):
             self._idle_since = None
@@ -176,7 +180,7 @@ class SweepWatcher:
         ended = self._idle_since is not None and self._has_ended(
             states, now - self._idle_since, confirmed=queried and due >= _unfinished(states)
         )
-        return Snapshot(states, ended, self._halving, bool(self._unreachable), live)
+        return Snapshot(states, ended, self._plan, bool(self._unreachable), live)
 
     def pending_reasons(self, snapshot: Snapshot) -> dict[str, str]:
         """Return why pending runs are waiting. The reasons may be `REASONS_EVERY_S` old."""
@@ -199,17 +203,14 @@ class SweepWatcher:
         due |= set([run for run in waiting if run not in due][:WAITING_RUNS_PER_POLL])
         return (due | _unfinished(self._shown.values()) if confirming else due) & under.keys()
 
-    def _apply_halving(self, halving: HalvingState | None, states: list[RunStatus], *, live: bool) -> list[RunStatus]:
-        """Return the states adjusted for halving. That reads records, so it is only repeated after a change."""
-        if halving is None:
-            self._halving = self._halving_inputs = None
-            return states
-        rungs = [trial.until for trial in halving.trials.values()]
-        inputs = (live, rungs, [state.id if state.kind == "running" else state for state in states])
-        if inputs == self._halving_inputs:
-            return [state if state.kind == "running" else self._shown[state.id] for state in states]
-        self._halving, self._halving_inputs = halving, inputs
-        return halving.adjust_states(states, live=live)
+    def _apply_plan(self, plan: Plan, version: object, states: list[RunStatus], *, live: bool) -> list[RunStatus]:
+        """Return the states as the plan adjusts them. That may read records, so it is only repeated after a change."""
+        inputs = (live, version, [state.id if state.kind == "running" else state for state in states])
+        if inputs == self._plan_inputs:
+            shown = (state for state in states if state.id in self._shown)
+            return [state if state.kind == "running" else self._shown[state.id] for state in shown]
+        self._plan, self._plan_inputs = plan, inputs
+        return plan.adjust_states(states, live=live)
 
     def _has_ended(self, states: list[RunStatus], idle_s: float, *, confirmed: bool) -> bool:
         """Return whether runs that are neither pending nor running will stay so.

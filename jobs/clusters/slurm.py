@@ -146,14 +146,19 @@ def submit_job(call: Callable[[], object], resources: Resources, logs: Path, nam
     return taken
 
 
-def preview_scripts(resources: Resources, logs: Path, name: str, count: int) -> str:
-    """Return the batch scripts of `count` jobs, one for each array. This works without SLURM, too."""
-    slurm_cli.check_log_folder(logs)
+def array_sizes(resources: Resources, count: int) -> list[int]:
+    """Return the sizes of the arrays that `count` jobs need. This works without SLURM, too."""
     try:
         limit = _array_limit(slurm_cli.cluster_configs(resources))
     except RunError:  # the limit is not known here: assume one array
         limit = count
-    sizes = [min(limit, count - start) for start in range(0, count, limit)]
+    return [min(limit, count - start) for start in range(0, count, limit)]
+
+
+def preview_scripts(resources: Resources, logs: Path, name: str, count: int) -> str:
+    """Return the batch scripts of `count` jobs, one for each array. This works without SLURM, too."""
+    slurm_cli.check_log_folder(logs)
+    sizes = array_sizes(resources, count)
     texts = {size: _batch_script(resources, logs, name, size) for size in dict.fromkeys(sizes)}
     return "\n".join(
         f"{format_count(sizes.count(size), 'array')} of {format_count(size, 'job')}:\n{text}"

@@ -30,17 +30,17 @@ from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.clusters.lost_nodes import describe_lost_nodes
 from structlearn.jobs.clusters.rank_environment import PythonStartError, check_rank_environment
-from structlearn.jobs.clusters.side_by_side import Claim, run_side_by_side
+from structlearn.jobs.clusters.side_by_side import Worker, run_side_by_side
 from structlearn.jobs.clusters.slurm import submit_job
 from structlearn.jobs.clusters.slurm_cli import SlurmCommandError, run_slurm_command
 from structlearn.jobs.ranks import probes
-from structlearn.jobs.ranks.job_controller import STOP_SIGNAL_CODES, JobController
+from structlearn.jobs.ranks.job_controller import DEFERRED, STOP_SIGNAL_CODES, JobController
 from structlearn.jobs.scripts.program_check import CHOSEN_PYTHON_VARIABLE
 from structlearn.jobs.sweep.attempts import MAX_REPEATED_FAILURES, has_given_up, is_cancelled, read_attempts
 from structlearn.jobs.sweep.job_names import current_job_name, split_job_name
 from structlearn.jobs.sweep.provenance import collect_provenance
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.run_queue import Places, RunQueue
 from structlearn.jobs.sweep.run_states import newest_jobs
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
 
@@ -98,7 +98,7 @@ class SlurmJob:
         skip_used_step_ids(run_dirs, name, count * int(os.environ.get("SLURM_RESTART_COUNT", "0")))
         code = self.check_environment()
         if not code:
-            train = partial(self.train, name, run_dirs, seconds_to_train(self.resources))
+            train = partial(self.train, name, time.monotonic() + seconds_to_train(self.resources))
             code = run_side_by_side(train, count, self.folder.metadata) if count > 1 else train(None)
         if code == EXIT_STOPPED and self.remaining_runs(name) and not is_job_cancelled():
             self.requeue_or_resubmit(name)
@@ -120,25 +120,30 @@ class SlurmJob:
                 return error.exit_code
             return 0
 
-    def train(self, name: str, run_dirs: Sequence[Path], seconds: float, claim: Claim | None) -> int:
-        """Train runs one after another, for at most `seconds`; side by side, only those that this worker claims."""
+    def train(self, name: str, deadline: float, worker: Worker | None) -> int:
+        """Train runs one after another until the deadline; side by side, only those that this worker claims."""
+        run_dirs = self.assigned_runs(name)
 
         def owned(run_dir: Path) -> bool:
             if not self.owns(name, run_dir):
                 return False
-            if claim is None:
+            if worker is None:
                 return True
             # Each promotion is logged as a submission, and may go to another worker.
             turn = sum(run_dir.name in submission.jobs.get(name, ()) for submission in self.folder.submissions())
-            return claim(f"{run_dir.name}-{turn}")
+            return worker.claim(f"{run_dir.name}-{turn}")
 
-        return JobController(
+        places = worker.places if worker else Places()
+        code = JobController(
             run_dirs, self.command, name, self.environment(os.environ), outage=OutageDetector(),
-            run_queue=RunQueue(run_dirs, "slurm", name, self.resources, owned),
-            owns_run=owned, is_healthy=lambda run_dir: wait_for_steps(name, run_dir.name if claim else ""),
-            seconds=seconds, extension=lambda: extra_seconds(self.resources),
+            run_queue=RunQueue(run_dirs, "slurm", name, self.resources, owned, places=places),
+            owns_run=owned, is_healthy=lambda run_dir: wait_for_steps(name, run_dir.name if worker else ""),
+            seconds=deadline - time.monotonic(), extension=lambda: extra_seconds(self.resources),
             reached_time_limit=lambda: has_reached_time_limit(self.resources), lost_nodes=describe_lost_nodes,
+            is_fresh=worker is None or worker.is_first,
         )()  # fmt: skip
+        # A worker's stop would stop the others, which may not be able to save either.
+        return EXIT_STOPPED if code == DEFERRED and worker is None else code
 
     @property
     def folder(self) -> SweepFolder:

@@ -25,13 +25,12 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, query_schedulers
 from structlearn.jobs.clusters.run_watcher import SLURM_POLL_S
 from structlearn.jobs.commands.promote import submit_promoted
-from structlearn.jobs.commands.retry import in_submission_directory
-from structlearn.jobs.sweep.attempts import CANCELLED, append_mark, read_attempts
-from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.commands.submit_jobs import in_submission_directory
+from structlearn.jobs.sweep.attempts import CANCELLED, WITH_SWEEP, append_mark, read_attempts
+from structlearn.jobs.sweep.moves import follow_move
+from structlearn.jobs.sweep.plan import Plan
 from structlearn.jobs.sweep.run_states import RunStatus, newest_jobs
 from structlearn.jobs.sweep.sweep_folder import SweepFolder, resolve_run_id
-from structlearn.jobs.sweep.tuning.state import Study
-from structlearn.jobs.sweep.tuning.winners import advance_study
 
 MARK_DELAY_S: Final = 60.0
 """Maximum delay in seconds until another node sees a mark: NFS's default cache time for directories (nfs(5))."""
@@ -55,35 +54,47 @@ def cancel_sweep(path: Path, runs: Sequence[str]) -> int:
     folder = SweepFolder.existing(path)
     states = {state.id: state for state in query_run_states(folder)}
     named = dict.fromkeys(resolve_run_id(states, run) for run in runs)
-    if not (folder.halving_file.exists() or folder.jobs_add_runs):
-        count = _cancel_runs(folder, states, named or states)
+    is_dynamic = Plan.is_dynamic(folder)
+    trials = _mark_trials(folder, [states[run] for run in named]) if is_dynamic else []
+    if not is_dynamic:
+        count = _cancel_runs(folder, states, named or states, "" if named else WITH_SWEEP)
     else:
-        count = _cancel_trials(folder, [states[run] for run in named]) if named else _halt_sweep(folder, states)
+        count = len(trials) if named else _halt_sweep(folder, states)
     print_line(
         f"cancelled {format_count(count, 'run')}" if count else "nothing to cancel: no run is pending or running",
         sys.stdout,
     )
-    if count and named and folder.tuning_file.exists():
-        _continue_without_trials(SweepFolder(path.absolute()))
+    if trials:
+        _continue_without(SweepFolder(path.absolute()), trials)
     return 0
 
 
-def _continue_without_trials(folder: SweepFolder) -> None:
-    """Start the winners of the cells that cancelled trials have held: no job may be left to do so. Raises RunError."""
-    last = folder.submissions()[-1:]
-    if not last or last[0].cluster == "debug":  # it would train inside this command
-        print_line(f"structlearn retry {shlex.quote(str(folder.path))}   trains the winners that are due", sys.stdout)
+def _continue_without(folder: SweepFolder, runs: Collection[str]) -> None:
+    """Tell the plan of cancelled runs, and start those that waited for them: no job may be left to. Raises RunError."""
+    if _is_debugged(folder):
+        if Plan(folder).outstanding().without_winner:
+            print_line(
+                f"structlearn retry {shlex.quote(str(folder.path))}   trains the winners that are due", sys.stdout
+            )
         return
     with folder.locked():
-        study = Study.read(folder)
-        if study is None or not advance_study(study):
-            return
-    with in_submission_directory(last):
-        submit_promoted(folder, cast("ClusterName", last[0].cluster))
-    print_line("a cell has no open trial left, so its winner is chosen and trained", sys.stdout)
+        follow_move(folder)
+        plan = Plan(folder)
+        has_new_runs = plan.note_cancelled(runs)
+        plan.save()
+    if has_new_runs:
+        last = folder.submissions()[-1:]
+        with in_submission_directory(last):
+            submit_promoted(folder, cast("ClusterName", last[0].cluster))
+        print_line("a cell has no open trial left, so its winner is chosen and trained", sys.stdout)
 
 
-def _cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: Collection[str]) -> int:
+def _is_debugged(folder: SweepFolder) -> bool:
+    """Return whether the sweep has no other cluster than `debug`, which holds the lock and trains in the command."""
+    return all(submission.cluster == "debug" for submission in folder.submissions()[-1:])
+
+
+def _cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: Collection[str], reason: str) -> int:
     """Cancel the wanted runs that are pending or running, and the jobs that have no other runs; return the run count.
 
     Raises:
@@ -96,7 +107,7 @@ def _cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: C
     for run in ending:
         if folder.run_dir(run).is_dir():
             # Its job stops it, does not start it later, and is not requeued.
-            append_mark(folder.run_dir(run), CANCELLED)
+            append_mark(folder.run_dir(run), CANCELLED, reason)
     needed = {jobs[run] for run in live.difference(ending)}
     ending_jobs = {run: jobs[run] for run in ending if jobs[run] not in needed}
     training = {
@@ -112,38 +123,27 @@ def _cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: C
     return len(ending)
 
 
-def _cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
-    """Cancel runs, including paused ones, but not their jobs, which continue with others; return their number."""
+def _mark_trials(folder: SweepFolder, states: Collection[RunStatus]) -> list[str]:
+    """Cancel runs, including paused ones, but not their jobs, which continue with others; return their ids."""
     unfinished = [state for state in states if state.kind != "done"]
-    run_dirs = [folder.run_dir(state.id) for state in unfinished if state.kind != "failed" or state.stage == "tuning"]
-    for run_dir in filter(Path.is_dir, run_dirs):
+    runs = [state.id for state in unfinished if state.kind != "failed" or state.stage == "tuning"]
+    for run_dir in filter(Path.is_dir, map(folder.run_dir, runs)):
         append_mark(run_dir, CANCELLED)
-    _sync_halving_state(folder, [run_dir.name for run_dir in run_dirs])
-    return len(run_dirs)
+    return runs
 
 
 def _halt_sweep(folder: SweepFolder, states: Mapping[str, RunStatus]) -> int:
     """Cancel a whole sweep whose jobs take further runs; return how many were pending or running. Raises RunError."""
-    live = {run: state for run, state in states.items() if state.kind in {"pending", "running"}}
-    has_jobs = folder.tuning_file.exists() and any(query_schedulers(folder))
-    if not (live or has_jobs or folder.search_file.exists()):  # a job may be between two runs
+    live = {run: state for run, state in states.items() if state.is_active}
+    if not (live or any(query_schedulers(folder)) or Plan(folder).outstanding().undrawn):  # a job may be between runs
         return 0
-    folder.halted_file.touch()  # else jobs would promote other runs in place of those that are cancelled
-    _sync_halving_state(folder, ())
+    folder.halted_file.touch()  # else jobs would take other runs in place of those that are cancelled
+    if not _is_debugged(folder):
+        with contextlib.suppress(RunError), folder.locked():  # a job that hangs must not keep runs from being cancelled
+            pass  # a decision that has begun has ended now
     now = {state.id: state for state in query_run_states(folder)}  # jobs may have taken other runs meanwhile
-    promoted = sum(not state.job and now[run].kind in {"stopped", "new"} for run, state in live.items())
-    return promoted + _cancel_runs(folder, now, now)
-
-
-def _sync_halving_state(folder: SweepFolder, runs: Collection[str]) -> None:
-    """Wait for any halving decision in progress, and record these runs as cancelled for later decisions."""
-    if any(each.cluster == "debug" for each in folder.submissions()[-1:]):  # it keeps the lock while it trains
-        return
-    with contextlib.suppress(RunError), folder.locked():  # a process that hangs must not keep runs from being cancelled
-        if runs and (halving := HalvingState.read(folder)):
-            for run in halving.trials.keys() & runs:
-                halving.refresh_trial(halving.trials[run])
-            halving.save()
+    waiting = sum(not state.job and run in now and now[run].is_idle for run, state in live.items())
+    return waiting + _cancel_runs(folder, now, now, WITH_SWEEP)
 
 
 def _cancel_jobs(jobs: Collection[tuple[str, str]]) -> list[str]:

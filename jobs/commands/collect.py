@@ -11,9 +11,8 @@ from structlearn.hpc.run_folder import RECORD_FILE
 from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import query_run_states
-from structlearn.jobs.sweep.search.state import SearchState
+from structlearn.jobs.sweep.plan import Plan
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.tuning.state import Study
 
 MAX_LISTED: Final = 40
 """Maximum number of runs listed in the terminal for each kind of problem; the file lists all."""
@@ -41,7 +40,8 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool, strip_paths: b
 
     Returns:
         0 if every run is done or paused at a rung and its record is in the file; 1 if the file is incomplete,
-        a search has settings left to draw, or a tuned cell has no winner.
+        a search has settings left to draw, or a tuned cell has no winner. Obsolete runs and trials that the user has
+        given up do not count.
 
     Raises:
         ConfigError: the folder contains no sweep, or `out` is a folder or a file that collect did not write.
@@ -55,33 +55,35 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool, strip_paths: b
         raise ConfigError(f"--out: {file} is a folder; give the name of a file, such as {file / 'records.h5'}")
     if file.exists() and not (file.is_file() and is_collected(file)):
         raise ConfigError(f"--out: {file} exists and was not written by collect; choose another name, or remove it")
-    undrawn = search.remaining if (search := SearchState.read(folder)) else 0
-    study = Study.read(folder)
-    without_winner = [cell.label for cell in study.incomplete] if study else []
+    outstanding = Plan(folder).outstanding()
+    undrawn, without_winner = outstanding.undrawn, outstanding.without_winner
     parts = write_collected_file(file, folder, query_run_states(folder), strip_paths=strip_paths)
     missing = [
         IncompleteRun(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
         for part in parts
-        if part.record != "here" or part.state.kind not in COMPLETE_STATES
+        if part.state.is_needed and (part.record != "here" or part.state.kind not in COMPLETE_STATES)
     ]
-    size, strays = file.stat().st_size, _unknown_runs(folder, {part.state.id for part in parts})
+    given_up = [part.state.id for part in parts if part.state.given_up]
+    size, strays = file.stat().st_size, _unknown_runs(folder, set(folder.runs()))
     records = sum(part.record == "here" for part in parts)
     if as_json:
         about = {"file": str(file), "bytes": size, "runs": len(parts), "records": records}
-        about |= {"undrawn": undrawn} if search else {}
-        about |= {"without_winner": without_winner} if study else {}
+        about |= {} if undrawn is None else {"undrawn": undrawn}
+        about |= {} if without_winner is None else {"without_winner": without_winner, "given_up": given_up}
         print_line(json.dumps(about | {"missing": [asdict(each) for each in missing], "unknown": strays}), sys.stdout)
     else:
         print_line(f"{file}: {records:,} of {len(parts):,} records, {size:,} bytes", sys.stdout)
         _print_runs("without a record", [each for each in missing if each.record != "here"])
         _print_runs("not done", [each for each in missing if each.record == "here"])
+        if given_up:
+            print_line(f"trials that you have given up: {', '.join(given_up[:MAX_LISTED])}", sys.stdout)
         if undrawn:
             print_line(f"not drawn yet: {format_count(undrawn, 'setting')} of the search", sys.stdout)
         if without_winner:
             print_line(f"tuning has not chosen a winner for: {'; '.join(without_winner[:MAX_LISTED])}", sys.stdout)
         if strays:
             print_line(f"skipped, because they are not part of the sweep: {', '.join(strays[:MAX_LISTED])}", sys.stdout)
-    return 1 if missing or undrawn or without_winner else 0
+    return 1 if missing or outstanding else 0
 
 
 def _default_output(path: Path) -> Path:

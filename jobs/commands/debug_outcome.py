@@ -6,11 +6,10 @@ from typing import NamedTuple
 from structlearn.hpc.runtime.console import format_count
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.commands.status_summary import error_messages, status_headline, sweep_advice
-from structlearn.jobs.commands.status_tuning import render_study, summarize_study
+from structlearn.jobs.commands.status_tuning import render_study
+from structlearn.jobs.sweep.plan import Plan
 from structlearn.jobs.sweep.run_states import newest_jobs
-from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.tuning.state import Study
 
 
 class DebugOutcome(NamedTuple):
@@ -32,14 +31,12 @@ def read_debug_outcome(path: Path, earlier_submissions: int) -> DebugOutcome:
             halving has promoted or a search has drawn.
     """
     folder = SweepFolder(path)
-    states, search = query_run_states(folder), SearchState.read(folder)
-    taken = newest_jobs(folder.submissions()[earlier_submissions:])
-    unfinished = any(state.id in taken and state.kind not in {"done", "paused"} for state in states)
+    plan, states = Plan(folder), query_run_states(folder)
+    taken, outstanding = newest_jobs(folder.submissions()[earlier_submissions:]), plan.outstanding()
+    unfinished = any(state.id in taken and state.is_needed and state.kind not in {"done", "paused"} for state in states)
     text = f"{status_headline(path, states).plain}\n{error_messages(states).plain}"
-    if search and search.remaining:
-        unfinished = True
-        text += f"not drawn yet: {format_count(search.remaining, 'setting')} of the search\n"
-    if study := Study.read(folder):
-        unfinished = unfinished or bool(study.incomplete)
-        text += render_study(summarize_study(study, states), path, has_jobs=False).plain + "\n"
-    return DebugOutcome((text + sweep_advice(path, states)).rstrip(), 1 if unfinished else 0)
+    if outstanding.undrawn:
+        text += f"not drawn yet: {format_count(outstanding.undrawn, 'setting')} of the search\n"
+    if outstanding.without_winner is not None:
+        text += render_study(plan.summarize(states)["tuning"], path, has_jobs=False).plain + "\n"
+    return DebugOutcome((text + sweep_advice(path, states)).rstrip(), 1 if unfinished or outstanding else 0)

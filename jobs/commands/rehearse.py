@@ -17,7 +17,8 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName
 from structlearn.jobs.clusters.run_watcher import SweepWatcher
 from structlearn.jobs.commands.cancel import cancel_sweep
-from structlearn.jobs.commands.submit import prepare_for_cluster, submit_runs
+from structlearn.jobs.commands.submit import prepare_for_cluster
+from structlearn.jobs.commands.submit_jobs import submit_runs
 from structlearn.jobs.commands.trained_run import format_table
 from structlearn.jobs.doctor.slurm_test_job import POLL_S, signals_as_interrupts
 from structlearn.jobs.rehearsal.estimate import estimate_kind
@@ -27,10 +28,10 @@ from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.expansion import expand_sweep, load_sweep_source
 from structlearn.jobs.sweep.run_states import RunStatus, count_states, find_job_log
 from structlearn.jobs.sweep.script_runs import has_command
+from structlearn.jobs.sweep.search.tuning.planning import keep_earlier_draws, make_cells, stand_in_runs
 from structlearn.jobs.sweep.submitted_code import CurrentCode
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.training_runs import SweepRun
-from structlearn.jobs.sweep.tuning.planning import keep_earlier_draws, make_cells, stand_in_runs
 
 _TOTALS: Final = ("hours", "gpu_hours", "core_hours", "disk_bytes")
 

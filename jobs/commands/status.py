@@ -23,16 +23,12 @@ from structlearn.jobs.commands.status_summary import (
     run_notes,
     single_run_advice,
     status_headline,
-    summarize_halving,
-    summarize_search,
     sweep_advice,
 )
 from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, runs_table
-from structlearn.jobs.commands.status_tuning import render_study, summarize_study
+from structlearn.jobs.commands.status_tuning import render_study
 from structlearn.jobs.sweep.outdated_runs import describe_mixed_code
 from structlearn.jobs.sweep.run_states import count_states
-from structlearn.jobs.sweep.search.state import SearchState
-from structlearn.jobs.sweep.tuning.state import Study
 
 MAX_ROWS: Final = 40
 """Maximum number of rows in the table without --all; runs that need attention come first."""
@@ -51,13 +47,8 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
     watcher = open_watcher(path)
     console = _open_console(sys.stdout) if sys.stdout is not None and not as_json else None
     snapshot = follow_runs(path, watcher, console) if follow else watcher.poll()
-    halving = None
-    if snapshot.halving and not is_run_folder(path):
-        halving = summarize_halving(snapshot.halving, snapshot.states)
-    state = SearchState.read(watcher.sweep) if watcher.sweep and not is_run_folder(path) else None
-    search = summarize_search(state, snapshot.states) if state else None
-    study = Study.read(watcher.sweep) if watcher.sweep and not is_run_folder(path) else None
-    tuning = summarize_study(study, snapshot.states) if study else None
+    searches = snapshot.plan.summarize(snapshot.states) if snapshot.plan and not is_run_folder(path) else {}
+    halving, search, tuning = (searches.get(name) for name in ("halving", "search", "tuning"))
     if as_json:
         mixed = _mixed_code(path, watcher, snapshot)
         why = watcher.pending_reasons(snapshot)
@@ -79,7 +70,7 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
         if halving:
             console.print(render_halving(halving))
         if search:
-            console.print(render_search(search, path, snapshot), soft_wrap=True)
+            console.print(render_search(search, path, snapshot, with_best=not halving), soft_wrap=True)
         if tuning:
             console.print(render_study(tuning, path, has_jobs=snapshot.has_jobs, everything=everything), soft_wrap=True)
         _print_messages(console, path, watcher, snapshot)
@@ -87,7 +78,8 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
 
 
 def _mixed_code(path: Path, watcher: RunWatcher, snapshot: Snapshot) -> dict[str, str]:
-    return describe_mixed_code(snapshot.states, watcher.sweep.run_dir if watcher.sweep else lambda _: path)
+    states = [state for state in snapshot.states if not state.obsolete]
+    return describe_mixed_code(states, watcher.sweep.run_dir if watcher.sweep else lambda _: path)
 
 
 def _open_console(out: TextIO) -> Console:

@@ -20,7 +20,6 @@ from structlearn.jobs.commands.status_summary import (
     error_messages,
     group_messages,
     status_headline,
-    summarize_halving,
 )
 from structlearn.jobs.commands.status_table import STATE_COLORS, by_urgency, curve_levels, table_in_order
 from structlearn.jobs.sweep.run_states import RunStatus
@@ -128,9 +127,10 @@ class _ScreenView:
         console = self._live.console
         if self._drawn is not None and self._drawn[0] is snapshot and self._drawn[1] == console.size:
             return
-        is_new = self._drawn is None or snapshot.halving is not self._drawn[0].halving  # the summary reads records
-        if is_new and snapshot.halving is not None and len(snapshot.states) > 1:
-            self._best = describe_best(summarize_halving(snapshot.halving, snapshot.states))
+        is_new = self._drawn is None or snapshot.plan is not self._drawn[0].plan  # the summary reads records
+        if is_new and snapshot.plan is not None and len(snapshot.states) > 1:
+            halving = snapshot.plan.summarize(snapshot.states).get("halving")
+            self._best = describe_best(halving) if halving else ""
         self._drawn = snapshot, console.size
         screen = render_screen(console, self._path, snapshot, self._watcher.pending_reasons(snapshot), self._best)
         self._live.update(screen, refresh=True)

@@ -4,10 +4,8 @@ It has counts, errors, and the commands that help. Halving adds its rungs, and a
 name the best setting so far.
 """
 
-import re
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,11 +18,7 @@ from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.clusters.run_watcher import Snapshot
 from structlearn.jobs.commands.status_table import STATE_COLORS, displayed_state, printable
-from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Halving, Rung, mean_score
-from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_states import RunStatus, count_states
-from structlearn.jobs.sweep.script_results import script_answer
-from structlearn.jobs.sweep.search.state import SearchState
 
 MAX_MESSAGES: Final = 10
 """Maximum number of distinct messages shown. Each lists up to `MAX_NAMED_RUNS` runs."""
@@ -119,13 +113,14 @@ def crash_output(states: Sequence[RunStatus]) -> Text:
 
 def sweep_advice(path: Path, states: Sequence[RunStatus]) -> str:
     """Return the commands that restart failed, stopped, lost and new runs."""
-    found, name = count_states(states), shlex.quote(str(path))
+    wanted = [state for state in states if not (state.obsolete or (state.given_up and state.kind == "failed"))]
+    found, name = count_states(wanted), shlex.quote(str(path))
     lines = []
     if "failed" in found:
         lines.append(f"structlearn retry --failed {name}   restarts the failed runs")
     if {"stopped", "lost", "new"} & found.keys():
         lines.append(f"structlearn retry {name}   resumes the stopped, lost and new runs")
-    if any(state.failed and state.stage != "tuning" for state in states):
+    if any(state.failed and state.stage != "tuning" for state in wanted):
         lines.append(_FAILED_TO_LEARN_HINT)
     return "".join(f"{line}\n" for line in lines)
 
@@ -140,55 +135,8 @@ def single_run_advice(run_dir: Path, state: RunStatus) -> str:
     return f"{command}   resumes it\n"
 
 
-def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dict[str, Any]:
-    """Return the rule, the rungs, and the best setting of the highest rung that has one, as plain values."""
-    planned = {run: trial.epochs for run, trial in halving.trials.items() if not trial.aside}
-    labels = {state.id: state.label for state in states}
-    standing = halving.refresh_and_decide(states)
-    competing = [halving.trials[run] for run in planned]
-    comparable = not any(trial.incomparable for trial in competing)
-    rungs: list[dict[str, Any]] = [
-        {
-            "epochs": rung.epochs,
-            "reached": len(rung.ranked),
-            "promoted": len(rung.promoted),
-            "best": _best_setting(halving.rule, rung, level, labels) if comparable else None,
-        }
-        for level, rung in enumerate(standing.rungs)
-    ]
-    script = {}
-    if halving.rule.mode and planned:
-        script["answer"] = script_answer(halving.folder.run_dir(next(iter(planned))), halving.rule.column)
-    return asdict(halving.rule) | {
-        **script,
-        "rungs": rungs,
-        "best": next((rung["best"] for rung in reversed(rungs) if rung["best"]), None),
-        "epochs_trained": sum(state.epoch for state in states if state.id in planned),
-        "epochs_without": sum(planned.values()),
-        **({"note": LOSSES_DIFFER} if any(trial.loss_column != "valid_loss" for trial in competing) else {}),
-    }
-
-
-def _best_setting(rule: Halving, rung: Rung, level: int, labels: Mapping[str, str]) -> dict[str, Any] | None:
-    setting = rung.ranked[0] if rung.ranked else []
-    lost, value, loss = mean_score(setting, level)
-    if lost >= 1:
-        return None
-    label = labels.get(setting[0].id, "")
-    metric = rule.metric or rule.column
-    if metric == "valid_accuracy" and not value and rule.mode is None:  # custom data may turn out to be a regression
-        metric = "valid_loss"
-    return {
-        "label": re.sub(r"(^| )seed=\d+", "", label).strip() if len(setting) > 1 else label,
-        "runs": [trial.id for trial in setting],
-        "epochs": rung.epochs,
-        "metric": metric,
-        "score": loss if metric == "valid_loss" else value,
-    }
-
-
 def render_halving(about: Mapping[str, Any]) -> Group:
-    """Render the result of :func:`summarize_halving` for the terminal."""
+    """Render the section `halving` of the plan's summary for the terminal."""
     planned = f" of {about['epochs_without']:,}" if about["epochs_without"] else ""  # a script need not say
     head = printable(
         f"halving by {about['metric']}: 1 in {about['factor']} settings is promoted; "
@@ -209,7 +157,7 @@ def render_halving(about: Mapping[str, Any]) -> Group:
 
 
 def describe_best(about: Mapping[str, Any]) -> str:
-    """Return a line about the best setting in the result of :func:`summarize_halving`; empty if there is none yet."""
+    """Return a line about the best setting in the summary's section `halving`; empty if there is none yet."""
     if not (best := about["best"]):
         return ""
     return printable(f"best so far: {_format_score(best)}  {best['label']}  ({', '.join(best['runs'])})")
@@ -220,32 +168,8 @@ def _format_score(best: Mapping[str, Any]) -> str:
     return f"{100 * best['score']:.2f} %" if name == "accuracy" else f"{name} {format_metric(best['score'])}"
 
 
-def summarize_search(search: SearchState, states: Sequence[RunStatus]) -> dict[str, Any]:
-    """Return the progress of a search, and its best setting that is done, as plain values."""
-    labels = {state.id: state.label.removeprefix(state.variant) for state in states}  # a draw counts for all variants
-    done = {state.id for state in states if state.kind == "done"}
-    results = [(search.result_of(setting), setting.runs) for setting in search.settings if setting.runs]
-    scored = [(result.score, runs) for result, runs in results if result.state == "done" and result.score is not None]
-    best = None
-    if scored:
-        score, runs = min(scored)
-        shared = [set(labels.get(run, "").split()) for run in runs]
-        words = [word for word in labels.get(runs[0], "").split() if all(word in each for each in shared)]
-        best = {"label": " ".join(words), "runs": runs, "score": search.objective.signed(score)}
-        if search.script:
-            best["answer"] = script_answer(search.folder.run_dir(runs[0]), search.objective.name)
-    unscored = [run for run, result in search.results.items() if run in done and result.state == "failed"]
-    return search.describe() | {
-        "exhausted": search.exhausted,
-        "error": search.error,
-        "unscored": len(unscored),
-        "best": best,
-    }
-
-
-def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot) -> Text:
-    """Render the result of :func:`summarize_search`. Under halving, its section names the best setting."""
-    with_best = snapshot.halving is None
+def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot, *, with_best: bool) -> Text:
+    """Render the section `search` of the plan's summary. Under halving, its section names the best setting."""
     # With stopped, lost or new runs, the advice at the end of the status names `retry` already.
     stalled = not snapshot.has_jobs and all(state.kind in {"done", "failed", "paused"} for state in snapshot.states)
     name, remaining = about["objective"], about["remaining"]

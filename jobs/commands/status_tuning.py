@@ -1,7 +1,7 @@
 """The part of ``structlearn status`` about a study: how far both stages are, the winners, and what holds a cell."""
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -10,56 +10,14 @@ from rich.text import Text
 from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.commands.status_table import printable
 from structlearn.jobs.sweep.run_labels import make_labels
-from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES, RunStatus, count_states
-from structlearn.jobs.sweep.tuning.cell import Cell
-from structlearn.jobs.sweep.tuning.state import Study
+from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES
 
 MAX_CELLS: Final = 40
 """Maximum number of cells that are listed without --all; those that need attention come first."""
 
 
-def summarize_study(study: Study, states: Sequence[RunStatus]) -> dict[str, Any]:
-    """Return the states of the runs in each stage, and each cell, as plain values. No record is read."""
-    by_id = {state.id: state for state in states}
-    return {
-        "tuning": count_states([state for state in states if state.stage == "tuning"]),
-        "final": count_states([state for state in states if state.stage in {"final", ""}]),
-        "final_to_come": sum(cell.runs_to_come for cell in study.cells),
-        "replaced": sum(state.stage == "replaced" for state in states),
-        "cells": [_summarize_cell(cell, by_id) for cell in study.cells],
-    }
-
-
-def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, Any]:
-    done, cancelled, failed = 0, 0, []
-    for trial in cell.trials:
-        runs = [states[run] for run in trial.runs if run in states]
-        if any(run.cancelled for run in runs):
-            cancelled += 1
-        elif all(run.kind == "done" for run in runs):
-            done += 1
-        else:
-            failed += [run.id for run in runs if run.kind == "failed"]
-    winner = None if cell.winner is None else cell.trials[cell.winner]
-    return {
-        "label": cell.label,
-        "variant": cell.variant,
-        "point": cell.point,
-        "objective": cell.objective,
-        "trials": len(cell.trials),
-        "ended": done + cancelled,
-        "done": done,
-        "cancelled": sum(trial.state == "cancelled" for trial in cell.trials),
-        "failed": failed,
-        "decided": cell.decided,
-        "winner": winner and {"values": winner.values, "score": winner.score, "runs": cell.final},
-        "edges": cell.edges,
-        "error": cell.error,
-    }
-
-
 def render_study(about: Mapping[str, Any], path: Path, *, has_jobs: bool, everything: bool = False) -> Text:
-    """Render the result of :func:`summarize_study` for the terminal."""
+    """Render the section `tuning` of the plan's summary for the terminal."""
     trials, finals = sum(about["tuning"].values()), sum(about["final"].values()) + about["final_to_come"]
     text = Text(f"tuning: {about['tuning'].get('done', 0):,} of {format_count(trials, 'run')} done; ")
     text.append(f"final: {about['final'].get('done', 0):,} of {format_count(finals, 'run')} done")

@@ -3,7 +3,6 @@
 import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from typing import Any
 
 from structlearn.hpc.runtime.console import format_count, print_line
@@ -12,13 +11,9 @@ from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.clusters.launchers import describe_step
 from structlearn.jobs.sweep.expansion import ExpandedSweep
 from structlearn.jobs.sweep.resources import Resources, group_by_resources
-from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES, RunStatus, count_states
-from structlearn.jobs.sweep.search.state import SearchState
+from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES, count_states
+from structlearn.jobs.sweep.search.revision import Revision
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
-from structlearn.jobs.sweep.tuning.cell import Cell
-from structlearn.jobs.sweep.tuning.planning import (
-    stand_in_runs,
-)
 
 
 def site_presets(expanded: ExpandedSweep) -> list[str]:
@@ -26,45 +21,23 @@ def site_presets(expanded: ExpandedSweep) -> list[str]:
     return list(dict.fromkeys(run.resources.site for run in expanded.runs if run.resources.site))
 
 
-def submission_summary(
-    expanded: ExpandedSweep,
-    missing: Sequence[PlannedRun],
-    states: Sequence[RunStatus],
-    cluster: ClusterName,
-    search: SearchState | None,
-    cells: Sequence[Cell],
-) -> dict[str, Any]:
+def submission_summary(revision: Revision, cluster: ClusterName) -> dict[str, Any]:
     """Return a summary of a submission as plain values."""
-    rule, epochs = expanded.halving, max(run.epochs for run in expanded.runs)
-    billed = [*missing] + [*missing[:1]] * (search.remaining * search.runs_per_setting if search else 0)
-    to_come = stand_in_runs(cells, expanded.runs)
-    billed += [PlannedRun(run.id, run.label, run.resources) for run in to_come]
-    runs, trials = len(expanded.runs) + len(to_come), sum(len(cell.trial_runs) for cell in cells)
-    stages = {"cells": len(cells), "tuning": trials, "final": runs - trials, "final_to_come": len(to_come)}
-    # In a study, a run without a job seems pending as soon as it is listed. This submission gives it its job.
-    states = [replace(state, kind="new") if _is_unassigned(state) else state for state in states]
+    expanded, missing = revision.expanded, revision.missing
+    billed = [*missing, *revision.runs_to_come()]
     return {
         "folder": str(expanded.folder),
         "cluster": cluster,
         "presets": site_presets(expanded),
-        "runs": runs,
-        **({"stages": stages} if cells else {}),
+        **revision.summarize(),
         "repeated": expanded.repeated,
-        **(
-            {"rungs": rule.rungs(epochs or rule.from_epochs * rule.factor**3), "epochs": epochs or None} if rule else {}
-        ),
-        **({"search": search.describe()} if search else {}),
         "submitted": len(missing),
-        "before": count_states(states),
+        "before": count_states(revision.states),
         "ranks": sum(run.resources.ranks for run in missing),
         # Only SLURM ends a run when its time is over.
         "gpu_hours": _device_hours(billed, count_job_gpus) if cluster == "slurm" else None,
         "core_hours": _device_hours(billed, _count_job_cores) if cluster == "slurm" else None,
     }
-
-
-def _is_unassigned(state: RunStatus) -> bool:
-    return bool(state.stage) and state.kind == "pending" and not state.job
 
 
 def _count_job_cores(resources: Resources) -> int:

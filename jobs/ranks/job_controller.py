@@ -31,7 +31,7 @@ from structlearn.hpc.run_folder import (
     wait_for_unlock,
     write_final_status,
 )
-from structlearn.hpc.runtime.console import format_count
+from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks import fork_server
@@ -52,6 +52,10 @@ from structlearn.jobs.sweep.run_queue import RunQueue
 
 DONE: Final = 0
 FAILED: Final = 1
+DEFERRED: Final = 76
+"""The job has too little time left for its next run, and should be requeued once its other runs have ended."""
+DURATION_MARGIN: Final = 1.1
+"""A run that cannot be saved begins only if the job has this many times as long left as similar runs have taken."""
 RESTART_DELAY_S: Final = 5.0
 """Seconds to wait before restarting a failed run, in case the cause is temporary."""
 LINGER_S: Final = 60.0
@@ -100,6 +104,7 @@ class JobController:
         reached_time_limit: returns whether a stop was due to the job's time limit. None: the job has no limit and is
             never requeued, so it restarts a script that asks to be requeued itself.
         lost_nodes: returns a message that names the lost nodes of a run that broke off; empty if there are none.
+        is_fresh: whether the job has trained nothing since it was started or requeued.
     """
 
     def __init__(
@@ -117,7 +122,9 @@ class JobController:
         run_queue: RunQueue | None = None,
         reached_time_limit: Callable[[], bool] | None = None,
         lost_nodes: Callable[[Path], str] = lambda _: "",
+        is_fresh: bool = True,
     ) -> None:
+        self._queue, self._is_fresh, self._finished = run_queue, is_fresh, list[Path]()
         self._reached_time_limit, self._lost_nodes = reached_time_limit, lost_nodes
         self._run_queue = run_queue or (lambda _: iter([(run_dir, 0) for run_dir in run_dirs]))
         self._command, self._job, self._env = command, job, env
@@ -128,12 +135,16 @@ class JobController:
         """Train the runs; return the job's exit code.
 
         The code is 0 if nothing is left to do, 75 if the job was stopped and should be restarted, and 1 if any run
-        failed.
+        failed. It is `DEFERRED` if the next run could be neither finished nor saved.
         """
         codes = []
         with StopRequest() as stop:
             try:
                 for run_dir, rung in self._run_queue(lambda: stop.requested or self._is_out_of_time()):
+                    if self._final_code(run_dir, rung) is None and self._lacks_time_for(run_dir):
+                        if self._queue:
+                            self._queue.wait_for_request(lambda: stop.requested or self._is_out_of_time())
+                        return DEFERRED
                     codes.append(self._train_run(run_dir, rung, stop))
                     if codes[-1] == EXIT_STOPPED:
                         return EXIT_STOPPED
@@ -153,6 +164,9 @@ class JobController:
                 continue
             attempt = limit_requeues(run_dir, attempt, self._reached_time_limit or (lambda: False))
             append_attempt(run_dir, attempt)
+            self._is_fresh = False
+            if attempt.how == "done":
+                self._finished.append(run_dir)
             end = self._final_code(run_dir, rung)
             restarts_here = attempt.cause == ENDED_BY_REQUEST and self._reached_time_limit is None
             if (attempt.how == "stopped" and not restarts_here) or (end is None and not self._is_healthy(run_dir)):
@@ -160,6 +174,17 @@ class JobController:
             if end is None:
                 _interruptible_sleep(RESTART_DELAY_S, stop)
         return EXIT_STOPPED if end is None else end
+
+    def _lacks_time_for(self, run_dir: Path) -> bool:
+        """Return whether a script would reach the time limit and lose its progress. A fresh job always tries."""
+        if self._is_fresh or math.isinf(self._deadline) or not is_script_run(run_dir):
+            return False
+        similar = self._queue.similar_runs(run_dir) if self._queue else []
+        needed = DURATION_MARGIN * max(map(_unsaved_seconds, similar or self._finished), default=0.0)
+        if not needed or needed <= self._deadline - time.monotonic() or needed <= self._extension():
+            return False
+        print_notice(f"{run_dir.name} needs about {needed:.0f} s and saves no checkpoint, so it waits for a fresh job")
+        return True
 
     def _is_out_of_time(self) -> bool:
         """Return whether the job's training time is up."""
@@ -311,6 +336,15 @@ def classify_attempt(
     if not taken:
         write_final_status(run_dir, "stopped" if is_resumable(run_dir) else "failed", reason, code or FAILED)
     return "failed", reason
+
+
+def _unsaved_seconds(run_dir: Path) -> float:
+    """Return how long a finished script has taken; 0 if it could have saved its progress and resumed."""
+    status = read_status(run_dir)
+    if not is_script_run(run_dir) or status.get("resumes") or status.get("saves_itself"):
+        return 0.0
+    durations = [attempt.ended - attempt.began for attempt in read_attempts(run_dir) if attempt.how == "done"]
+    return max(durations, default=0.0)
 
 
 def _broke_off(run_dir: Path) -> bool:

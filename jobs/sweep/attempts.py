@@ -23,6 +23,9 @@ RETRIED: Final = "retried"
 """Mark in the attempt log: the user has requested another attempt, which resets the failure count."""
 CANCELLED: Final = "cancelled"
 """Mark in the attempt log: the user has cancelled the run, so its job must not be requeued."""
+WITH_SWEEP: Final = "the whole sweep was cancelled"
+AS_OBSOLETE: Final = "the sweep no longer needs it"
+"""The reasons of a cancellation that is no verdict on the run. Without a reason, the user has named the run."""
 _DEBUG_JOB_NAME: Final = re.compile(r"debug-\d+")
 """Matches the job names of ``--cluster debug``, which never restarts a failed run."""
 CONFIG_ERROR_CODE: Final = 2
@@ -41,7 +44,7 @@ class Attempt:
         ended: Unix time of the exit.
         code: the exit code.
         how: "done", "paused" (at a rung), "stopped" (on request; it can resume), "failed", "retried" or "cancelled".
-        reason: the first line of the error; empty if there was none.
+        reason: the first line of the error, or why a run was cancelled that the user did not name; or empty.
         place: the name of the newest checkpoint afterwards; empty if there was none.
         code_version: structlearn's version.
         host: the machine that the job started on, which reveals failures specific to one machine.
@@ -84,16 +87,22 @@ def read_attempts(run_dir: Path) -> list[Attempt]:
     return found
 
 
-def append_mark(run_dir: Path, how: str) -> None:
+def append_mark(run_dir: Path, how: str, reason: str = "") -> None:
     """Append a mark to the attempt log: RETRIED or CANCELLED."""
     now = time.time()
-    append_attempt(run_dir, Attempt("", now, now, 0, how))
+    append_attempt(run_dir, Attempt("", now, now, 0, how, reason))
 
 
 def is_cancelled(attempts: list[Attempt]) -> bool:
     """Return whether the run was cancelled, and not retried since."""
     marks = [each.how for each in attempts if each.how in {RETRIED, CANCELLED}]
     return marks[-1:] == [CANCELLED]
+
+
+def is_cancelled_by_name(attempts: list[Attempt]) -> bool:
+    """Return whether the user has cancelled this very run, and not retried it since."""
+    marks = [attempt for attempt in attempts if attempt.how in {RETRIED, CANCELLED}]
+    return bool(marks) and marks[-1].how == CANCELLED and not marks[-1].reason
 
 
 def has_given_up(attempts: list[Attempt]) -> bool:

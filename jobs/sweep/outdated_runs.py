@@ -55,11 +55,13 @@ class CodeReview:
         self._unrecorded: dict[str, set[str]] = {}
         self._receivers = [LATEST]
         self._variants: set[str] = set()
+        self._with_jobs: set[str] = set()
         self.restarted: list[str] = []
 
     def find_restarted(self, states: Sequence[RunStatus]) -> set[str]:
         """Return the runs whose recorded code will make them start over, so that no winner is chosen by them."""
         edits = self._edits_by_checksum(states) if self._retrain else {}
+        self._with_jobs = {state.id for state in states if _has_job(state)}
         return {state.id for state in states if edits.get(state.code_checksum) and not _has_job(state)}
 
     def review(self, runs: Sequence[Run], states: Sequence[RunStatus]) -> list[RunStatus]:
@@ -106,7 +108,7 @@ class CodeReview:
             time.sleep(0.2)
         aside.mkdir(parents=True)
         if replaced:
-            self._folder.replace_runs(replaced, unlisted=replaced)
+            self._folder.remove_runs(replaced)
         for run in replaced:
             self._folder.run_dir(run).rename(aside / run)
         for run in self.restarted:
@@ -120,6 +122,8 @@ class CodeReview:
     def _outdated_replaced_runs(self) -> Iterator[str]:
         """Yield the runs of earlier winners whose old results would return to the tables if they won again."""
         for run in self._folder.runs().values():
+            if run.id in self._with_jobs:
+                continue
             if run.variant and run.variant.stage == "replaced" and run.variant.name in self._variants:
                 code = RunCode.read(self._folder.run_dir(run.id))
                 if code and self._changed_files(code.root, code.files):

@@ -67,6 +67,9 @@ class Run(Protocol):
     def identity(self) -> dict[str, Any]:
         """Return the values that decide its result, by dotted key."""
 
+    def dotted_values(self) -> dict[str, Any]:
+        """Return all its values by dotted key, with the defaults. Those that the file gives are spelled as there."""
+
     def code_names(self) -> tuple[str, ...]:
         """Return the names by which it refers to the user's modules, scripts and settings files."""
 

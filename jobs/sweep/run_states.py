@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -17,6 +17,7 @@ from structlearn.jobs.sweep.attempts import (
     Attempt,
     has_given_up,
     is_cancelled,
+    is_cancelled_by_name,
     needs_manual_retry,
     read_attempts,
 )
@@ -79,6 +80,8 @@ class RunStatus:
         notes: what it has found, left out or assumed at its start, such as rows without a target.
         code_checksum: the checksum of the user's code that has trained it; empty if that is not known.
         selected: the validation score in `latest`, but of the selected model; empty unless it is done.
+        obsolete: whether the submitted file no longer needs it. Such a run is shown only if it has a job or a result.
+        given_up: whether it is an unfinished trial that the user has cancelled by its id, so that its cell goes on.
     """
 
     id: str
@@ -111,6 +114,23 @@ class RunStatus:
     stage: str = ""
     code_checksum: str = ""
     selected: Mapping[str, float | None] = field(default_factory=dict, hash=False)
+    obsolete: bool = False
+    given_up: bool = False
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it trains, or a job will train it."""
+        return self.kind in {"pending", "running"}
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the sweep is incomplete until this run has trained."""
+        return not (self.obsolete or self.given_up)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has no job, and is neither done nor failed."""
+        return self.kind in {*SUBMITTABLE_STATES, "paused"} or (self.kind == "pending" and not self.job)
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -135,7 +155,7 @@ def read_run_states(
     now: float | None = None,
     *,
     unreachable: Collection[str] = (),
-    only: Collection[str] | None = None,
+    only: Iterable[PlannedRun] | None = None,
 ) -> list[RunStatus]:
     """Return the state of every run of a sweep, in the sweep's order.
 
@@ -144,9 +164,9 @@ def read_run_states(
         scheduled: the job states in the scheduler.
         now: the current Unix time.
         unreachable: the jobs on clusters that did not respond.
-        only: the ids of the runs to read; None: all.
+        only: the runs to read, which need not be listed yet; None: all listed ones.
     """
-    runs = {name: run for name, run in folder.runs().items() if only is None or name in only}
+    runs = folder.runs() if only is None else {run.id: run for run in only}
     jobs = newest_jobs(folder.submissions())
     at = time.time() if now is None else now
 
@@ -241,7 +261,7 @@ def derive_run_state(
     elif is_cancelled(attempts) and reported != "running":  # its job, if any, trains other runs
         # A failed trial that is cancelled stays failed, so that `retry` does not restart it with its cell's winner.
         given_up = has_given_up(attempts)
-        if run.variant and run.variant.stage == "tuning":
+        if run.is_trial:
             given_up = needs_manual_retry([attempt for attempt in attempts if attempt.how != CANCELLED])
         kind = _state_kind("", status, None, given_up=given_up, known=True, now=now)
     else:
@@ -281,6 +301,8 @@ def derive_run_state(
         communication=str(status.get("communication", "")),
         code_checksum=str(status.get("code_checksum", "")),
         selected={name: status[name] for name in validated} if kind == "done" else {},
+        obsolete=run.obsolete,
+        given_up=kind != "done" and run.is_trial and is_cancelled_by_name(attempts),
     )
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, Self, cast
 
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, validate_section
 from structlearn.hpc.config.overrides import items_last, parse_overrides, set_dotted_key
@@ -198,6 +199,10 @@ class ScriptRun:
     def identity(self) -> dict[str, Any]:
         """Return the values and the command's words."""
         return _script_identity(self.template, self.values)
+
+    def dotted_values(self) -> dict[str, Any]:
+        """Return the script's values."""
+        return flatten_keys(self.values, into_lists=True) | flatten_keys(self.values)
 
     def code_names(self) -> tuple[str, ...]:
         """Return the modules and files that its command names."""

@@ -25,7 +25,7 @@ _RUN_DIR: Final = re.compile(rb"^run_dir:.*(\n +.*)*", re.MULTILINE)
 _JSON_PATH: Final = rb': ?"/(?:\\.|[^"\\\n])*"?'
 """A key's absolute path. The closing quote is missing where a crash has truncated the line."""
 _ADDED_PATHS: Final = {
-    SUBMISSIONS_FILE: rb'"(environment|folder)"' + _JSON_PATH,
+    SUBMISSIONS_FILE: rb'"(environment|folder|sweep_dir)"' + _JSON_PATH,
     RUNS_FILE: rb'"(site)"' + _JSON_PATH,
     # The next key tells the fields of a StoredFile from a script's options of the same names.
     "tuning.json": rb'"(site|directory)"' + _JSON_PATH + rb'(?=,"(?:directory|kept_draws)")',

@@ -4,9 +4,10 @@
 it holds while the run is queued, requeued, restarted by its job, or paused at a rung.
 """
 
+import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from structlearn.hpc.code_copy.overlay import overlaid
 from structlearn.hpc.code_copy.scan import MAX_BYTES, MAX_FILES, CodeScanner
 from structlearn.hpc.code_copy.snapshot import LATEST, CodeStore, Snapshot
 from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import RECORD_LOST
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
@@ -117,3 +119,13 @@ def creating_runs(folder: SweepFolder, like: str = "") -> Iterator[Callable[[Ite
     snapshot = store.load(identifier)
     with overlaid(str(store.snapshot_file(identifier))) if snapshot and snapshot.copies else nullcontext():
         yield partial(store.assign, identifier)
+
+
+def follow_moved_code(folder: SweepFolder, new_directory: Callable[[str], str]) -> None:
+    """Let the snapshots stand for the project at its new place. The caller must hold the sweep's lock."""
+    store = CodeStore(folder.path)
+    for identifier in set(store.index().values()):
+        snapshot = store.load(identifier)
+        if snapshot and new_directory(snapshot.root) != snapshot.root:
+            moved = replace(snapshot, root=new_directory(snapshot.root))
+            write_atomically(store.snapshot_file(identifier), json.dumps(asdict(moved), indent=1) + "\n")

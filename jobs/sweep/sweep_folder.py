@@ -5,7 +5,7 @@
 | file | content |
 |---|---|
 | `ID/` | the [folder of a run](#run-folder), named by the ID that `status` shows |
-| `sweep/runs.json` | under `runs`, each run's `label`, `resources` and any `variant`, by id; replaced atomically |
+| `sweep/runs.json` | under `runs`, each run's `label`, `resources`, and any `variant` and `obsolete`, by id |
 | `sweep/submissions.jsonl` | a line for each submission |
 | `sweep/defaults.json` | the `defaults_version` that the sweep began with |
 | `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
@@ -14,6 +14,7 @@
 | `sweep/halving.json` | the halving rule, and the runs' scores at its rungs |
 | `sweep/search.json` | with `sampler: tpe`, the settings so far and their results |
 | `sweep/tuning.json` | with `tune`, the [trials and the winner](#tuning) of each cell |
+| `sweep/waiting.json` | exists while runs wait for a job: the seeds of winners, or what a full queue has refused |
 | `sweep/published.json` | the [published values](#published-values) |
 | `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, drawn or chosen as a winner |
 | `sweep/logs/` | the output of the jobs, and submitit's files |
@@ -30,6 +31,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn._compat.sweep_places import find_submitted_sweep_dir
 from structlearn.hpc.locks.atomic_write import append_line, write_atomically
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
@@ -48,12 +50,23 @@ LOCK_TIMEOUT_S: Final = 120.0
 
 @dataclass(frozen=True)
 class PlannedRun:
-    """A run of a sweep, as listed in the sweep's folder."""
+    """A run of a sweep, as listed in the sweep's folder. It is `obsolete` if the submitted file no longer needs it."""
 
     id: str
     label: str
     resources: Resources
     variant: Variant | None = None
+    obsolete: bool = False
+
+    @classmethod
+    def of(cls, run: Run) -> "PlannedRun":
+        """Return the entry of a run of the sweep's file."""
+        return cls(run.id, run.label, run.resources, run.variant)
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether it tries values for a variant's `tune`."""
+        return self.variant is not None and self.variant.stage == "tuning"
 
 
 @dataclass(frozen=True)
@@ -65,12 +78,14 @@ class Submission:
         cluster: the cluster's name.
         jobs: maps each job's name in the scheduler to the ids of its runs, in order.
         origin: the code and environment that submitted them.
+        sweep_dir: the sweep's folder at that time. The jobs train there, and not in a copy or after a move.
     """
 
     time: float
     cluster: str
     jobs: dict[str, list[str]]
     origin: dict[str, Any] = field(default_factory=dict)
+    sweep_dir: str = ""
 
 
 class SweepFolder:
@@ -86,6 +101,7 @@ class SweepFolder:
         self.halving_file, self.halted_file = self.metadata / "halving.json", self.metadata / "halted"
         self.search_file = self.metadata / "search.json"
         self.tuning_file = self.metadata / "tuning.json"
+        self.waiting_file = self.metadata / "waiting.json"
 
     @classmethod
     def existing(cls, path: Path) -> "SweepFolder":
@@ -101,9 +117,16 @@ class SweepFolder:
         return self.metadata / JOB_LOGS_DIR
 
     @property
-    def jobs_add_runs(self) -> bool:
-        """Whether jobs create further runs: the settings of a search, or the fresh seeds of winners."""
-        return self.search_file.exists() or self.tuning_file.exists()
+    def is_halted(self) -> bool:
+        """Whether the whole sweep is cancelled, so that no job takes or creates further runs."""
+        return self.halted_file.exists()
+
+    def is_at(self, path: str) -> bool:
+        """Return whether an absolute path leads to this folder."""
+        try:
+            return path == str(self.path.absolute()) or self.path.samefile(path)
+        except OSError:
+            return False
 
     def run_dir(self, identifier: str) -> Path:
         """The folder of a run."""
@@ -157,11 +180,22 @@ class SweepFolder:
                 f"done stay done"
             ) from None
 
-    def add_runs(self, runs: Sequence[Run]) -> None:
-        """Add runs to the list, and update the labels, variants and resources of those already in it."""
+    def runs_with(self, runs: Sequence[Run]) -> dict[str, PlannedRun]:
+        """Return the list as :meth:`add_runs` would leave it."""
+        added = {run.id: PlannedRun.of(run) for run in runs}
+        return _follow_variants(self.runs(), added) | added
+
+    def add_runs(self, runs: Sequence[Run], *, obsolete: Collection[str] = (), replaced: Collection[str] = ()) -> None:
+        """List or update runs, and mark others as obsolete. The `replaced` ones also leave the tables."""
         earlier = self.runs()
-        added = {run.id: PlannedRun(run.id, run.label, run.resources, run.variant) for run in runs}
+        added = {run.id: PlannedRun.of(run) for run in runs}
         known = _follow_variants(earlier, added) | added
+        for identifier in known.keys() & obsolete:
+            known[identifier] = replace(known[identifier], obsolete=True)
+        for identifier in known.keys() & replaced:
+            run = known[identifier]
+            variant = run.variant and run.variant._replace(stage="replaced")
+            known[identifier] = replace(run, variant=variant, obsolete=True)
         self.logs.mkdir(parents=True, exist_ok=True)
         for run in known.values():
             if run.variant and run.id in added:
@@ -171,15 +205,9 @@ class SweepFolder:
                 self._save_variant(run)
         self._save_runs(known.values())
 
-    def replace_runs(self, replaced: Collection[str], *, unlisted: Collection[str]) -> None:
-        """Give runs the stage `replaced`, and take some of them off the list. Their folders stay."""
-        known = self.runs()
-        for identifier in replaced:
-            run = known[identifier]
-            known[identifier] = replace(run, variant=run.variant and run.variant._replace(stage="replaced"))
-            if self.run_dir(identifier).is_dir():
-                self._save_variant(known[identifier])
-        self._save_runs([run for run in known.values() if run.id not in unlisted])
+    def remove_runs(self, identifiers: Collection[str]) -> None:
+        """Take runs off the list. Their folders stay."""
+        self._save_runs([run for run in self.runs().values() if run.id not in identifiers])
 
     def _save_runs(self, runs: Collection[PlannedRun]) -> None:
         ordered = sorted(runs, key=lambda run: run.variant.position if run.variant else math.inf)
@@ -195,7 +223,10 @@ class SweepFolder:
             path.unlink(missing_ok=True)
 
     def submissions(self) -> list[Submission]:
-        """Return all submissions, oldest first. A line truncated by a crash is skipped."""
+        """Return all submissions, oldest first. Those from before a move or a copy have no jobs here.
+
+        A line truncated by a crash is skipped.
+        """
         try:
             lines = (self.metadata / SUBMISSIONS_FILE).read_text(encoding="utf-8").splitlines()
         except OSError:
@@ -204,23 +235,32 @@ class SweepFolder:
         for line in lines:
             with contextlib.suppress(ValueError, TypeError, KeyError):
                 values: dict[str, Any] = json.loads(line)
-                found.append(Submission(values["time"], values["cluster"], values["jobs"], values.get("origin", {})))
-        return found
+                origin, sweep_dir = values.get("origin", {}), values.get("sweep_dir", "")
+                found.append(Submission(values["time"], values["cluster"], values["jobs"], origin, sweep_dir))
+        if unplaced := [submission for submission in found if not submission.sweep_dir]:
+            sweep_dir = find_submitted_sweep_dir(self.logs, unplaced) or str(self.path.absolute())
+            found = [each if each.sweep_dir else replace(each, sweep_dir=sweep_dir) for each in found]
+        elsewhere = {path for path in {submission.sweep_dir for submission in found} if not self.is_at(path)}
+        return [replace(each, jobs={}) if each.sweep_dir in elsewhere else each for each in found]
 
     def append_submission(self, submission: Submission) -> None:
         """Append a submission to the log, and sync it to disk."""
-        append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(asdict(submission)))
+        placed = replace(submission, sweep_dir=str(self.path.absolute()))
+        append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(asdict(placed)))
 
 
 def _read_entry(identifier: str, entry: dict[str, Any]) -> PlannedRun:
     variant = Variant(**entry["variant"]) if "variant" in entry else None
-    return PlannedRun(identifier, entry["label"], Resources(**entry["resources"]), variant)
+    is_obsolete = entry.get("obsolete", variant is not None and variant.stage == "replaced")
+    return PlannedRun(identifier, entry["label"], Resources(**entry["resources"]), variant, is_obsolete)
 
 
 def _write_entry(run: PlannedRun) -> dict[str, Any]:
-    entry = {"label": run.label, "resources": vars(run.resources)}
+    entry: dict[str, Any] = {"label": run.label, "resources": vars(run.resources)}
     if run.variant:
         entry["variant"] = run.variant.to_dict()
+    if run.obsolete:
+        entry["obsolete"] = True
     return entry
 
 

@@ -4,7 +4,7 @@ import difflib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Self
@@ -13,6 +13,7 @@ from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings, single_rank_warnings
 from structlearn.hpc.config.data_files.copies import are_copies
+from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
 from structlearn.hpc.config.identity import run_identity
@@ -69,6 +70,11 @@ class SweepRun:
     def identity(self) -> dict[str, Any]:
         """Return the identity of its configuration."""
         return run_identity(self.config)
+
+    def dotted_values(self) -> dict[str, Any]:
+        """Return the values of its configuration, and over them the user's."""
+        typed = {key: value for key, value in flatten_keys(self.values).items() if value is not None}
+        return flatten_keys(asdict(self.config), into_lists=True) | flatten_keys(asdict(self.config)) | typed
 
     def code_names(self) -> tuple[str, ...]:
         """Return the modules and files that its configuration names."""

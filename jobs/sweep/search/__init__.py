@@ -1,8 +1,10 @@
-"""``sweep.sampler: tpe``: a search that draws its settings as runs end, from the results so far.
+"""The searches: they choose a sweep's runs by the results of its other runs. Only the plan (``plan.py``) calls them.
 
-tpe.py          the next setting, from Optuna
-objective.py    the score that is optimized, and the results of runs
-state.py        ``sweep/search.json``
-drawing.py      what a job does between two runs: draw settings, and create their runs
-planning.py     what ``submit`` does: check the sweep file, and begin or continue the search
+interface.py    what the plan asks of a search
+stored.py       the search of a sweep's folder
+revision.py     what a submitted file does to the folder's searches
+results.py      the one reader of results, and the choice of the score
+halving/        successive halving
+tpe/            ``sweep.sampler: tpe``, with or without halving
+tuning/         the variants' ``tune``
 """

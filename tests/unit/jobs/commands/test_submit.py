@@ -21,7 +21,8 @@ from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.logs import print_logs
 from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.status import print_status
-from structlearn.jobs.commands.submit import submit_runs, submit_sweep
+from structlearn.jobs.commands.submit import submit_sweep
+from structlearn.jobs.commands.submit_jobs import submit_runs
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt, read_attempts
 from structlearn.jobs.sweep.resources import Resources, group_by_resources
 from structlearn.jobs.sweep.sweep_folder import SUBMISSIONS_FILE, Submission, SweepFolder

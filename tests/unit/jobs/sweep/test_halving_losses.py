@@ -17,7 +17,7 @@ from structlearn.jobs.commands import status_summary
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep import expansion
 from structlearn.jobs.sweep.halving_rule import losses_differ
-from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 

@@ -5,7 +5,8 @@ import random
 
 import pytest
 
-from structlearn.jobs.sweep.halving_rule import Halving, Trial, apply_halving_rule
+from structlearn.jobs.sweep.halving_rule import Halving
+from structlearn.jobs.sweep.search.halving.promotion import Trial, apply_halving_rule
 
 THIRDS = Halving()
 

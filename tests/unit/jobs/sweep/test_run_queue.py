@@ -27,10 +27,10 @@ from structlearn.jobs.sweep.attempts import (
     needs_manual_retry,
     read_attempts,
 )
-from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_queue import RunQueue
 from structlearn.jobs.sweep.run_states import count_states, newest_jobs
+from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 RATES = [0.9, 0.8, 0.7, 0.6, 0.5, 0.4, 0.3, 0.2, 0.1]
@@ -187,9 +187,9 @@ def test_runs_that_the_file_no_longer_has_neither_compete_nor_go_on(lab, capsys,
         cancel_sweep(lab.folder.path, [])
     lab.send(rates=RATES[3:6])
     assert "3 earlier runs" in capsys.readouterr().err
-    assert lab.finish() == [1, 1, 0 if cancelled else 1, 9, 1, 1]
+    assert lab.finish() == [1, 1, 9, 1, 1]  # the third had not begun
     retry_runs(lab.folder.path, None, failed=False)
-    assert lab.finish() == [1, 1, 1, 9, 1, 1]
+    assert not lab.jobs
     lab.send(rates=RATES[:6])
     assert lab.finish() == [9, 3, 1, 9, 1, 1]
 

@@ -10,12 +10,13 @@ import structlearn
 from structlearn.hpc.script.protocol import ScriptLog
 from structlearn.hpc.script.script_record import ScriptRecord
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
-from structlearn.jobs.sweep.halving_rule import Halving, Trial
-from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.search.objective import Objective
-from structlearn.jobs.sweep.search.state import SearchState
-from structlearn.jobs.sweep.search.tpe import Result
+from structlearn.jobs.sweep.search.halving.promotion import Trial
+from structlearn.jobs.sweep.search.halving.state import HalvingState
+from structlearn.jobs.sweep.search.results import Objective
+from structlearn.jobs.sweep.search.tpe.sampler import Result
+from structlearn.jobs.sweep.search.tpe.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 

@@ -12,7 +12,8 @@ from structlearn.hpc.config.loading import load_config
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.halving_rule import Halving, Trial, apply_halving_rule
+from structlearn.jobs.sweep.halving_rule import Halving
+from structlearn.jobs.sweep.search.halving.promotion import Trial, apply_halving_rule
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from structlearn.jobs.sweep.attempts import (
     Attempt,
     append_attempt,
 )
-from structlearn.jobs.sweep.search.state import SearchState
+from structlearn.jobs.sweep.search.tpe.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from tests.support.stepped_cluster import KilledError, SteppedCluster
 
@@ -119,7 +119,7 @@ def test_the_pool_keeps_its_size_with_seeds_and_regains_it_after_losing_a_job(
             lab.step(name)
     assert workers <= len(lab.jobs) <= 4
     assert next(lab.numbers) == 20, "a job was replaced although it was about to return"
-    monkeypatch.setattr("structlearn.jobs.sweep.search.drawing.RETURN_TIMEOUT_S", 0)
+    monkeypatch.setattr("structlearn.jobs.sweep.search.tpe.drawing.RETURN_TIMEOUT_S", 0)
     while not (between_runs := lab.jobs.keys() & lab.started - set(lab.busy.values())):
         lab.step()
     del lab.jobs[min(between_runs)]
@@ -289,7 +289,7 @@ def test_another_sampler_ends_the_search_until_it_is_submitted_again(lab) -> Non
     lab.run_until(12)
     rates = lab.rates
     lab.send(sampler="random", runs=10, halving={})
-    assert sum(lab.finish().values()) == 12
+    assert sum(lab.finish().values()) == 11  # the last drawn one had not begun
     lab.send(halving={})
     assert sum(lab.finish().values()) == 16
     assert lab.rates[:12] == rates
@@ -337,7 +337,7 @@ def test_a_search_that_cannot_work_is_refused(lab, overrides, sweep, says) -> No
 
 
 def test_without_optuna_submit_says_what_to_install(lab, monkeypatch) -> None:
-    monkeypatch.setattr("structlearn.jobs.sweep.search.tpe.find_spec", lambda _: None)
+    monkeypatch.setattr("structlearn.jobs.sweep.search.tpe.sampler.find_spec", lambda _: None)
     with pytest.raises(ConfigError, match=r"pip install 'structlearn\[optuna\]'"):
         lab.send()
 

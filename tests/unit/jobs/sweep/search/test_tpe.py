@@ -6,8 +6,14 @@ import statistics
 import pytest
 
 from structlearn.jobs.sweep.random_search import sample_settings
-from structlearn.jobs.sweep.search.objective import mean_result
-from structlearn.jobs.sweep.search.tpe import STARTUP_SETTINGS, Result, build_setting, find_parameters, suggest_setting
+from structlearn.jobs.sweep.search.results import mean_result
+from structlearn.jobs.sweep.search.tpe.sampler import (
+    STARTUP_SETTINGS,
+    Result,
+    build_setting,
+    find_parameters,
+    suggest_setting,
+)
 
 NESTED = {
     "optimizer": {

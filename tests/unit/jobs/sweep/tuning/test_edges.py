@@ -2,8 +2,8 @@
 
 import pytest
 
-from structlearn.jobs.sweep.tuning.cell import Cell, Trial
-from structlearn.jobs.sweep.tuning.edges import describe_edges
+from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial
+from structlearn.jobs.sweep.search.tuning.edges import describe_edges
 
 
 def advice(space, winner, tried=None, is_valid=lambda *_: True):

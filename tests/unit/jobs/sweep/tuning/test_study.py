@@ -20,9 +20,9 @@ from structlearn.jobs.commands.rehearse import rehearse_sweep
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.attempts import CONFIG_ERROR_CODE, Attempt, append_attempt
 from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.search.tuning import winners
+from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.tuning import winners
-from structlearn.jobs.sweep.tuning.state import Study
 from tests.support.stepped_cluster import KilledError, SteppedCluster
 
 RATES = [0.01, 0.1, 1]
@@ -176,11 +176,14 @@ def test_the_unfinished_runs_of_a_replaced_winner_never_train(lab):
     assert (lab.runs(), lab.runs("replaced")) == (seeds_of(1), [])
 
 
-def test_the_cells_of_an_earlier_submission_still_get_their_winners(lab):
+def test_a_cell_that_the_file_no_longer_has_neither_trains_nor_is_advised(lab, capsys):
     lab.send(grid={"data.batch_size": [10, 100]}, name="old name")
     lab.send(grid={"data.batch_size": [100]})
-    lab.finish()
-    assert lab.runs() == [*seeds_of(0.1), *seeds_of(1)]
+    assert "3 earlier trial runs" in capsys.readouterr().err
+    assert lab.finish() == {"done": 5}
+    assert (lab.runs(), lab.starts.total()) == (seeds_of(1), 5)
+    assert "retry" not in lab.status(capsys)
+    assert collect_sweep(lab.folder.path, None, as_json=True) == 0
 
 
 @pytest.mark.parametrize("added_later", [False, True])
@@ -223,7 +226,7 @@ def test_a_record_that_cannot_be_read_for_a_while_decides_nothing(lab, monkeypat
 
     lab.send()
     with monkeypatch.context() as patch:
-        patch.setattr("structlearn.jobs.sweep.search.objective.open_unlocked", fail)
+        patch.setattr("structlearn.jobs.sweep.search.results.open_unlocked", fail)
         lab.finish()
     lab.retry()
     lab.finish()
@@ -248,7 +251,8 @@ def test_cancelling_the_sweep_chooses_no_winner_from_a_part_of_the_trials(lab):
     while "job0" in lab.jobs:
         lab.step()
     cancel_sweep(lab.folder.path, [])
-    assert not winners.advance_study(Study.read(lab.folder))
+    lab.retry(failed=True)
+    assert not Study.read(lab.folder).cells[0].decided
     lab.retry()
     lab.finish()
     assert lab.runs() == seeds_of(0.1)
@@ -331,8 +335,9 @@ class ScriptLab(Lab):
         Path(script).write_text(str(best))
         sweep = {"seeds": 1, "variants": {script: {"tune": {"optimizer.lr": RATES}}}}
         values = {"run_dir": "runs", "command": f"sh {script} {{optimizer}} {{seed}}", "optimizer": {"lr": 1}}
-        self.file.write_text(json.dumps(values | {"sweep": sweep}))
-        assert submit_sweep(self.file, [], "slurm", dry_run=False, as_json=False, outdated=outdated) == 0
+        file = Path(script).with_suffix(".yaml")
+        file.write_text(json.dumps(values | {"sweep": sweep}))
+        assert submit_sweep(file, [], "slurm", dry_run=False, as_json=False, outdated=outdated) == 0
 
     def final_versions(self):
         finals = [run for cell in Study.read(self.folder).cells for run in cell.final]

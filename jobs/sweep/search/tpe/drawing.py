@@ -14,10 +14,11 @@ from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.expansion import ExpandedSweep, expand_sweep
-from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_states import newest_jobs
-from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
-from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
+from structlearn.jobs.sweep.search.halving.state import HalvingState
+from structlearn.jobs.sweep.search.results import Result
+from structlearn.jobs.sweep.search.tpe.sampler import suggest_setting
+from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.submitted_code import creating_runs
 
 RETURN_TIMEOUT_S: Final = 120.0
@@ -87,7 +88,7 @@ def advance_search(
                 unwritten = expand_settings(search, [search.settings[-1].values])
             created += _create_runs(search, unwritten, halving, give_code)
         _read_results(search, halving, ended)
-        while search.undrawn and not search.folder.halted_file.exists():
+        while search.undrawn and not search.folder.is_halted:
             runs = open_runs(search, halving)
             expected = len(search.unreported) if any(runs.values()) else 0  # these jobs draw for themselves
             if len(runs) + expected >= search.workers or (created and stopping()):
@@ -138,4 +139,4 @@ def runs_needing_workers(search: SearchState, halving: HalvingState | None) -> l
     waiting = [run for run, waits in runs.items() if waits]
     busy = len(runs) - len(waiting)
     room = max(search.workers - busy - len(search.unreported), 0 if busy else 1)
-    return [] if search.folder.halted_file.exists() else waiting[:room]
+    return [] if search.folder.is_halted else waiting[:room]

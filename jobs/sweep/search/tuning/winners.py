@@ -3,24 +3,23 @@
 A winner's runs are created before its cell is saved as decided. If a job dies in between, the next one repeats that.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import Final
+from pathlib import Path
 
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.attempts import CANCELLED, allow_restart, append_mark
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.jobs.sweep.backlog import Backlog
 from structlearn.jobs.sweep.combinations import Combination, final_combinations
 from structlearn.jobs.sweep.expansion import SweepSource, build_run
+from structlearn.jobs.sweep.restarts import prepare_restart, stop_obsolete_runs
 from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.search.tuning.cell import Cell
+from structlearn.jobs.sweep.search.tuning.edges import describe_edges
+from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.submitted_code import creating_runs
 from structlearn.jobs.sweep.sweep_folder import PlannedRun
-from structlearn.jobs.sweep.tuning.cell import Cell
-from structlearn.jobs.sweep.tuning.edges import describe_edges
-from structlearn.jobs.sweep.tuning.state import Study
-
-_OTHER_CELLS: Final = 20
-"""Number of undecided cells that a job checks beside its own, in case their last job has died after its trial."""
 
 
 class WinnerChooser:
@@ -46,7 +45,7 @@ class WinnerChooser:
             trial = cell.trials[winner]
             is_valid = partial(self._is_valid, self._combinations[trial.combination], cell.defaults_version)
             cell.edges = list(describe_edges(cell, trial, is_valid))
-        # Like any setting, a winner keeps the seeds that an earlier file gave it.
+        # A winner keeps the seeds that `submit` has left it, such as those that `--only` does not name.
         earlier = [run for run in cell.final if run not in self._untuned] if winner == cell.winner else []
         cell.final = list(dict.fromkeys([*earlier, *(run.id for run in runs)]))
         cell.winner, cell.decided, cell.error = winner, True, ""
@@ -67,6 +66,8 @@ class WinnerChooser:
         runs = []
         renamed = combination._replace(label=listed.label, variant=listed.variant)  # perhaps by a later file
         for final in final_combinations(renamed, self._source.file.sweep):
+            if cell.only_seeds is not None and final.chosen["seed"] not in cell.only_seeds:
+                continue
             run = build(final, salt=salt)
             if run.id in self._untuned:  # a variant has the winner's values fixed, and a run can be in only one row
                 run = build(final, salt=name)
@@ -81,87 +82,47 @@ class WinnerChooser:
         return True
 
 
-def advance_study(study: Study, ended: str | None = None) -> bool:
-    """Read new results, create the runs of new winners, and save. Return whether a cell was decided.
+def decide_cells(study: Study, cells: Sequence[Cell], backlog: Backlog) -> None:
+    """Decide the cells whose trials have ended, create the runs of their winners, and let these wait for jobs.
 
-    `ended` is the last run of the calling job; None for a command, which reads all unfinished trials.
-    If a winner's runs cannot be created, the job continues with its other runs, and `status` shows the error.
+    If a winner's runs cannot be created, the caller continues with its other work, and `status` shows the error.
     """
-    _read_results(study, ended)
-    due = [] if study.folder.halted_file.exists() else [cell for cell in study.cells if cell.is_due]
-    had_winners = any(cell.final for cell in due)
-    for file in {cell.file for cell in due}:
-        _decide_cells(study, file, [cell for cell in due if cell.file == file])
-    if had_winners:
-        replace_earlier_winners(study)
-    study.save()
-    return any(cell.decided for cell in due)
+    due = [] if study.folder.is_halted else [cell for cell in cells if cell.is_due]
+    for file in dict.fromkeys(cell.file for cell in due):
+        _decide_cells_of_file(study, file, [cell for cell in due if cell.file == file], backlog)
 
 
-def _read_results(study: Study, ended: str | None) -> None:
-    """Update the trials. A job reads its own, and of the others only as many as it takes to find one that is open."""
-    touched = study.undecided[:_OTHER_CELLS]
-    for cell in study.cells:
-        for trial in cell.trials:
-            if ended is None and not trial.is_finished:
-                cell.read_trial(trial, study.folder)
-            elif ended in trial.runs:
-                cell.read_trial(trial, study.folder)
-                touched.append(cell)
-    for cell in touched:
-        for trial in cell.trials:
-            if not trial.is_finished:
-                cell.read_trial(trial, study.folder)
-            if trial.state == "open":
-                break
-
-
-def _decide_cells(study: Study, file: int, cells: list[Cell]) -> None:
-    """Decide some cells of one sweep file, and create the runs of their winners."""
+def _decide_cells_of_file(study: Study, file: int, cells: list[Cell], backlog: Backlog) -> None:
     folder, stored = study.folder, study.files[file]
-    planned, submissions, runs = folder.runs(), len(folder.submissions()), []
+    planned, runs, waiting, replaced = folder.runs(), [], [], []
     with stored.in_directory():
         chooser = None
         for cell in cells:
-            earlier = set(cell.final)
+            earlier = replace(cell)
             try:
                 best = cell.trials[cell.best_trial(folder) or 0]  # trials may name different modules
                 with creating_runs(folder, like=best.runs[0]) as give_code:
                     chooser = chooser or WinnerChooser(study, stored.parse(folder.path), planned)
                     finals = chooser.decide(cell)
-            except ConfigError as error:
-                cell.error = error.problems[0]
+                added = [run for run in finals if run.id not in earlier.final]
+                give_code(run.id for run in added)
+                waiting += [run.id for run in added if _prepare_run(run, folder.run_dir(run.id))]
+            except (RunError, OSError) as error:  # a full disk, say
+                cell.winner, cell.final, cell.edges, cell.decided = earlier.winner, earlier.final, earlier.edges, False
+                cell.error = error.problems[0] if isinstance(error, ConfigError) else str(error)
                 continue
-            give_code(run.id for run in finals if run.id not in earlier)
-            for run in finals:
-                run_dir = folder.run_dir(run.id)
-                if run.id in earlier or read_status(run_dir).get("state") == "done":
-                    continue
-                run.freeze()
-                allow_restart(run_dir)
-                study.created[run.id] = submissions
             runs += finals
-    folder.add_runs(runs)
+            replaced += [run for run in earlier.final if run not in cell.final and run not in study.untuned]
+    folder.add_runs(runs, replaced=replaced)
+    stop_obsolete_runs(folder, replaced)
+    backlog.discard(replaced)
+    backlog.add(waiting)
 
 
-def find_replaced_runs(study: Study) -> list[PlannedRun]:
-    """Return the runs of tuned variants that tables would show, although they are not those of a present winner."""
-    tuned = {cell.variant for cell in study.cells}
-    present = {run for cell in study.cells for run in cell.final}
-    return [
-        run
-        for run in study.folder.runs().values()
-        if run.variant and run.variant.name in tuned and run.variant.stage in {"", "final"} and run.id not in present
-    ]
-
-
-def replace_earlier_winners(study: Study) -> None:
-    """Take such runs out of the tables. Unfinished ones are cancelled and unlisted, so that `retry` skips them."""
-    folder, replaced = study.folder, [run.id for run in find_replaced_runs(study)]
-    if not replaced:
-        return
-    unfinished = {run for run in replaced if read_status(folder.run_dir(run)).get("state") != "done"}
-    for run in unfinished:
-        if folder.run_dir(run).is_dir():
-            append_mark(folder.run_dir(run), CANCELLED)
-    folder.replace_runs(replaced, unlisted=unfinished)
+def _prepare_run(run: Run, run_dir: Path) -> bool:
+    """Create the folder of a winner's run, and return whether it has to train. That winner may have won before."""
+    if read_status(run_dir).get("state") == "done":
+        return False
+    run.freeze()
+    prepare_restart(run_dir)
+    return True

@@ -1,17 +1,14 @@
 """A cell of a study: its trials, their results, and the rule by which one of them wins."""
 
+import json
 import math
-import re
 import statistics
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from structlearn.arguments.score_names import mode_by_name
-from structlearn.hpc.run_folder import read_status
-from structlearn.jobs.sweep.attempts import is_cancelled, needs_manual_retry, read_attempts
-from structlearn.jobs.sweep.search.objective import Objective
+from structlearn.jobs.sweep.search.results import Objective, find_validation_score, read_progress
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 TrialState = Literal["open", "failed", "cancelled", "diverged", "done"]
@@ -58,7 +55,7 @@ class Cell:
         point: the values of the keys that tell the variant's cells apart.
         space: the variant's `tune`.
         trials: each has its `values`, the ids of its `runs`, their mean `score`, and a `state`, which is `open`,
-            `failed`, `cancelled`, `diverged` or `done`.
+            `failed`, `cancelled` (by a run's id), `diverged` or `done`.
         objective: the score by which trials are compared; for a script without a monitor, empty until one has ended.
         mode: `min` or `max`; empty until it is known.
         has_one_loss: whether the trials' validation losses can be compared, to break ties.
@@ -70,6 +67,8 @@ class Cell:
         error: why the winner's runs could not be created.
         file: the position of its sweep file among the study's.
         defaults_version: the set of defaults of its trials; 0 for a script.
+        only_seeds: the seeds to which `submit --only` has limited the winner's runs; null: all.
+        sweep_file: the path of the file that it comes from, relative to the directory of the submission.
     """
 
     variant: str
@@ -88,11 +87,23 @@ class Cell:
     error: str = ""
     file: int = 0
     defaults_version: int = 0
+    only_seeds: list[int | None] | None = None
+    sweep_file: str = ""
+
+    @property
+    def key(self) -> str:
+        """What tells it from the study's other cells."""
+        return cell_key(self.variant, self.point)
 
     @property
     def trial_runs(self) -> list[str]:
         """The ids of the runs of all trials."""
         return [run for trial in self.trials for run in trial.runs]
+
+    @property
+    def runs(self) -> list[str]:
+        """The ids of all its runs."""
+        return [*self.trial_runs, *self.final]
 
     @property
     def runs_to_come(self) -> int:
@@ -126,14 +137,14 @@ class Cell:
         return min(tied, key=lambda index: _mean_loss(self.trials[index], folder))
 
     def _read_run(self, run_dir: Path) -> tuple[TrialState, float]:
-        status = read_status(run_dir)
-        if status.get("state") != "done":
-            attempts = read_attempts(run_dir)
-            if is_cancelled(attempts):
-                return "cancelled", math.nan
-            return "failed" if needs_manual_retry(attempts) else "open", math.nan
+        progress, status = read_progress(run_dir)
+        if progress == "given up":
+            return "cancelled", math.nan
+        if progress != "done":
+            return "failed" if progress == "failed" else "open", math.nan
         if not self.objective:
-            self.objective, self.mode = _validation_score(status.get("logged", {}))
+            found = find_validation_score(status.get("logged", {}))
+            self.objective, self.mode = found.name, found.mode
         if not self.objective:
             return "diverged", math.nan
         objective = Objective(self.objective, self.mode)
@@ -152,18 +163,6 @@ def _mean_loss(trial: Trial, folder: SweepFolder) -> float:
     return statistics.fmean(math.inf if loss is None else loss for loss in losses)
 
 
-def is_test_score(name: str) -> bool:
-    """Return whether a name, such as `test/acc` or `bestTestLoss`, says that it is measured on the test set."""
-    return re.search(r"(?<![A-Za-z])(test|TEST)|Test", name) is not None
-
-
-def _validation_score(logged: Mapping[str, Any]) -> tuple[str, str]:
-    """Return the name and direction of a validation score that a script has logged; both empty if there is none."""
-    from structlearn.hpc.script.script_record import implied_answer  # loads h5py
-
-    names = [name for name in logged if implied_answer(name) == "best" and not is_test_score(name)]
-    for mode in ("max", "min"):
-        for name in names:
-            if mode_by_name(name) == mode:
-                return name, mode
-    return "", ""
+def cell_key(variant: str, point: object) -> str:
+    """Return a text that is equal for equal points, also after they were stored."""
+    return json.dumps(json.loads(json.dumps([variant, point])), sort_keys=True)

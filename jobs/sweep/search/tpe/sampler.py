@@ -12,10 +12,11 @@ import hashlib
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.random_search import iter_draws, parse_distribution, round_draw
+from structlearn.jobs.sweep.search.results import Result
 
 if TYPE_CHECKING:
     import optuna
@@ -102,21 +103,6 @@ def _match_choice(options: list[Any], value: Any, path: str) -> dict[Parameter, 
 
 def _child_path(path: str, key: Any) -> str:
     return f"{path}/{key}"
-
-
-class Result(NamedTuple):
-    """What is known about a run, or about all runs of a setting.
-
-    Attributes:
-        state: "open": it has no score yet. "paused": it is at a rung. "done". "failed": it has failed for good,
-            diverged, or recorded no score. "cancelled": it says nothing about its setting.
-        epoch: the number of epochs trained.
-        score: the objective if it is paused or done, negated if higher values are better.
-    """
-
-    state: Literal["open", "paused", "done", "failed", "cancelled"] = "open"
-    epoch: int = 0
-    score: float | None = None
 
 
 History = Sequence[tuple[Mapping[str, Any], Result]]

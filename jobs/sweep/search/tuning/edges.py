@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 from structlearn.jobs.sweep.random_search import parse_distribution
-from structlearn.jobs.sweep.tuning.cell import Cell, Trial
+from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial
 
 EDGE_FRACTION: Final = 0.1
 """The part of a distribution's range, at each end, that counts as its edge."""

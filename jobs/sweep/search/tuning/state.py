@@ -6,16 +6,15 @@
 A cell has:
 """
 
-import itertools
 import json
 from dataclasses import dataclass, field
 from typing import Any
 
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial
 from structlearn.jobs.sweep.stored_file import StoredFile, decode_object, encode_values
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.tuning.cell import Cell, Trial
 
 
 @dataclass
@@ -24,10 +23,10 @@ class Study:
 
     Attributes:
         folder: the sweep's folder, as an absolute path.
-        cells: those of the last sweep file, and those of earlier files that it does not replace.
+        cells: those of the last sweep file, and the finished ones of the variants that it no longer has.
         files: the sweep files of these cells.
         untuned: the ids of the runs of the variants without `tune`.
-        created: the runs of winners that needed a job when they were created, with the number of submissions by then.
+        created: the runs that waited for a job in version 0.3, which had no backlog yet.
     """
 
     folder: SweepFolder
@@ -76,14 +75,3 @@ class Study:
     def incomplete(self) -> list[Cell]:
         """The undecided cells, and those in which no trial has a score."""
         return [cell for cell in self.cells if not cell.decided or cell.winner is None]
-
-    def waiting_runs(self) -> list[str]:
-        """Return the runs of winners that have not been given to a job, unless the sweep is cancelled."""
-        if not self.created or self.folder.halted_file.exists():
-            return []
-        waiting = dict(self.created)
-        for number, submission in enumerate(self.folder.submissions()):
-            for run in itertools.chain(*submission.jobs.values()):
-                if run in waiting and number >= waiting[run]:
-                    del waiting[run]
-        return [run for cell in self.cells for run in cell.final if run in waiting]

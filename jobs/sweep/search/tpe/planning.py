@@ -13,13 +13,13 @@ from structlearn.jobs.sweep.expansion import (
     ExpandedSweep,
     SweepSource,
 )
-from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.random_search import iter_draws, sample_settings
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.search.drawing import draw_setting, expand_settings
-from structlearn.jobs.sweep.search.objective import Objective, choose_objective
-from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
-from structlearn.jobs.sweep.search.tpe import STARTUP_SETTINGS, Result, check_optuna_installed, find_parameters
+from structlearn.jobs.sweep.search.halving.state import HalvingState
+from structlearn.jobs.sweep.search.results import Objective, Result, choose_objective
+from structlearn.jobs.sweep.search.tpe.drawing import draw_setting, expand_settings
+from structlearn.jobs.sweep.search.tpe.sampler import STARTUP_SETTINGS, check_optuna_installed, find_parameters
+from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.stored_file import StoredFile
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.sweep_section import MAX_SEARCH_RUNS

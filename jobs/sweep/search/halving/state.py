@@ -6,32 +6,22 @@ decision reads one file instead of thousands. Scores that a killed job did not c
 
 import hashlib
 import json
-import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from pathlib import Path
 from typing import Any, Final
 
 from structlearn._compat.run_states import has_outdated_result
-from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
-from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.attempts import needs_manual_retry, read_attempts
-from structlearn.jobs.sweep.halving_rule import (
-    Halving,
-    HalvingDecision,
-    Score,
-    Trial,
-    apply_halving_rule,
-    check_trial_count,
-)
+from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.restarts import PAUSED_RECORD_LOST, is_paused_without_record
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.script_results import script_answer
+from structlearn.jobs.sweep.search.halving.promotion import HalvingDecision, Trial, apply_halving_rule
+from structlearn.jobs.sweep.search.results import read_epoch_scores, read_progress
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 _UNLIMITED_EPOCHS: Final = 2**31
@@ -109,16 +99,12 @@ class HalvingState:
     def refresh_trial(self, trial: Trial) -> None:
         """Update a trial from its run folder. Its job releases it if it is at its rung, done, failed or cancelled."""
         run_dir = self.folder.run_dir(trial.id)
-        status = read_status(run_dir)
-        done, paused = status.get("state") == "done", paused_epoch(status)
-        trial.done, trial.out = (
-            done,
-            not done and (needs_manual_retry(read_attempts(run_dir)) or not (run_dir / CONFIG_FILE).exists()),
-        )
+        progress, status = read_progress(run_dir)
+        done, paused = progress == "done", paused_epoch(status)
+        trial.done, trial.out = done, progress in {"failed", "given up", "interrupted"}
         if done or trial.out or paused >= trial.until:
-            read = _read_script_scores if self.rule.mode else _read_scores
-            scores, selected_epoch, trial.incomparable, trial.minimized = read(
-                run_dir / RECORD_FILE, trial.loss_column, self.rule
+            scores, selected_epoch, trial.incomparable, trial.minimized = read_epoch_scores(
+                run_dir, trial.loss_column, self.rule
             )
             trial.until, trial.epoch = 0, int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
             trial.unread = bool(trial.epoch) and not scores
@@ -143,7 +129,7 @@ class HalvingState:
     def refresh_and_decide(self, states: Sequence[RunStatus]) -> HalvingDecision:
         """Refresh the trials and apply the rule. If the whole sweep is cancelled, its runs keep their ranking."""
         self.refresh_changed(states)
-        back = {state.id for state in states if state.cancelled} if self.folder.halted_file.exists() else set()
+        back = {state.id for state in states if state.cancelled} if self.folder.is_halted else set()
         trials = (replace(run, out=False) if run.id in back else run for run in self.trials.values())
         return apply_halving_rule(self.rule, trials, growing=self.growing)
 
@@ -152,12 +138,14 @@ class HalvingState:
 
         A promoted run that the next free job will take is pending, and has no job.
         """
-        due, live = self.refresh_and_decide(states).due, live and not self.folder.halted_file.exists()
+        due, live = self.refresh_and_decide(states).due, live and not self.folder.is_halted
 
         def refined(state: RunStatus) -> RunStatus:
             trial = self.trials.get(state.id)
             if trial is None or trial.until or trial.out or trial.done or not trial.scores or state.kind == "running":
                 return state
+            if state.id not in due and is_paused_without_record(self.folder.run_dir(state.id)):
+                return replace(state, kind="lost", error=PAUSED_RECORD_LOST)
             if state.id not in due:
                 return replace(state, kind="paused", error="")
             return replace(state, kind="pending" if live else "stopped", job="")
@@ -173,9 +161,16 @@ class HalvingState:
             promote: also return other promoted runs that no job has taken.
         """
         self.refresh_changed(states)
+        wanted = dict.fromkeys(wanted)
+        active = {state.id for state in states if state.is_active}
+        for trial in self.trials.values():
+            if trial.aside and trial.id not in active and trial.id not in wanted:  # nothing will train it to its rung
+                trial.until = 0
         for run in self.trials.keys() & wanted:
             trial = self.trials[run]
             trial.out = False
+            if trial.unread:  # it trains again if it has lost its record, and else its job reads the scores
+                trial.epoch, trial.scores, trial.unread = 0, [], False
             if trial.aside and not trial.scores:
                 trial.until = self.rule.from_epochs
         idle = {state.id for state in states if promote and state.kind != "running"}
@@ -196,6 +191,7 @@ def plan_halving(
     *,
     growing: bool = False,
     restarted: Collection[str] = (),
+    is_partial: bool = False,
 ) -> tuple[HalvingState | None, list[str]]:
     """Return the halving state after a submission (None if no run is under halving), and the runs that need a job.
 
@@ -208,6 +204,7 @@ def plan_halving(
         loss_columns: the loss by which each run is compared, if their losses differ.
         growing: whether a search will add more runs.
         restarted: the runs that start over, and so lose their scores.
+        is_partial: whether the folder's other runs go on competing.
     """
     halving, named = HalvingState.read(folder), {run.id for run in runs}
     if halving:
@@ -216,7 +213,10 @@ def plan_halving(
     if rule is not None:
         halving = halving or HalvingState(folder, rule)
         halving.growing = growing
+        competing = [run for run, trial in halving.trials.items() if is_partial and not trial.aside]
         halving.enroll(rule, runs, states, loss_columns)
+        for run in competing:
+            halving.trials[run].aside = False
         return halving, halving.claim_runs(states, missing)
     if halving is None or halving.trials.keys() <= named:
         return None, list(missing)
@@ -239,54 +239,3 @@ def resources_key(resources: Resources) -> str:
 
 def _short_hash(values: dict[str, Any]) -> str:
     return hashlib.blake2b(json.dumps(values, sort_keys=True).encode(), digest_size=6).hexdigest()
-
-
-def _read_scores(record: Path, loss_column: str, rule: Halving) -> tuple[dict[int, Score], int, bool, bool]:
-    """Return a record's scores by epoch, its selected epoch, and `Trial.incomparable` and `Trial.minimized`.
-
-    An unreadable record has no scores.
-    """
-    try:
-        with open_unlocked(record) as file:
-            table = file["epochs"]
-            epochs, valid_losses = (table[name][()].tolist() for name in ("epoch", "valid_loss"))
-            values, losses = (
-                table[name][()].tolist() if name in table else [math.nan] * len(epochs)
-                for name in (rule.column, loss_column)
-            )
-            name = rule.column.removeprefix("valid_")
-            mode = json.loads(file.attrs.get("metrics", "{}")).get(name) or mode_by_name(name)
-            selected_epoch = int(file.attrs.get("answer_epoch", max(epochs, default=0)))
-        rows = list(zip(epochs, values, valid_losses, losses, strict=True))
-    except (OSError, KeyError, ValueError, RuntimeError):
-        return {}, 0, False, False
-    scores: dict[int, Score] = dict.fromkeys(epochs)
-    lacking = False
-    for epoch, value, valid_loss, loss in rows:
-        if math.isfinite(valid_loss) and (math.isfinite(value) or rule.column == "valid_accuracy"):
-            scores[epoch] = [value if math.isfinite(value) else 0.0, math.inf if math.isnan(loss) else loss]
-            lacking |= math.isnan(loss) and (rule.metric == "valid_loss" or math.isnan(value))
-    return scores, selected_epoch, lacking, mode == "min"
-
-
-def _read_script_scores(record: Path, loss_column: str, rule: Halving) -> tuple[dict[int, Score], int, bool, bool]:
-    """Return the same for a script, which may log no loss. A rung that it has skipped gets the next epoch's score."""
-    from structlearn.hpc.script.script_record import dataset_name
-
-    try:
-        with open_unlocked(record) as file:
-            names = ("epoch", dataset_name(rule.column), loss_column)
-            rows = list(zip(*(file["epochs"][name][()].tolist() for name in names), strict=True))
-            selected_epoch = int(file.attrs["answer_epoch"])
-    except (OSError, KeyError, ValueError, RuntimeError):
-        return {}, 0, False, rule.mode == "min"
-    scores: dict[int, Score] = {
-        epoch: [value, loss if math.isfinite(loss) else 0.0] if math.isfinite(value) else None
-        for epoch, value, loss in rows
-    }
-    if scores.get(selected_epoch) and script_answer(record.parent, rule.column) == "best":
-        values = {epoch: score[0] for epoch, score in scores.items() if score}
-        selected_epoch = (min if rule.mode == "min" else max)(values, key=values.__getitem__)
-    for rung in rule.rungs(max(scores, default=0)):
-        scores[rung] = scores[min(epoch for epoch in scores if epoch >= rung)]
-    return scores, selected_epoch, False, rule.mode == "min"

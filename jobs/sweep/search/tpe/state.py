@@ -5,16 +5,17 @@ It is modified under the sweep's lock, and replaced atomically. Results are cach
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from structlearn._compat.run_states import upgrade_search_results
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.halving_rule import Trial
-from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.search.objective import Objective, mean_result
-from structlearn.jobs.sweep.search.tpe import History, Result
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.search.halving.promotion import Trial
+from structlearn.jobs.sweep.search.interface import Room
+from structlearn.jobs.sweep.search.results import Objective, Result, mean_result
+from structlearn.jobs.sweep.search.tpe.sampler import History
 from structlearn.jobs.sweep.stored_file import StoredFile, decode_object, encode_values
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
@@ -127,6 +128,10 @@ class SearchState:
         """The number of settings whose runs do not exist yet."""
         return self.undrawn + self.unwritten
 
+    def fit_workers(self, room: Room) -> None:
+        """Size the pool of jobs: as many as the search wants, and the cluster has room for."""
+        self.workers = max(1, min(self.concurrent_runs, room(Resources(**self.file["resources"]))))
+
     def describe(self) -> dict[str, Any]:
         """Return the search's progress as plain values, for ``--json``."""
         return {
@@ -153,14 +158,6 @@ class SearchState:
     def history(self) -> History:
         """Return the settings that count, with their results."""
         return [(setting.values, self.result_of(setting)) for setting in self.settings if setting.runs]
-
-
-def mark_waiting_runs(folder: SweepFolder, states: list[RunStatus], *, live: bool) -> list[RunStatus]:
-    """Return the states with the runs that jobs have added as pending if one will take them. `live`: there is one."""
-    if not live or not folder.jobs_add_runs or folder.halted_file.exists():
-        return states
-    waiting = {state.id for state in states if state.kind == "new" and not (state.job or state.cancelled)}
-    return [replace(state, kind="pending") if state.id in waiting else state for state in states]
 
 
 def end_search(folder: SweepFolder) -> None:

@@ -1,0 +1,122 @@
+"""Give runs to a cluster, and log their jobs. ``submit``, ``retry`` and the jobs themselves share this."""
+
+import contextlib
+import itertools
+import shlex
+import time
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+
+from structlearn.hpc.runtime.console import format_count, print_notice
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, runs_per_job
+from structlearn.jobs.clusters.slurm import array_sizes
+from structlearn.jobs.clusters.slurm_cli import QueueFullError
+from structlearn.jobs.sweep.backlog import Backlog
+from structlearn.jobs.sweep.provenance import collect_provenance
+from structlearn.jobs.sweep.resources import Resources, group_by_resources
+from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+
+
+def send_jobs(
+    folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: ClusterName
+) -> Iterator[dict[str, list[str]]]:
+    """Submit runs, one array per set of resources. The caller must hold the sweep's lock.
+
+    Yields:
+        The runs of each job of an array, by the job's name, once that array is in the submission log.
+
+    Raises:
+        RunError: the cluster rejects an array.
+    """
+    for resources, group in group_by_resources(runs):
+        size = runs_per_job(resources, cluster)
+        packs = [group[start : start + size] for start in range(0, len(group), size)]
+        run_dirs = [[folder.run_dir(run).absolute() for run in pack] for pack in packs]
+        waiting, name = iter(packs), folder.path.absolute().name or "structlearn"
+        for names in BACKENDS[cluster].submit(run_dirs, resources, folder.logs.absolute(), name):
+            jobs = dict(zip(names, itertools.islice(waiting, len(names)), strict=True))
+            folder.append_submission(Submission(time.time(), cluster, jobs, collect_provenance()))
+            yield jobs
+
+
+def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: ClusterName) -> list[str]:
+    """Submit runs for the user; return the job names. The caller must hold the sweep's lock.
+
+    Raises:
+        RunError: the cluster rejects some. If its queue is full, they wait in the backlog.
+    """
+    submitted: list[str] = []
+    left = dict(runs)
+    try:
+        for jobs in send_jobs(folder, runs, cluster):
+            submitted += jobs
+            for run in itertools.chain(*jobs.values()):
+                del left[run]
+    except QueueFullError as error:
+        backlog = Backlog.read(folder)
+        backlog.add(left)
+        backlog.note_request()
+        backlog.save()
+        accepted = format_count(len(submitted), "job")
+        raise RunError(f"{error}: accepted {accepted}; {_queue_full_advice(folder, left)}") from None
+    except RunError as error:
+        accepted = format_count(len(submitted), "job")
+        before = f"; {accepted} already accepted: submit again for the rest" if submitted else ""
+        raise RunError(f"{error}{before}") from None
+    return submitted
+
+
+def _queue_full_advice(folder: SweepFolder, left: Collection[str]) -> str:
+    """Return advice about the runs that did not fit into SLURM's queue."""
+    name, states, planned = shlex.quote(str(folder.path)), query_run_states(folder), folder.runs()
+    jobs = {state.id: state.job for state in states if state.is_active and state.job}
+    failed = any(state.kind == "failed" for state in states if state.id in left)
+    again = f"structlearn retry {name} --cluster slurm{' --failed' if failed else ''}"
+    taken = ", which the sweep's jobs take as they become free" if jobs else ""
+    later = f"{format_count(len(left), 'run')} left{taken}. When jobs have ended, {again} submits more"
+    groups = group_by_resources([(run, planned[run].resources) for run in {*jobs, *left}])
+    sizes = [-(-len(group) // resources.side_by_side) for resources, group in groups]
+    room = len(set(jobs.values()))
+    if failed or room < len(sizes):
+        return f"{later}. With a larger resources.pack they need fewer jobs"
+    pack = next(pack for pack in itertools.count(1) if sum(-(-size // pack) for size in sizes) <= room)
+    return f"{later}. To queue all at once: structlearn cancel {name}, then submit with --resources.pack {pack}"
+
+
+def warn_of_several_arrays(
+    folder: SweepFolder, states: Sequence[RunStatus], runs: Sequence[tuple[str, Resources]], cluster: ClusterName
+) -> None:
+    """Say how many jobs can run at once, if the sweep's present arrays and those of `runs` exceed `parallel`."""
+    if cluster == "debug" or not runs:
+        return
+    active = {state.job: state.id for state in states if state.is_active and state.job}
+    planned = folder.runs() if active else {}
+    present = {job: planned[run].resources.parallel for job, run in active.items() if run in planned}
+    sizes = Counter((_array_of(job), parallel) for job, parallel in present.items())
+    arrays = [(size, parallel) for (_, parallel), size in sizes.items()]
+    for resources, group in group_by_resources(runs):
+        count = -(-len(group) // runs_per_job(resources, cluster))
+        # Only a group that SLURM may split can exceed its limit by itself, so others need no query.
+        new_sizes = array_sizes(resources, count) if cluster == "slurm" and count > resources.parallel else [count]
+        arrays += [(size, resources.parallel) for size in new_sizes]
+    at_once, limit = sum(map(min, arrays)), max(parallel for _, parallel in arrays)
+    if at_once > limit:
+        print_notice(
+            f"resources.parallel: {limit} holds for each job array, and this sweep has {len(arrays):,}, so up to "
+            f"{at_once:,} of its jobs can run at once; lower it if that is too many"
+        )
+
+
+def _array_of(job: str) -> str:
+    """Return what the names of the jobs of one array share."""
+    number, _, cluster = job.partition("@")
+    return f"{number.rpartition('_')[0] or number}@{cluster}"
+
+
+def in_submission_directory(last: Sequence[Submission]) -> contextlib.AbstractContextManager[None]:
+    """Change to the directory that the sweep was submitted from, which its relative paths refer to."""
+    folder = Path(str(last[0].origin.get("folder", ""))) if last else Path()
+    return contextlib.chdir(folder) if folder.is_absolute() and folder.is_dir() else contextlib.nullcontext()

@@ -1,0 +1,345 @@
+"""Revise a sweep's plan for a submitted file. Only :meth:`Revision.save` changes the plan on disk."""
+
+import contextlib
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from structlearn.hpc.run_folder import RECORD_LOST
+from structlearn.hpc.runtime.console import format_count, print_notice
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.jobs.sweep.attempts import allow_restart
+from structlearn.jobs.sweep.backlog import Backlog
+from structlearn.jobs.sweep.defaults import save_defaults_version
+from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, expand_sweep
+from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER
+from structlearn.jobs.sweep.outdated_runs import CodeReview
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.restarts import prepare_restart, stop_obsolete_runs
+from structlearn.jobs.sweep.run_filter import RunFilter
+from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, read_run_states
+from structlearn.jobs.sweep.search.halving.state import HalvingState, plan_halving
+from structlearn.jobs.sweep.search.interface import Room
+from structlearn.jobs.sweep.search.results import check_objective
+from structlearn.jobs.sweep.search.tpe.planning import new_search, plan_search
+from structlearn.jobs.sweep.search.tpe.state import SearchState, end_search
+from structlearn.jobs.sweep.search.tuning.planning import (
+    StudyRevision,
+    Submitted,
+    keep_earlier_draws,
+    make_cells,
+    plan_study,
+    stand_in_runs,
+)
+from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
+
+_NUM_THREADS: Final = 16
+"""Number of threads that create run folders. They mostly wait for the disk or the file server."""
+
+
+class Proposal:
+    """A sweep file, checked as far as that is possible without the results on disk. It prints its warnings.
+
+    Args:
+        source: the file.
+        path: its path.
+        only: the conditions of ``--only``.
+        resources: its resources as the cluster gets them.
+        room: how many runs the cluster trains at a time.
+        prepare: checks runs for the cluster, and returns them as it gets them.
+
+    Attributes:
+        whole: its runs. A variant with `tune` has only its trials here, and TPE a sample that may never train.
+        expanded: those of them that meet the conditions.
+        part: these runs, and their cells.
+
+    Raises:
+        ConfigError: the file is invalid, or its runs cannot be compared.
+    """
+
+    def __init__(
+        self,
+        source: SweepSource,
+        path: Path,
+        only: Sequence[str],
+        resources: Resources,
+        room: Room,
+        prepare: Callable[[ExpandedSweep], ExpandedSweep],
+    ) -> None:
+        self.source, self.folder = keep_earlier_draws(source), SweepFolder(source.folder)
+        self.tpe: SearchState | None = None
+        warnings: list[str] = []
+        if source.file.sweep.sampler == "random":
+            expanded = expand_sweep(self.source)
+        else:
+            self.tpe, expanded, warnings = new_search(self.source, resources)
+            self.tpe.fit_workers(room)
+        for warning in [*warnings, *self._check_objective(expanded)]:
+            print_notice(warning)
+        self.whole = prepare(expanded)
+        cells = make_cells(self.source, self.whole)
+        self.part = Submitted(self.source, os.path.relpath(path), self.whole.runs, cells)
+        if only:
+            self.part = _select_part(self.part, only)
+        self.expanded = replace(self.whole, runs=tuple(self.part.runs))
+        if expanded.halving and expanded.kind.loss_columns(expanded.runs):
+            print_notice(LOSSES_DIFFER)
+
+    @property
+    def continues_sampling(self) -> bool:
+        """Whether TPE has begun in the folder, so that the runs of `expanded` are only a sample."""
+        return self.tpe is not None and self.folder.search_file.exists()
+
+    def _check_objective(self, expanded: ExpandedSweep) -> list[str]:
+        if expanded.halving:
+            halving = HalvingState.read(self.folder)
+            begun_with = str(halving.rule.metric) if halving else ""
+            return check_objective(str(expanded.halving.metric), "sweep.halving", begun_with=begun_with)
+        if self.tpe:
+            earlier = SearchState.read(self.folder)
+            begun_with = earlier.objective.name if earlier else ""
+            return check_objective(self.tpe.objective.name, "sweep.sampler: tpe", begun_with=begun_with)
+        return []
+
+
+def _select_part(whole: Submitted, only: Sequence[str]) -> Submitted:
+    """Return the runs that meet the conditions. A cell is selected with all its trials. Raises ConfigError."""
+    sweep = whole.source.file.sweep
+    if sweep.sampler != "random":
+        raise ConfigError("--only: the runs of tpe follow from each other's results, so none can be left out")
+    conditions, runs = RunFilter(only, whole.runs, sweep.seed_values), {run.id: run for run in whole.runs}
+    trials = {run for cell in whole.cells for run in cell.trial_runs}
+    selected = {run.id for run in whole.runs if run.id not in trials and conditions.accepts(run)}
+    seeds = [seed for seed in sweep.seed_values if conditions.accepts_seed(seed)]
+    cells, others = [], []
+    for cell in whole.cells:
+        if not seeds or not conditions.accepts(runs[cell.trial_runs[0]], ignored=["seed", *cell.space]):
+            others.append(cell)
+            continue
+        if tuned := [key for key in conditions.keys if key in cell.space]:
+            raise ConfigError(f"--only: {cell.variant} tunes {tuned[0]}, so all its values compete; name another key")
+        if seeds != sweep.seed_values:
+            cell.only_seeds, cell.seeds = seeds, min(cell.seeds, len(seeds))
+        cells.append(cell)
+        selected.update(cell.trial_runs)
+    if not selected:
+        raise ConfigError(f"--only: no run of this file has {' and '.join(only)}; loosen a condition")
+    part = [run for run in whole.runs if run.id in selected]
+    return Submitted(whole.source, whole.path, part, cells, frozenset(runs.keys() - selected), others, is_partial=True)
+
+
+class Revision:
+    """The plan after a submission, from the file and the results on disk. It prints what it drops.
+
+    Args:
+        proposal: the file.
+        code: the user's code as it is now.
+        scheduled: the states of the sweep's jobs.
+        unreachable: the jobs whose cluster did not respond.
+
+    Attributes:
+        expanded: the wanted runs that exist by now, with TPE's settings and the seeds of known winners.
+        states: their states.
+        missing: those that need a job, most urgent first.
+        stopped: the obsolete runs that are cancelled.
+
+    Raises:
+        ConfigError: the folder's state is damaged, or does not fit the file.
+    """
+
+    def __init__(
+        self,
+        proposal: Proposal,
+        code: CodeReview,
+        scheduled: Mapping[str, SchedulerState],
+        unreachable: Collection[str],
+    ) -> None:
+        self._proposal, self._folder, self._code = proposal, proposal.folder, code
+        self._scheduled, self._unreachable = scheduled, unreachable
+        self._study: StudyRevision | None = None
+        self._obsolete: list[str] = []
+        self.stopped: list[str] = []
+        competing = self._earlier_competitors()
+        self.expanded = self._draw_first_settings(proposal.tpe) if proposal.tpe else proposal.expanded
+        listed = self._folder.runs_with(self.expanded.runs)
+        self._states = self._read_states(listed.values())
+        if proposal.part.cells or any(run.variant and run.variant.stage for run in listed.values()):
+            self._revise_study()
+        elif proposal.tpe or self.expanded.halving:
+            self._drop_competitors([run for run in competing if run in listed and not proposal.part.is_partial])
+        else:
+            self._describe_earlier_runs(listed.values())
+        self.states = code.review(self.expanded.runs, [self._states[run.id] for run in self.expanded.runs])
+        self._halving, missing = self._revise_halving()
+        listed |= {run.id: PlannedRun.of(run) for run in self.expanded.runs}
+        self.missing = [listed[run] for run in missing]
+        if lost := sum(state.error == RECORD_LOST for state in self.states):
+            print_notice(
+                f"the record of {format_count(lost, 'finished run')} is missing or damaged. Submitting restores it "
+                f"from the last checkpoint, or else trains the run again"
+            )
+
+    def _read_states(self, runs: Iterable[PlannedRun]) -> dict[str, RunStatus]:
+        halving = HalvingState.read(self._folder)
+        states = read_run_states(self._folder, self._scheduled, unreachable=self._unreachable, only=runs)
+        if halving:
+            states = halving.adjust_states(states, live=bool(self._scheduled or self._unreachable))
+        return {state.id: state for state in states}
+
+    def _draw_first_settings(self, tpe: SearchState) -> ExpandedSweep:
+        expanded, dropped = plan_search(tpe)
+        if dropped:
+            print_notice(f"the search ignores what does not fit this file: {format_count(dropped, 'earlier setting')}")
+        return expanded
+
+    def _revise_study(self) -> None:
+        """Choose the winners that are known, and find the runs that a study's file no longer needs."""
+        states = list(self._states.values())
+        restarting = {state.id for state in states if _is_restarted(state)} | self._code.find_restarted(states)
+        self._study = plan_study(self._proposal.part, restarting)
+        for sentence in self._study.describe():
+            print_notice(sentence)
+        self._obsolete, self.stopped = [run.id for run in self._study.dropped], self._study.stopped
+        self.expanded = replace(self.expanded, runs=(*self.expanded.runs, *self._study.finals))
+        self._states |= self._read_states(
+            PlannedRun.of(run) for run in self._study.finals if run.id not in self._states
+        )
+
+    def _earlier_competitors(self) -> list[str]:
+        """Return the runs that compete under halving or TPE before this submission."""
+        halving, tpe = HalvingState.read(self._folder), SearchState.read(self._folder)
+        runs = [run for run, trial in halving.trials.items() if not trial.aside] if halving else []
+        runs += [run for setting in tpe.settings for run in setting.runs] if tpe else []
+        return list(dict.fromkeys(runs))
+
+    def _drop_competitors(self, earlier: Sequence[str]) -> None:
+        """Make those runs obsolete that no longer compete. One that has begun keeps its job, up to its next rung."""
+        present = self.expanded.run_ids
+        self._obsolete = [run for run in earlier if run not in present]
+        for state in map(self._states.__getitem__, self._obsolete):
+            if state.kind in {"new", "pending"} and not state.starts and not state.epoch:
+                self.stopped.append(state.id)
+                self._states[state.id] = replace(state, kind="new", job="")
+        if self._obsolete:
+            cancelled = f"; {len(self.stopped):,} of them had not begun, and will not" if self.stopped else ""
+            count = format_count(len(self._obsolete), "earlier run")
+            print_notice(f"not in this file, and so no longer competing: {count}{cancelled}")
+
+    def _describe_earlier_runs(self, listed: Iterable[PlannedRun]) -> None:
+        """Say if the rows of the file's variants will also show runs that the file does not list."""
+        variants, present = self._proposal.part.variants, self._proposal.whole.run_ids
+        others = [run for run in listed if run.id not in present and run.variant and run.variant.name in variants]
+        if others:
+            print_notice(
+                f"a sweep without tune collects the runs of all its submissions, so its tables also show "
+                f"{format_count(len(others), 'earlier run')} of these variants, such as {others[0].label}; "
+                f"a new run_dir has only this file's"
+            )
+
+    def _revise_halving(self) -> tuple[HalvingState | None, list[str]]:
+        """Return the state of halving, if the folder keeps one, and the runs that need a job."""
+        expanded, tpe, restarted = self.expanded, self._proposal.tpe, set(self._code.restarted)
+        is_partial = self._proposal.part.is_partial
+        if tpe:
+            tpe.results = {run: result for run, result in tpe.results.items() if run not in restarted}
+        return plan_halving(
+            self._folder,
+            expanded.halving,
+            expanded.runs,
+            [state for state in self._states.values() if state.id not in restarted],
+            [state.id for state in self.states if state.is_idle],
+            expanded.kind.loss_columns(self._proposal.whole.runs if is_partial else expanded.runs)
+            if expanded.halving
+            else None,
+            growing=bool(tpe and tpe.remaining),
+            restarted=restarted,
+            is_partial=is_partial,
+        )
+
+    @property
+    def remaining_states(self) -> list[RunStatus]:
+        """The states of all the folder's runs that this submission does not cancel."""
+        stopped = set(self.stopped)
+        return [state for state in self._states.values() if state.id not in stopped]
+
+    def runs_to_come(self) -> list[PlannedRun]:
+        """Return a stand-in for each run that jobs will create, to estimate what the submission costs."""
+        tpe = self._proposal.tpe
+        if tpe:
+            return self.missing[:1] * tpe.remaining * tpe.runs_per_setting
+        return list(map(PlannedRun.of, stand_in_runs(self._proposal.part.cells, self.expanded.runs)))
+
+    def summarize(self) -> dict[str, Any]:
+        """Return the number of runs, and the sections of ``submit --json`` about the file's search."""
+        cells, tpe, rule = self._proposal.part.cells, self._proposal.tpe, self.expanded.halving
+        to_come = sum(cell.runs_to_come for cell in cells)
+        runs = len(self.expanded.runs) + to_come
+        about: dict[str, Any] = {"runs": runs}
+        if cells:
+            trials = sum(len(cell.trial_runs) for cell in cells)
+            about["stages"] = {"cells": len(cells), "tuning": trials, "final": runs - trials, "final_to_come": to_come}
+        if rule:
+            epochs = max(run.epochs for run in self.expanded.runs)
+            about |= {"rungs": rule.rungs(epochs or rule.from_epochs * rule.factor**3), "epochs": epochs or None}
+        if tpe:
+            about["search"] = tpe.describe()
+        return about
+
+    def save(self) -> None:
+        """Write the plan, and the folders of the missing runs. The caller must hold the sweep's lock.
+
+        Whatever a crash leaves half done, submitting again completes.
+        """
+        folder = self._folder
+        # The list comes first, because the searches' states and the code's index refer to its runs.
+        replaced = [run.id for run in self._study.replaced] if self._study else []
+        folder.add_runs(self.expanded.runs, obsolete=self._obsolete, replaced=replaced)
+        stop_obsolete_runs(folder, self.stopped)
+        backlog = Backlog.read(folder)
+        backlog.discard([*self.expanded.run_ids, *self._obsolete, *replaced])  # the caller gives the idle ones jobs
+        backlog.save()
+        save_defaults_version(folder.path, self.expanded.defaults_version)
+        self._save_searches()
+        # This moves the folders of outdated runs away, so it comes before the new ones are written.
+        self._code.apply()
+        with ThreadPoolExecutor(_NUM_THREADS) as pool:
+            for _ in pool.map(self._prepare_run_folder, self.expanded.runs, self.states):
+                pass
+
+    def _save_searches(self) -> None:
+        folder = self._folder
+        if self._study:
+            self._study.study.save()
+        if self._proposal.tpe:
+            self._proposal.tpe.save()
+        elif folder.search_file.exists():
+            end_search(folder)
+            print_notice("this file has no sweep.sampler: tpe, so the folder's search draws no more settings")
+        if self._halving:
+            self._halving.save()
+        else:
+            folder.halving_file.unlink(missing_ok=True)
+        # A file without halving does not restart the promotions of a cancelled sweep.
+        if self.expanded.halving or not self._halving:
+            folder.halted_file.unlink(missing_ok=True)
+
+    def _prepare_run_folder(self, run: Run, state: RunStatus) -> None:
+        """Create the folder of a run without a job. A failed one gets the file's values, but waits for its retry."""
+        run_dir = self._folder.run_dir(run.id)
+        if state.is_idle:
+            run.freeze()
+            prepare_restart(run_dir)
+        elif _is_restarted(state):
+            allow_restart(run_dir)
+        elif state.kind == "failed":
+            with contextlib.suppress(RunError):  # its damaged folder must not hold up the other runs
+                run.freeze()
+
+
+def _is_restarted(state: RunStatus) -> bool:
+    """Return whether a submission lets a run train that has no job, or that was cancelled and has not stopped yet."""
+    return state.is_idle or (state.kind == "running" and state.cancelled)

@@ -1,0 +1,49 @@
+"""Open the search of a sweep's folder."""
+
+import contextlib
+from importlib import import_module
+from pathlib import Path
+
+from structlearn.jobs.sweep.backlog import Backlog
+from structlearn.jobs.sweep.search.halving.search import HalvingSearch
+from structlearn.jobs.sweep.search.halving.state import HalvingState
+from structlearn.jobs.sweep.search.interface import Search
+from structlearn.jobs.sweep.search.tpe.search import TpeSearch
+from structlearn.jobs.sweep.search.tpe.state import SearchState
+from structlearn.jobs.sweep.search.tuning.search import TuningSearch
+from structlearn.jobs.sweep.search.tuning.state import Study
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+
+def open_search(folder: SweepFolder, backlog: Backlog) -> Search:
+    """Return a folder's search. Raises ConfigError if its state is damaged."""
+    if study := Study.read(folder):
+        return TuningSearch(study, backlog)
+    halving = HalvingState.read(folder)
+    if tpe := SearchState.read(folder):
+        return TpeSearch(tpe, halving)
+    return HalvingSearch(halving) if halving else Search()
+
+
+def state_files(folder: SweepFolder) -> list[Path]:
+    """Return the files in which a folder's search may keep its state."""
+    return [folder.halving_file, folder.search_file, folder.tuning_file]
+
+
+def has_search(folder: SweepFolder) -> bool:
+    """Return whether a folder has a search, without reading it."""
+    return any(map(Path.exists, state_files(folder)))
+
+
+def has_rungs(folder: SweepFolder) -> bool:
+    """Return whether a folder's search pauses runs, so that a job must ask it even before its first one."""
+    return folder.halving_file.exists()
+
+
+def import_libraries(folder: SweepFolder) -> None:
+    """Import what a folder's search needs to advance. On a network file system, that is too slow under the lock."""
+    if has_search(folder):
+        import_module("h5py")
+    if folder.search_file.exists():
+        with contextlib.suppress(ImportError):  # the search reports it
+            import_module("optuna")

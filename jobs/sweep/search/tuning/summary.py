@@ -1,0 +1,48 @@
+"""How far a study is, as plain values for ``status``."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from structlearn.jobs.sweep.run_states import RunStatus, count_states
+from structlearn.jobs.sweep.search.tuning.cell import Cell
+from structlearn.jobs.sweep.search.tuning.state import Study
+
+
+def summarize_study(study: Study, states: Sequence[RunStatus]) -> dict[str, Any]:
+    """Return the states of the runs in each stage, and each cell, as plain values. No record is read."""
+    by_id = {state.id: state for state in states}
+    return {
+        "tuning": count_states([state for state in states if state.stage == "tuning" and not state.obsolete]),
+        "final": count_states([state for state in states if state.stage in {"final", ""}]),
+        "final_to_come": sum(cell.runs_to_come for cell in study.cells),
+        "replaced": sum(state.stage == "replaced" for state in states),
+        "cells": [_summarize_cell(cell, by_id) for cell in study.cells],
+    }
+
+
+def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, Any]:
+    done, cancelled, failed = 0, 0, []
+    for trial in cell.trials:
+        runs = [states[run] for run in trial.runs if run in states]
+        if any(run.cancelled for run in runs):
+            cancelled += 1
+        elif all(run.kind == "done" for run in runs):
+            done += 1
+        else:
+            failed += [run.id for run in runs if run.kind == "failed"]
+    winner = None if cell.winner is None else cell.trials[cell.winner]
+    return {
+        "label": cell.label,
+        "variant": cell.variant,
+        "point": cell.point,
+        "objective": cell.objective,
+        "trials": len(cell.trials),
+        "ended": done + cancelled,
+        "done": done,
+        "cancelled": sum(trial.state == "cancelled" for trial in cell.trials),
+        "failed": failed,
+        "decided": cell.decided,
+        "winner": winner and {"values": winner.values, "score": winner.score, "runs": cell.final},
+        "edges": cell.edges,
+        "error": cell.error,
+    }
