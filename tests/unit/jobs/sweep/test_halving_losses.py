@@ -13,11 +13,10 @@ from structlearn.analysis.html_report.page_content import summary_line
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.jobs.clusters.backends import query_run_states
-from structlearn.jobs.commands import status_summary
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep import expansion
 from structlearn.jobs.sweep.halving_rule import losses_differ
-from structlearn.jobs.sweep.search.halving.state import HalvingState
+from structlearn.jobs.sweep.plan import Plan
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
@@ -49,7 +48,7 @@ def searched(path):
     folder = SweepFolder(path.parent / "sweep")
     states = query_run_states(folder)
     done = sorted(state.label for state in states if state.kind == "done")
-    return done, status_summary.summarize_halving(HalvingState.read(folder), states), load(folder.path)
+    return done, Plan(folder).summarize(states)["halving"], load(folder.path)
 
 
 def test_the_better_model_wins_and_not_the_smaller_loss(sweep_file, capsys):

@@ -49,7 +49,7 @@ class Lab(SteppedCluster):
             append_attempt(run_dir, Attempt("job", 0, 0, CONFIG_ERROR_CODE, "failed"))
             return
         with h5py.File(run_dir / "record.h5", "w") as file:
-            score = self.accuracy(config)
+            score, file.attrs["schema_version"] = self.accuracy(config), 1
             file["epochs/epoch"], file["epochs/valid_loss"] = [1], [1 / rate]
             file["epochs/valid_accuracy"], file["epochs/test_accuracy"] = [score], [1 - score]
         (run_dir / "status.json").write_text(json.dumps({"state": "done", "ended_by": self.outcome(rate), "epoch": 1}))
