@@ -1,0 +1,296 @@
+"""What can happen to a study. An event is written `name:number`, and the number seeds its choices.
+
+An event that finds nothing to act on does nothing, so any part of a sequence is a sequence.
+"""
+
+import copy
+import json
+import random
+import shutil
+from dataclasses import replace
+
+from structlearn.hpc.run_folder import read_status
+from tests.support.histories.study import DIVERGING, FOLDER, MAX_SEEDS, RULES, VALUES, StudyFile, Variant
+from tests.support.histories.training import read_setting
+from tests.support.histories.world import LOCK_TOKENS
+
+MAX_EVENTS = 15
+_NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
+
+
+def first_file(seed):
+    """Return the file that a sequence begins with. One in five has halving or TPE."""
+    draw = random.Random(f"file {seed}")
+    resources = {"parallel": draw.choice([1, 2, 8, 8]), "pack": draw.choice([1, 1, 1, 2])}
+    if seed % 5 == 4:
+        return StudyFile(draw.choice(["halving", "tpe", "tpe+halving"]), **resources)
+    variants = [_new_variant(draw, "A", "a", is_tuned=True), _new_variant(draw, "B", "b", is_tuned=draw.random() < 0.6)]
+    seeds = {"seeds": draw.choice([1, 2, 2]), "trial_seeds": draw.choice([1, 1, 1, 1, 2])}
+    return StudyFile(variants=tuple(variants), **seeds, **resources)
+
+
+def draw_events(seed):
+    draw = random.Random(f"events {seed}")
+    weights = _ANY_SWEEP | (_TUNING if first_file(seed).search == "tune" else _SEARCH)
+    chosen = draw.choices(list(weights), list(weights.values()), k=draw.randint(3, MAX_EVENTS))
+    return [f"{event.__name__}:{draw.randrange(100)}" for event in chosen]
+
+
+def apply_event(world, event):
+    name = event.partition(":")[0]
+    world.transcript.append(f"--- {event}")
+    _BY_NAME[name](world, random.Random(event))
+
+
+def _new_variant(draw, name, method, *, is_tuned):
+    return Variant(name, method, tuple(draw.sample(VALUES, draw.choice([2, 2, 3]))), is_tuned)
+
+
+def _edit(world, **changes):
+    world.submit(replace(world.project.file, **changes))
+
+
+def _edit_variant(world, draw, change):
+    variants = list(world.project.file.variants)
+    index = draw.randrange(len(variants))
+    variants[index] = change(variants[index])
+    _edit(world, variants=tuple(variants))
+
+
+def _unused_name(world):
+    used = {variant.name for file in world.project.files for variant in file.variants}
+    return next(name for name in _NAMES if name not in used)
+
+
+def add_variant(world, draw):
+    """Add a variant. Some have the method of another, and so some of its settings."""
+    variants, name = world.project.file.variants, _unused_name(world)
+    method = draw.choice(variants).method if draw.random() < 0.2 else name.lower()
+    _edit(world, variants=(*variants, _new_variant(draw, name, method, is_tuned=draw.random() < 0.6)))
+
+
+def delete_variant(world, draw):
+    variants = world.project.file.variants
+    if len(variants) > 1:
+        gone = draw.choice(variants)
+        _edit(world, variants=tuple(variant for variant in variants if variant != gone))
+
+
+def rename_variant(world, draw):
+    _edit_variant(world, draw, lambda variant: replace(variant, name=_unused_name(world)))
+
+
+def reorder_variants(world, _draw):
+    _edit(world, variants=world.project.file.variants[::-1])
+
+
+def extend_list(world, draw):
+    value = draw.choice(VALUES)
+    _edit_variant(world, draw, lambda variant: replace(variant, values=tuple(sorted({*variant.values, value}))))
+
+
+def add_diverging_trial(world, draw):
+    _edit_variant(world, draw, lambda variant: replace(variant, values=tuple(sorted({*variant.values, DIVERGING}))))
+
+
+def shrink_list(world, draw):
+    def shrink(variant):
+        finite = [value for value in variant.values if value != DIVERGING]
+        gone = draw.choice(finite) if len(finite) > 1 else DIVERGING
+        return replace(variant, values=tuple(sorted(set(variant.values) - {gone})))
+
+    _edit_variant(world, draw, shrink)
+
+
+def toggle_tuning(world, draw):
+    _edit_variant(world, draw, lambda variant: replace(variant, is_tuned=not variant.is_tuned))
+
+
+def toggle_fixed_setting(world, _draw):
+    _edit(world, fixed=3 - world.project.file.fixed)
+
+
+def change_seeds(world, draw):
+    _edit(world, seeds=draw.choice([count for count in range(1, MAX_SEEDS + 1) if count != world.project.file.seeds]))
+
+
+def change_grid(world, draw):
+    _edit(world, points=draw.choice([each for each in ((1,), (2,), (1, 2)) if each != world.project.file.points]))
+
+
+def change_rule(world, draw):
+    _edit(world, rule=draw.choice([rule for rule in RULES if rule != world.project.file.rule]))
+
+
+def change_resources(world, draw):
+    _edit(world, parallel=draw.choice([1, 2, 8]), pack=draw.choice([1, 2, 3]))
+
+
+def undo_edit(world, _draw):
+    earlier = [file for file in world.project.files if file != world.project.file]
+    if earlier:
+        world.submit(earlier[-1])
+
+
+def extend_search(world, _draw):
+    _edit(world, settings=world.project.file.settings + 2)
+
+
+def fix_code(world, _draw):
+    world.project.version += 1
+    world.submit(world.project.file)
+
+
+def fix_code_outdated(world, _draw):
+    world.project.version += 1
+    world.submit(world.project.file, "--outdated")
+
+
+def submit(world, _draw):
+    world.submit(world.project.file)
+
+
+def retry(world, draw):
+    world.command("retry", FOLDER, *(["--failed"] if draw.random() < 0.3 else []))
+
+
+def cancel_all(world, _draw):
+    world.command("cancel", FOLDER)
+
+
+def cancel_one(world, draw):
+    """Cancel an unfinished run; a failed one if there is any."""
+    code, output = world.command("status", FOLDER, "--json")
+    runs = [run for run in json.loads(output)["runs"] if run["kind"] != "done"] if code == 0 else []
+    if runs:
+        chosen = draw.choice([run for run in runs if run["kind"] == "failed"] or runs)["id"]
+        world.project.cancelled.add(chosen)
+        world.project.ever_cancelled.add(read_setting(world.project.folder / chosen))
+        world.command("cancel", FOLDER, chosen)
+
+
+def collect(world, _draw):
+    world.command("collect", FOLDER)
+
+
+def start_jobs(world, draw):
+    for _ in range(draw.randint(1, 3)):
+        if jobs := world.cluster.startable():
+            world.step(draw.choice(jobs))
+
+
+def _training_job(world, draw):
+    """Return a running job, after starting one if there is none; None if the queue is empty."""
+    while not world.cluster.running() and world.cluster.startable():
+        world.step(draw.choice(world.cluster.startable()))
+    return draw.choice(world.cluster.running() or [None])
+
+
+def end_runs(world, draw):
+    for _ in range(draw.choice([1, 1, 2, 3, 5])):
+        if job := _training_job(world, draw):
+            world.step(job)
+
+
+def drain(world, draw):
+    world.drain(draw)
+
+
+def preempt_job(world, draw):
+    if job := _training_job(world, draw):
+        world.cluster.preempt(job)
+
+
+def lose_job(world, draw):
+    if world.cluster.jobs:
+        world.cluster.lose(draw.choice(world.cluster.running() or list(world.cluster.jobs.values())))
+        world.clock.skipped_s += draw.choice([0, 300])
+
+
+def _end_run_with(world, draw, fate):
+    if job := _training_job(world, draw):
+        job.fate = fate
+        world.step(job)
+
+
+def lose_job_after_run(world, draw):
+    _end_run_with(world, draw, "lost after its run")
+
+
+def crash_run(world, draw):
+    _end_run_with(world, draw, "crashes")
+
+
+def fail_run(world, draw):
+    _end_run_with(world, draw, "fails")
+
+
+def interrupt_decision(world, draw):
+    """End runs until a job calls sbatch, and end that job just before or after SLURM accepts."""
+    fate = f"{draw.choice(['lost', 'preempted'])} {draw.choice(['before', 'after'])} sbatch"
+    lines = len(world.transcript)
+    for _ in range(12):
+        job = _training_job(world, draw)
+        if job is None or any(line.endswith(fate) for line in world.transcript[lines:]):
+            return
+        job.fate = fate
+        world.step(job)
+        job.fate = ""
+
+
+def limit_jobs(world, draw):
+    world.cluster.limit = draw.choice([1, 2, 3, 5])
+    world.transcript.append(f"    at most {world.cluster.limit} jobs")
+
+
+def move_project(world, _draw):
+    """Rename the project's folder. Its running jobs die, and its queued ones will not find their files."""
+    project = world.project
+    for job in world.cluster.running():
+        if job.directory == project.path:
+            world.cluster.lose(job)
+    moved = project.path.rename(f"{project.path}-moved")
+    _follow_project(world, project.path, moved)
+    project.path = moved
+
+
+def copy_project(world, _draw):
+    """Copy the project, and work in the copy. The original's jobs go on."""
+    original = world.project
+    world.originals.append(original)
+    world.project = copy.deepcopy(original)
+    world.project.path = original.path.with_name(f"{original.path.name}-copy")
+    shutil.copytree(original.path, world.project.path, ignore=shutil.ignore_patterns(LOCK_TOKENS))
+    _follow_project(world, original.path, world.project.path)
+
+
+def _follow_project(world, old, new):
+    world.unread = {command: text.replace(str(old), str(new)) for command, text in world.unread.items()}
+
+
+def purge(world, draw):
+    """Delete the HDF5 files of some finished runs."""
+    project = world.project
+    for run, setting, *_ in list(project.results):
+        run_dir = project.folder / run
+        if read_status(run_dir).get("state") == "done" and draw.random() < 0.5:
+            world.transcript.append(f"    {run} loses its record")
+            for file in run_dir.rglob("*.h5"):
+                file.unlink()
+            project.purged.add(setting)
+            project.results = [result for result in project.results if result[0] != run]
+
+
+_ANY_SWEEP = {
+    start_jobs: 5, end_runs: 16, drain: 4, preempt_job: 3, lose_job: 3, lose_job_after_run: 2, interrupt_decision: 3,
+    crash_run: 1, fail_run: 3, limit_jobs: 2, change_resources: 2, submit: 1, retry: 3, cancel_all: 5, cancel_one: 4,
+    collect: 1, move_project: 1, copy_project: 1, purge: 2,
+}  # fmt: skip
+_TUNING = {
+    add_variant: 2, delete_variant: 5, rename_variant: 2, reorder_variants: 1, extend_list: 3, shrink_list: 3,
+    add_diverging_trial: 1, toggle_tuning: 3, toggle_fixed_setting: 2, change_seeds: 3, change_grid: 2, change_rule: 3,
+    undo_edit: 3, fix_code: 1, fix_code_outdated: 2,
+}  # fmt: skip
+_SEARCH = {extend_search: 3}
+"""The events with their relative frequencies."""
+_BY_NAME = {event.__name__: event for event in (*_ANY_SWEEP, *_TUNING, *_SEARCH)}

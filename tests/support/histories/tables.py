@@ -1,0 +1,216 @@
+"""Read a folder as `paper` does, and check its rows against the closed form."""
+
+import itertools
+import json
+import math
+from collections import Counter, defaultdict
+from typing import NamedTuple
+
+from structlearn.analysis import RecordError
+from structlearn.analysis.html_report.report_options import OptionError
+from structlearn.analysis.load import load
+from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.jobs.sweep.sweep_section import Tuning
+from tests.support.histories.study import EPOCHS, FOLDER, RULES, Setting, best_value, result, scores, trial_score
+
+
+class Shown(NamedTuple):
+    """A finished run in the table."""
+
+    variant: str
+    setting: Setting
+    test_loss: float
+    row: str
+
+
+class Table(NamedTuple):
+    runs: list[Shown]
+    cells: list
+    notes: str
+
+
+def read_table(folder):
+    records = load(folder)
+    try:
+        comparison = load_comparison(records)
+    except OptionError as error:  # no final run
+        return Table([], records.study.cells, str(error))
+    # The table hides the values that tuning has chosen.
+    settings = {run["run"]: _setting_of(run) for run in records.runs.to_dict("records")}
+    runs = [
+        Shown(run.get("variant", ""), settings[run["run"]], run["test_loss"], run["config:row"])
+        for run in comparison.finished.to_dict("records")
+    ]
+    return Table(runs, comparison.cells, " ".join([*comparison.notes, *comparison.warnings]))
+
+
+def _setting_of(run):
+    return Setting(*(run.get(f"config.{key}", run.get(key)) for key in Setting._fields))
+
+
+def check_study(world):
+    """Check the rows of the project; return those of the present file, by variant and point."""
+    project = world.project
+    code, output = world.command("collect", FOLDER)
+    try:
+        table = read_table(project.folder)
+    except RecordError as error:
+        if not project.cancelled:
+            world.fail("dead end", str(error))
+        return {}
+    rows, known_faults = {}, len(world.faults)
+    for variant, point in itertools.product(project.file.variants, project.file.points):
+        rows[variant.name, point] = _check_present_row(world, table, variant, point)
+    _check_earlier_rows(world, table)
+    lacks_winner = any(row["x"] is None for row in rows.values())
+    if code and not lacks_winner and len(world.faults) == known_faults:
+        world.fail("collect fails", output)
+    return rows
+
+
+def _trial_seeds(file):
+    return list(Tuning(seeds=file.trial_seeds).trial_seeds)
+
+
+def _check_present_row(world, table, variant, point):
+    project, file, where = world.project, world.project.file, f"{variant.name} at point {point}"
+    cells = [cell for cell in table.cells if cell.variant == variant.name and cell.point.get("point", point) == point]
+    shown = [run for run in table.runs if run.variant == variant.name and run.setting.point == point]
+    wanted, row = Setting(variant.method, variant.values[0], file.fixed, point, 0), {}
+    if len(cells) != variant.is_tuned:
+        world.fail("wrong row", f"{where} has {len(cells)} tuned cells")
+        return {"x": None}
+    if variant.is_tuned:
+        row = _check_cell(world, cells[0], variant, wanted)
+        wanted = wanted._replace(x=row["x"])
+        if others := [run.setting for run in shown if run.setting[:4] != wanted[:4]]:
+            world.fail("wrong row", f"{where} shows {others[0]}, but x={wanted.x} wins")
+            return row
+    shown = [run for run in shown if run.setting[:4] == wanted[:4]]
+    seeds = sorted(run.setting.seed for run in shown if run.setting.seed < file.seeds)
+    if wanted.x is not None and seeds != list(range(file.seeds)):
+        world.fail("dead end", f"{where} has the seeds {seeds} of {file.seeds}")
+    if len({run.row for run in shown}) > 1:
+        world.fail("wrong row", f"the seeds of {where} are in several rows")
+    for run in shown:
+        if _has_score(run, [project.version], [file.rule]):
+            continue
+        # A further seed of an earlier file may have older code, if the table says so.
+        is_old = run.setting.seed >= file.seeds and _has_score(run, range(1, project.version), [file.rule])
+        if not (is_old and "code" in table.notes):
+            world.fail("wrong score", f"{where}: {run.setting} has {_explain(project, run)}")
+    present = {run.setting.seed: run.test_loss for run in shown if run.setting.seed < file.seeds}
+    return row | {"x": wanted.x, "scores": present}
+
+
+def _check_cell(world, cell, variant, setting):
+    """Check the trials and the winner of a cell. A trial that the user has cancelled by its id may be left out."""
+    project, file = world.project, world.project.file
+    seeds, tried = _trial_seeds(file), sorted(trial.setting["x"] for trial in cell.trials)
+    left_out = [
+        trial.setting["x"] for trial in cell.trials if trial.state == "cancelled" and project.cancelled & {*trial.runs}
+    ]
+    competing = [trial for trial in cell.trials if trial.setting["x"] not in left_out]
+    best = best_value(setting, set(variant.values) - set(left_out), seeds, project.version, file.rule)
+    winner = cell.winner.setting["x"] if cell.winner else None
+    if tried != sorted(variant.values):
+        world.fail("wrong row", f"{cell.label} has tried {tried}, not {variant.values}")
+    elif not cell.decided or any(trial.state not in {"done", "diverged"} for trial in competing):
+        world.fail("dead end", f"{cell.label} is left with the trials {[trial.state for trial in cell.trials]}")
+    elif winner != best:
+        world.fail("wrong winner", f"{cell.label} has the winner {winner}, not {best}")
+    else:
+        for trial in competing:
+            score = trial_score(setting._replace(x=trial.setting["x"]), seeds, project.version, file.rule)
+            if not (math.isclose(trial.score, score, rel_tol=1e-6) or (math.isnan(trial.score) and math.isnan(score))):
+                world.fail("wrong score", f"{cell.label}: the trial {trial.setting} has {trial.score}, not {score}")
+    return {"x": best, "trials": tried, "left_out": left_out}
+
+
+def _has_score(run, versions, rules):
+    expected = (result(run.setting, version, rule)["test_loss"] for version in versions for rule in rules)
+    return any(math.isclose(run.test_loss, value, rel_tol=1e-6) for value in expected)
+
+
+def _explain(project, run):
+    for version, rule in itertools.product(range(project.version, 0, -1), [project.file.rule, *RULES]):
+        if _has_score(run, [version], [rule]):
+            return f"the score of version {version} and {rule}, not of {project.version} and {project.file.rule}"
+    return "a score that it has never logged"
+
+
+def _check_earlier_rows(world, table):
+    """Check the rows that only an earlier file has: they may stay, if they are what that file would have given."""
+    project, file = world.project, world.project.file
+    versions, rules = range(1, project.version + 1), {earlier.rule for earlier in project.files}
+    tuned = {variant.name for variant in file.variants if variant.is_tuned}
+    rows = defaultdict(list)
+    for run in table.runs:
+        if not (run.variant in tuned and run.setting.point in file.points):
+            rows[run.variant, run.setting._replace(seed=0)].append(run)
+    for (name, setting), runs in rows.items():
+        for run in runs:
+            if not _has_score(run, versions, rules):
+                world.fail("wrong score", f"{name}: {run.setting} has {_explain(project, run)}")
+        if any(earlier.has(setting, tuned=False) for earlier in project.files):
+            continue
+        won = [earlier for earlier in project.files if _has_won(project, earlier, setting, versions, rules)]
+        is_disturbed = any(other[:4] == setting[:4] for other in project.purged | project.ever_cancelled)
+        if not won:
+            world.fail("winner from part of the trials", f"{name} shows {setting}")
+        elif len(runs) < min(earlier.seeds for earlier in won) and not is_disturbed:
+            world.fail("incomplete earlier row", f"{name} shows {len(runs)} seed(s) of {setting}")
+
+
+def _has_won(project, file, setting, versions, rules):
+    """Return whether all trials that a file lists for a setting's cell have ended, and its value is their best."""
+    seeds, ended = _trial_seeds(file), {result[1] for result in project.results} | project.purged
+    for variant in file.variants:
+        if not (variant.is_tuned and variant.method == setting.method and file.has(setting, tuned=True)):
+            continue
+        runs = {x: {setting._replace(x=x, seed=seed) for seed in seeds} for x in variant.values}
+        optional = [x for x in runs if runs[x] & project.ever_cancelled]
+        if all(runs[x] <= ended for x in runs.keys() - optional):
+            rivals = {setting.x, *runs.keys() - optional}
+            if any(
+                best_value(setting, rivals, seeds, *each) == setting.x for each in itertools.product(versions, rules)
+            ):
+                return True
+    return False
+
+
+def check_search(world):
+    """Check that halving or TPE has ended, with each setting once and each result that was trained."""
+    project, file = world.project, world.project.file
+    code, output = world.command("collect", FOLDER)
+    status = json.loads(world.command("status", FOLDER, "--json")[1])
+    cancelled = {run["id"] for run in status["runs"] if run["cancelled"] and run["id"] in project.cancelled}
+    open_runs = {run["id"]: run["kind"] for run in status["runs"] if run["kind"] not in {"done", "paused"}}
+    if open_runs.keys() - cancelled or (code and not cancelled):
+        world.fail("dead end", f"the search has not ended: {open_runs} {output}")
+        return
+    records = load(project.folder)
+    settings = {run["run"]: _setting_of(run) for run in records.runs.to_dict("records")}
+    counts = Counter(settings.values())
+    if len(status["runs"]) != file.settings or max(counts.values()) > 1:
+        world.fail("run lost or counted twice", f"{len(status['runs'])} runs for {file.settings} settings")
+    if lost := {result[0] for result in project.results} - settings.keys():
+        world.fail("run lost or counted twice", f"the results of {sorted(lost)} are gone")
+    for row in records.epochs.to_dict("records"):
+        if not math.isclose(
+            row["valid_loss"], scores(settings[row["run"]], 1, row["epoch"])["valid_loss"], rel_tol=1e-6
+        ):
+            world.fail("wrong score", f"{row['run']} in epoch {row['epoch']}")
+    if records.epochs.duplicated(["run", "epoch"]).any():
+        world.fail("run lost or counted twice", "an epoch is in a record twice")
+    if not cancelled:
+        _check_rungs(world, records, status)
+
+
+def _check_rungs(world, records, status):
+    if records.epochs["epoch"].max() != EPOCHS:
+        world.fail("dead end", "no run has reached the last epoch")
+    for rung in status.get("halving", {}).get("rungs", ()):
+        reached = int((records.epochs["epoch"] == rung["epochs"]).sum())
+        if rung["reached"] != reached:
+            world.fail("run lost or counted twice", f"{reached} runs have reached the rung {rung}")
