@@ -30,9 +30,13 @@ def first_file(seed):
 
 
 def draw_events(seed):
+    """Return a sequence. As in a real study, some runs often end first, and an edit often follows a cancellation."""
     draw = random.Random(f"events {seed}")
-    weights = _ANY_SWEEP | (_TUNING if first_file(seed).search == "tune" else _SEARCH)
-    chosen = draw.choices(list(weights), list(weights.values()), k=draw.randint(3, MAX_EVENTS))
+    edits = _TUNING if first_file(seed).search == "tune" else _SEARCH
+    length, chosen = draw.randint(3, MAX_EVENTS), [end_runs] if draw.random() < 0.5 else []
+    while len(chosen) < length:
+        weights = edits if chosen[-1:] == [cancel_all] and draw.random() < 0.6 else _ANY_SWEEP | edits
+        chosen += draw.choices(list(weights), list(weights.values()))
     return [f"{event.__name__}:{draw.randrange(100)}" for event in chosen]
 
 

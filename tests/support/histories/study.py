@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import yaml
 
+from structlearn.jobs.sweep.sweep_section import Tuning
+
 FILE = "study.yaml"
 FOLDER = "runs"
 SCRIPT = "train.py"
@@ -64,6 +66,10 @@ class StudyFile:
     parallel: int = 8
     pack: int = 1
     settings: int = 5
+
+    @property
+    def seeds_of_trials(self):
+        return list(Tuning(seeds=self.trial_seeds).trial_seeds)
 
     def text(self):
         monitor = {"name": self.rule.monitor}

@@ -10,7 +10,6 @@ from structlearn.analysis import RecordError
 from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.load import load
 from structlearn.analysis.paper.comparison import load_comparison
-from structlearn.jobs.sweep.sweep_section import Tuning
 from tests.support.histories.study import EPOCHS, FOLDER, RULES, Setting, best_value, result, scores, trial_score
 
 
@@ -68,10 +67,6 @@ def check_study(world):
     return rows
 
 
-def _trial_seeds(file):
-    return list(Tuning(seeds=file.trial_seeds).trial_seeds)
-
-
 def _check_present_row(world, table, variant, point):
     project, file, where = world.project, world.project.file, f"{variant.name} at point {point}"
     cells = [cell for cell in table.cells if cell.variant == variant.name and cell.point.get("point", point) == point]
@@ -106,7 +101,7 @@ def _check_present_row(world, table, variant, point):
 def _check_cell(world, cell, variant, setting):
     """Check the trials and the winner of a cell. A trial that the user has cancelled by its id may be left out."""
     project, file = world.project, world.project.file
-    seeds, tried = _trial_seeds(file), sorted(trial.setting["x"] for trial in cell.trials)
+    seeds, tried = file.seeds_of_trials, sorted(trial.setting["x"] for trial in cell.trials)
     left_out = [
         trial.setting["x"] for trial in cell.trials if trial.state == "cancelled" and project.cancelled & {*trial.runs}
     ]
@@ -163,19 +158,10 @@ def _check_earlier_rows(world, table):
 
 
 def _has_won(project, file, setting, versions, rules):
-    """Return whether all trials that a file lists for a setting's cell have ended, and its value is their best."""
-    seeds, ended = _trial_seeds(file), {result[1] for result in project.results} | project.purged
-    for variant in file.variants:
-        if not (variant.is_tuned and variant.method == setting.method and file.has(setting, tuned=True)):
-            continue
-        runs = {x: {setting._replace(x=x, seed=seed) for seed in seeds} for x in variant.values}
-        optional = [x for x in runs if runs[x] & project.ever_cancelled]
-        if all(runs[x] <= ended for x in runs.keys() - optional):
-            rivals = {setting.x, *runs.keys() - optional}
-            if any(
-                best_value(setting, rivals, seeds, *each) == setting.x for each in itertools.product(versions, rules)
-            ):
-                return True
+    """Return whether a setting is the best of a file's cell whose trials have all ended."""
+    for rivals, version, rule in itertools.product(project.ended_cells(file, setting), versions, rules):
+        if best_value(setting, rivals, file.seeds_of_trials, version, rule) == setting.x:
+            return True
     return False
 
 

@@ -58,6 +58,22 @@ class Project:
         """Whether two variants of a file had one method. Then a setting may train once for each."""
         return any(len({variant.method for variant in file.variants}) < len(file.variants) for file in self.files)
 
+    def ended_cells(self, file, setting):
+        """Yield the competing values of each cell of a file that lists a setting, and whose trials have all ended."""
+        if setting.fixed != file.fixed or setting.point not in file.points:
+            return
+        ended = {result[1] for result in self.results} | self.purged
+        for variant in file.variants:
+            if variant.is_tuned and variant.method == setting.method and setting.x in variant.values:
+                runs = {x: {setting._replace(x=x, seed=seed) for seed in file.seeds_of_trials} for x in variant.values}
+                needed = {x for x in runs if not runs[x] & self.ever_cancelled}
+                if all(runs[x] <= ended for x in needed):
+                    yield needed | {setting.x}
+
+    def has_earned(self, setting):
+        """Return whether a file has given a final run its setting: as an untuned one, or after all trials."""
+        return any(file.has(setting, tuned=False) or any(self.ended_cells(file, setting)) for file in self.files)
+
 
 class World:
     """The cluster, the project in which the user works, and the originals of which that is a copy.
@@ -141,7 +157,7 @@ class World:
         code, output = self.command("submit", FILE, "--cluster", "slurm", *flags)
         if code and "SubmitJobLimit" not in output:
             self.fail("refused submission", output)
-        for run_dir in sorted(plain - self._queued_runs()):
+        for run_dir in sorted(plain - self._queued_runs()) if plain else ():
             self.fail("plain run loses its job", f"{run_dir.name}, {read_setting(run_dir)}")
 
     def _queued_runs(self):
@@ -155,8 +171,9 @@ class World:
         """Return the queued runs of untuned variants. Those of a method that is or was tuned may be replaced."""
         files = [*self.project.files, new_file]
         tuned = {variant.method for file in files for variant in file.variants if variant.is_tuned}
-        runs = self._queued_runs() if new_file.search == "tune" else ()
-        return {run_dir for run_dir in runs if read_setting(run_dir).method not in tuned}
+        plain = {variant.method for file in files for variant in file.variants} - tuned
+        runs = self._queued_runs() if plain else ()
+        return {run_dir for run_dir in runs if read_setting(run_dir).method in plain}
 
     def advance(self, draw):
         """Start a job, or end the run of one; return whether there was any."""
@@ -189,8 +206,11 @@ class World:
         for other in self.cluster.running():
             if other.run_dir == run_dir:
                 self.fail("two jobs train one run", f"{job.name} and {other.name} train {run_dir.name}")
-        if setting.is_trial and not self._project_of(run_dir).file.has(setting, tuned=True):
+        project = self._project_of(run_dir)
+        if setting.is_trial and not project.file.has(setting, tuned=True):
             self.fail("obsolete trial starts", f"{run_dir.name}, {setting}")
+        if project.file.search == "tune" and not setting.is_trial and not project.has_earned(setting):
+            self.fail("winner from part of the trials", f"{run_dir.name} starts, with {setting}")
 
     def note_result(self, run_dir, setting, version, epoch):
         project = self._project_of(run_dir)

@@ -16,11 +16,12 @@ def check(seed, events):
     assert not kinds_of_faults(world), replay_command(seed, events)
 
 
-@pytest.mark.parametrize("seed", [1, 8, 9])
+@pytest.mark.parametrize("seed", [2, 4, 60])
 def test_the_advice_leads_to_the_table_of_a_fresh_folder(seed):
     check(seed, draw_events(seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [10, 20, 30])
 def test_ten_further_histories_end_right(first):
     for seed in range(first, first + 10):
@@ -28,7 +29,7 @@ def test_ten_further_histories_end_right(first):
 
 
 def test_a_variant_that_was_cancelled_and_deleted_gets_no_winner():
-    check(SEED, EVENTS)
+    check(0, ["end_runs:0", "cancel_all:0", "delete_variant:1"])
 
 
 def test_a_table_with_another_winner_is_a_fault(monkeypatch):
