@@ -44,6 +44,7 @@ REQUIRED = (
     f"*::test_a_sweep_file_names_the_same_*{NEWEST_RELEASE}*",
     f"*::test_a_packed_file_of_images_*{NEWEST_RELEASE}*",
     f"*::test_a_program_reads_the_records*{NEWEST_RELEASE}*",
+    f"tests/compat/*?{NEWEST_RELEASE}-study?",
     # real ranks
     "*::test_sync_on_two_ranks_follows_one_rank_with_twice_the_batch??",
     "*::test_an_interrupted_run_ends_bit_identical?sync, ScaLP-2-kill?",
