@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -176,7 +176,12 @@ def _name_first(value: Any) -> Any:
 
 def config_to_yaml(config: Config) -> str:
     """Serialize a configuration as YAML. Loading the text gives an equal configuration."""
-    return yaml_io.dump_yaml(config_to_dict(config))
+    return "".join(_entry_to_yaml(key, json.dumps(value)) for key, value in config_to_dict(config).items())
+
+
+@lru_cache(maxsize=4096)  # the runs of a sweep share most of their sections, and PyYAML is slow
+def _entry_to_yaml(key: str, json_value: str) -> str:
+    return yaml_io.dump_yaml({key: json.loads(json_value)})
 
 
 def config_json_schema(*, aliases: bool = True) -> dict[str, Any]:

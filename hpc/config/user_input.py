@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import cache
 from types import NoneType
 from typing import Any, Literal, get_args, get_origin
 
@@ -69,6 +70,7 @@ def match_spelling(word: str, known: Iterable[str]) -> str | None:
     return found[0] if len(found) == 1 else None
 
 
+@cache  # a sweep asks for the same few words in each of its runs
 def fold_spelling(word: str) -> str:
     """Return a word in lower case, without hyphens, underscores and spaces."""
     return re.sub(r"[-_ ]", "", word).lower()

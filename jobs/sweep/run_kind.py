@@ -1,6 +1,6 @@
 """The interface between a sweep and its two kinds of runs: our own trainings, and the runs of a user's script."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
@@ -83,6 +83,15 @@ class Run(Protocol):
 def hash_run(identity: Mapping[str, Any], resources: Resources, salt: str) -> str:
     """Return the id of a run in a sweep."""
     return hash_identity({**identity, "ranks": resources.ranks} | ({"salt": salt} if salt else {}))
+
+
+def typed_key(values: Any) -> Hashable:
+    """Return a cache key for nested values. It tells apart what only compares equal: 1 and true, or 042 and '042'."""
+    if isinstance(values, Mapping):
+        return dict, *((typed_key(key), typed_key(value)) for key, value in values.items())
+    if isinstance(values, list | tuple):
+        return type(values), *map(typed_key, values)
+    return type(values), repr(values)
 
 
 RunT = TypeVar("RunT", bound=Run)

@@ -6,7 +6,7 @@ Such keys and values are taken as they are typed. They have no aliases, no other
 import difflib
 import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
@@ -34,7 +34,7 @@ from structlearn.jobs.scripts.script_code import script_names
 from structlearn.jobs.scripts.script_source import entry_point, read_source
 from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, hash_run
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, hash_run, typed_key
 from structlearn.methods.options import Natural, PathText, Text, section
 
 
@@ -239,6 +239,8 @@ class ScriptKind:
         """For each monitor whose name implies no direction, the one with which the sweep began."""
         self._unknown_names: set[str] = set()
         """The monitors for which the sweep's folder has been searched in vain."""
+        self._commands: dict[Hashable, tuple[ScriptOptions, CommandTemplate]] = {}
+        """For each distinct set of structlearn's own keys: their validated values, and the parsed command."""
 
     def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
         """Return the file's values, with its dotted keys nested."""
@@ -249,7 +251,11 @@ class ScriptKind:
             key = _spell_reserved(word)
             is_ours = key.partition(".")[0] in SWEEP_SECTIONS and not key.startswith(_VARIED_PREFIXES)
             set_dotted_key(values, key, value, literal=not is_ours)
-        return Path(_split_options(values)[0].run_dir) if "run_dir" in values else None, values
+        if "run_dir" not in values:
+            return None, values
+        options = _validate_options(values)
+        _script_values(values)  # a bad value is reported once, and not for each run
+        return Path(options.run_dir), values
 
     def spell_keys(
         self, parts: Sequence[Mapping[str, Any]], rules: Sequence[Mapping[str, Any]], values: Mapping[str, Any]
@@ -275,8 +281,8 @@ class ScriptKind:
             elif _look_up(merged, key) is _MISSING:
                 with suppress(ConfigError):  # null adds no item to a list
                     set_dotted_key(merged, key, None, literal=True)
-        options, script_values = _split_options(merged)
-        template = CommandTemplate.parse(options.command)
+        options, template = self._parse_command(merged)
+        script_values = _script_values(merged)
         if problems := list(_key_problems(template.keys, script_values, varied=list(chosen))):
             raise ConfigError(problems)
         identifier = hash_run({"script": _script_identity(template, script_values)}, resources, salt)
@@ -306,6 +312,14 @@ class ScriptKind:
         config |= {"loggers": launch.loggers} if launch.loggers else {}
         warnings = [part.warning for part in passed if part.warning]
         return ScriptRun(identifier, label, config, resources, template, script_values, launch, warnings, words)
+
+    def _parse_command(self, values: Mapping[str, Any]) -> tuple[ScriptOptions, CommandTemplate]:
+        """Return structlearn's own keys and the command. Its program is checked later: a seed may be in its name."""
+        key = typed_key({name: values[name] for name in _OPTIONS if name in values})
+        if key not in self._commands:
+            options = _validate_options(values)
+            self._commands[key] = options, CommandTemplate.parse(options.command)
+        return self._commands[key]
 
     def _implied_mode(self, name: str, folder: Path, section_name: str) -> Mode:
         """Return the direction that a score's name implies, or else that of the sweep so far. Raises ConfigError."""
@@ -411,21 +425,26 @@ def _look_up(values: Any, key: str) -> Any:
     return values.get(key, _MISSING) if not rest or key in values else _look_up(values.get(first), rest)
 
 
-def _split_options(values: Mapping[str, Any]) -> tuple[ScriptOptions, dict[str, Any]]:
-    """Return (structlearn's own keys, validated; the script's keys, as plain values). Raises ConfigError."""
+def _validate_options(values: Mapping[str, Any]) -> ScriptOptions:
+    """Return structlearn's own keys. Raises ConfigError."""
     given = {"command": None} | {key: values[key] for key in _OPTIONS if key in values}
     if isinstance(given.get("monitor"), str):
         given["monitor"] = {"name": given["monitor"]}
     options = validate_section(normalize_input(given, ScriptOptions), ScriptOptions)
     if problems := list(logger_problems(options.loggers)):
         raise ConfigError(problems)
+    return options
+
+
+def _script_values(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the script's keys, as plain values. Raises ConfigError."""
     plain = {}
     for key in (key for key in values if key not in _OPTIONS and key not in SWEEP_SECTIONS):
         try:
             plain[key] = json.loads(json.dumps(values[key]))
         except TypeError:
             raise ConfigError(f"{key}: got {values[key]!r}; give a text, a number, a list or a mapping") from None
-    return options, plain
+    return plain
 
 
 def _script_identity(template: CommandTemplate, values: Mapping[str, Any]) -> dict[str, Any]:

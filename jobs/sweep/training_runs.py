@@ -1,7 +1,8 @@
 """The runs of a sweep that structlearn trains itself, from a configuration."""
 
 import difflib
-from collections.abc import Iterator, Mapping, Sequence
+import os
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, fields, replace
@@ -27,7 +28,7 @@ from structlearn.jobs.sweep.defaults import keep_begun_defaults, mixed_optimizer
 from structlearn.jobs.sweep.halving_rule import Halving, losses_differ
 from structlearn.jobs.sweep.key_spelling import normalize_section_names, resolve_aliases
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, hash_run
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, hash_run, typed_key
 
 
 @dataclass(frozen=True)
@@ -87,6 +88,35 @@ class SweepRun:
         freeze_config(keep_begun_defaults(self.config, self.values, Path(self.config.run_dir)))
 
 
+@dataclass
+class _Setting:
+    """What the runs that differ only in their seeds have in common.
+
+    Attributes:
+        config: the configuration of the first of them, with the sweep's folder as its run_dir.
+        identity: its identity.
+        passed: for which (ranks, whether they use this Python) a run without a folder has passed all checks.
+    """
+
+    config: Config
+    identity: dict[str, Any]
+    passed: set[tuple[int, bool]] = field(default_factory=set)
+
+    def check(self, config: Config, resources: Resources) -> None:
+        """Check one of the runs. Raises ConfigError.
+
+        No check reads the seed, but some read the run's folder: it may hold another configuration, or a checkpoint
+        that makes an input needless. So only runs without a folder stand for each other.
+        """
+        installed_here = resources.python is None
+        is_new = not os.path.lexists(config.run_dir)
+        if is_new and (resources.ranks, installed_here) in self.passed:
+            return
+        check_config(config, None, resources.ranks, installed_here)
+        if is_new:
+            self.passed.add((resources.ranks, installed_here))
+
+
 class TrainingKind:
     """Makes trainings of a sweep file. It implements :class:`~structlearn.jobs.sweep.run_kind.RunKind`."""
 
@@ -94,6 +124,8 @@ class TrainingKind:
         self._are_copies: dict[tuple[str | None, str | None], bool] = {}
         """For each two values of `data.root` whose runs coincide, whether their files are equal."""
         self._find_original = cache(_find_original_in_sweep)
+        self._settings: dict[Hashable, _Setting] = {}
+        """The settings of the runs that have been built so far."""
 
     def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
         """Return the values as typed, so that `optimizer.name: [adam]` undoes all that the file's `adamw` implies."""
@@ -122,18 +154,32 @@ class TrainingKind:
         *,
         salt: str = "",
     ) -> SweepRun:
-        """Resolve a run's configuration, and check it as far as this machine can."""
+        """Resolve a run's configuration, and check it as far as this machine can. Its other seeds reuse that work."""
         run_values = deepcopy(dict(values))
         for key, value in items_last(chosen).items():
             if value is not None:
                 set_dotted_key(run_values, key, None if value is EXPLICIT_NULL else value)
-        config = resolve_config(run_values, defaults)
-        config = follow_moved_inputs(config, partial(self._find_original, Path(config.run_dir)))
-        identifier = hash_run(run_identity(config), resources, salt)
-        config = replace(config, run_dir=str(Path(config.run_dir) / identifier))
-        installed_here = resources.python is None
-        check_config(config, None, resources.ranks, installed_here)
+        setting, seed = self._find_setting(run_values, defaults)
+        identifier = hash_run(setting.identity | {"seed": seed}, resources, salt)
+        config = replace(setting.config, seed=seed, run_dir=str(Path(setting.config.run_dir) / identifier))
+        setting.check(config, resources)
         return SweepRun(identifier, label, config, resources, run_values)
+
+    def _find_setting(self, values: Mapping[str, Any], defaults: int) -> tuple[_Setting, int]:
+        """Return (the setting, the seed) of a run with these values. Raises ConfigError."""
+        seed = values.get("seed")
+        if type(seed) is not int or seed < 0:  # validation supplies it, converts it or refuses it
+            setting = self._resolve(values, defaults)
+            return setting, setting.config.seed
+        key = defaults, typed_key({**values, "seed": None})
+        if key not in self._settings:
+            self._settings[key] = self._resolve(values, defaults)
+        return self._settings[key], seed
+
+    def _resolve(self, values: Mapping[str, Any], defaults: int) -> _Setting:
+        config = resolve_config(values, defaults)
+        config = follow_moved_inputs(config, partial(self._find_original, Path(config.run_dir)))
+        return _Setting(config, run_identity(config))
 
     def check_duplicate(self, run: SweepRun, earlier: SweepRun) -> None:
         """Raise ConfigError if the runs read different data although their identities, which lack the folder, agree."""

@@ -31,6 +31,8 @@ from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 def check_config(config: Config, local_ranks: int | None, world_size: int, installed_here: bool = True) -> None:
     """Raise one ConfigError that lists every problem of a configuration on this machine.
 
+    No check may read the seed: a sweep checks only one of the new runs that differ in nothing else.
+
     Args:
         config: the configuration.
         local_ranks: number of ranks that will share this machine's devices; None if the run is for other machines.
