@@ -103,10 +103,12 @@ counts tensors, without CUDA's context and torch's cache. With `debug`, a peak m
 STATUS: Final = unwrap("""
 Columns: `train_loss` is the mean of the last epoch, or a recent step's within a long epoch. The next column is the
 monitor, or else the validation accuracy or loss: the latest one, and that of the selected model once the run is done.
-A script shows its last logged values. `stops` counts preemptions. A narrow terminal omits some columns.
+A script shows its last logged values. `epoch` counts finished epochs. `step` counts within the epoch that is under way,
+or within the run if its length is given in steps. `stops` counts preemptions. A narrow terminal omits some columns.
 
 Below the table come each distinct error, the runs that failed to learn, the rungs of halving, and the state of a
-search. `--json` has these keys among others: `latest`, `selected`, `curves`, `last_lines`, `halving`, `search`.
+search. `--json` has these keys among others: `step`, `epoch_steps`, `latest`, `selected`, `curves`, `last_lines`,
+`halving`, `search`.
 
 Following: a terminal is updated every 2 s, or less often with hundreds of running runs. Each curve spans its own
 minimum to its maximum; losses are on a logarithmic scale, and `!` is not finite. A pipe or a file gets occasional plain

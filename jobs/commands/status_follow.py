@@ -202,7 +202,8 @@ class _LogView:
         self._seen, now = snapshot, time.monotonic()
         headline = status_headline(self._path, snapshot.states).plain
         headline += "; the scheduler does not respond" if snapshot.unreachable else ""
-        running = [state for state in snapshot.states if state.kind == "running" and state.latest][:_LOGGED_ROWS]
+        running = [state for state in snapshot.states if state.kind == "running" and (state.latest or state.step)]
+        running = running[:_LOGGED_ROWS]
         table_due = bool(running) and running != self._running and now >= self._next_table
         if table_due or (headline != self._headline and now >= self._next_line):
             self._console.print(Text(f"{time.strftime('%H:%M:%S')} {headline}"), soft_wrap=True)

@@ -237,12 +237,22 @@ def _progress_cells(state: RunStatus) -> _Row:
         "state": _FAILURE_LABELS.get(state.failed, state.failed) or displayed_state(state),
         "ranks": str(state.ranks),
         "epoch": "" if state.steps else epoch,
-        "step": f"{state.steps[0]}/{state.steps[1]}" if state.steps else "",
+        "step": _format_step(state),
         "samples/s": f"{rate:,.0f}" if rate is not None else "",
         "left": _format_duration(left) if left is not None else "",
         "test": f"{100 * accuracy:.2f} %" if accuracy is not None else "",
         "stops": str(state.stops) if state.stops else "",
     }
+
+
+def _format_step(state: RunStatus) -> str:
+    """Format the step: of the run if its length is in steps, or else of its epoch; for a script, as it was logged."""
+    if steps := state.steps or state.epoch_steps:
+        return f"{steps[0]}/{steps[1]}"
+    is_within_plan = not state.epochs or state.epoch < state.epochs
+    if state.kind == "running" and not state.starting and is_within_plan and state.step:
+        return str(state.step)
+    return ""
 
 
 def _format_duration(seconds: float) -> str:

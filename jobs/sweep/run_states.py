@@ -79,6 +79,9 @@ class RunStatus:
         notes: what it has found, left out or assumed at its start, such as rows without a target.
         code_checksum: the checksum of the user's code that has trained it; empty if that is not known.
         selected: the validation score in `latest`, but of the selected model; empty unless it is done.
+        step: the steps made in all epochs, or the last step that a script has logged; 0 if that is not known.
+        epoch_steps: the steps made and planned in the epoch that is under way; None unless it is training, and for
+            a script or a run whose length is given in steps.
     """
 
     id: str
@@ -111,6 +114,8 @@ class RunStatus:
     stage: str = ""
     code_checksum: str = ""
     selected: Mapping[str, float | None] = field(default_factory=dict, hash=False)
+    step: int = 0
+    epoch_steps: tuple[int, int] | None = None
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -281,7 +286,19 @@ def derive_run_state(
         communication=str(status.get("communication", "")),
         code_checksum=str(status.get("code_checksum", "")),
         selected={name: status[name] for name in validated} if kind == "done" else {},
+        step=int(status.get("step", 0)),
+        epoch_steps=_steps_of_epoch(status) if trains else None,
     )
+
+
+def _steps_of_epoch(status: Mapping[str, Any]) -> tuple[int, int] | None:
+    """Return the steps made and planned in the current epoch. Unless `steps` is given, all epochs are equally long."""
+    epoch, epochs = status.get("epoch", 0), status.get("epochs", 0)
+    if "steps_planned" not in status or "total_steps" in status or epoch >= epochs:
+        return None
+    planned = status["steps_planned"] // epochs
+    made = status.get("step", 0) - epoch * planned
+    return max(0, min(made, planned)), planned  # asynchronous ranks may pass an epoch's end before they pause
 
 
 def _state_kind(

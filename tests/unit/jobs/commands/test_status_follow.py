@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -307,3 +307,26 @@ def test_under_halving_it_ends_after_the_last_rung_and_each_line_is_logged_once(
     runs = json.loads(run("status", "s", "--follow", "--json"))["runs"]
     assert [(each["kind"], len(each["curves"]["train_loss"])) for each in runs] == [("paused", 1), ("done", 2)]
     assert run("logs", f"s/{runs[1]['id']}").count("epoch 2/2") == 1
+
+
+@pytest.mark.parametrize(
+    ("status", "cell", "epoch_steps"),
+    [
+        ({"epoch": 0, "step": 120, "steps_planned": 45_000}, "120/5000", [120, 5000]),
+        ({"epoch": 4, "step": 20_120, "steps_planned": 45_000}, "120/5000", [120, 5000]),
+        ({"epoch": 4, "step": 25_003, "steps_planned": 45_000}, "5000/5000", [5000, 5000]),
+        ({"epoch": 4, "step": 20_120, "steps_planned": 45_000, "total_steps": 45_000}, "20120/45000", None),
+        ({"epoch": 4, "step": 20_120}, "20120", None),  # a script
+        ({"epoch": 9, "step": 45_000, "steps_planned": 45_000}, None, None),
+        ({"epoch": 4, "step": 20_120, "steps_planned": 45_000, "doing": "starting"}, None, None),
+    ],
+)
+def test_a_running_run_shows_its_step_within_the_epoch(cluster, status, cell, epoch_steps) -> None:
+    cluster.report("a", "running", **status)
+    states = run_states.read_run_states(cluster.folder, cluster.jobs)
+    console = Console(file=io.StringIO(), width=80, height=24)
+    console.print(render_screen(console, Path("s"), Snapshot(states, ended=False), {}, ""))
+    words = console.file.getvalue().split()
+    assert cell in words if cell else "step" not in words
+    shown = json.loads(json.dumps(asdict(states[0])))
+    assert (shown["step"], shown["epoch_steps"]) == (status["step"], epoch_steps)
