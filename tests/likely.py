@@ -13,9 +13,12 @@ PACKAGES = ("structlearn", "hpc", "jobs", "analysis")
 ALWAYS = Path("tests/contract/test_import_rules.py")
 
 
-def git(*words: str) -> list[str]:
-    """The lines that it says; none where it fails."""
-    done = subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=False)
+def git(*words: str, root: Path = ROOT) -> list[str]:
+    """The lines that it says; none where it fails, or is not installed."""
+    try:
+        done = subprocess.run(["git", *words], cwd=root, capture_output=True, encoding="utf-8", check=False)
+    except FileNotFoundError:
+        return []
     return [] if done.returncode else done.stdout.splitlines()
 
 
@@ -33,25 +36,38 @@ def likely(files: list[Path], tests: dict[Path, str]) -> list[Path]:
     own = [file for file in files if file in tests]
     mirrors, others = [], []
     for file in [file for file in files if file not in tests]:
-        module = file.parent if file.name == "__init__.py" else file.with_suffix("")
-        folder = Path("tests/unit") / module.parent
-        folder = next(
-            (each for each in (folder, *folder.parents) if any(test.parent == each for test in tests)), folder
-        )
-        stems = (f"test_{module.name}", f"test_{folder.name}_{module.name}")
-        mirror = [test for test in tests if test.parent == folder and test.stem.startswith(stems)]
+        module, mirror = module_of(file), mirrors_of(file, tests)
         words = rf"\b{re.escape(file.name)}\b"
         if file.suffix == ".py" and file.parts[0] not in PACKAGES:  # shared test code, an example or an experiment
             words += f"|{import_pattern(module.parts)}"
         if is_source := file.suffix == ".py" and file.parts[0] in PACKAGES:
             parts = module.parts if module.parts[0] == "structlearn" else ("structlearn", *module.parts)
             words = import_pattern(parts)
-        naming = [test for test, text in tests.items() if re.search(words, text, re.MULTILINE)]
+        candidates = [test for test, text in tests.items() if module.name in text]  # far quicker than the pattern
+        naming = [test for test in candidates if re.search(words, tests[test], re.MULTILINE)]
         if is_source and not mirror + naming:
-            naming = nearest(folder, tests)
+            naming = nearest(mirror_folder(file, tests), tests)
         mirrors += mirror
         others += naming
     return list(dict.fromkeys([*own, *mirrors, *others, ALWAYS]))
+
+
+def module_of(file: Path) -> Path:
+    return file.parent if file.name == "__init__.py" else file.with_suffix("")
+
+
+def mirror_folder(file: Path, tests: Iterable[Path]) -> Path:
+    """The folder of tests/unit that mirrors a file's; where it has no tests, the first one above that has."""
+    folder = Path("tests/unit") / module_of(file).parent
+    with_tests = {test.parent for test in tests}
+    return next((place for place in (folder, *folder.parents) if place in with_tests), folder)
+
+
+def mirrors_of(file: Path, tests: Iterable[Path]) -> list[Path]:
+    """The tests in that folder that are named after the file."""
+    folder, name = mirror_folder(file, tests), module_of(file).name
+    stems = (f"test_{name}", f"test_{folder.name}_{name}")
+    return [test for test in tests if test.parent == folder and test.stem.startswith(stems)]
 
 
 def import_pattern(parts: tuple[str, ...]) -> str:
@@ -66,6 +82,11 @@ def nearest(folder: Path, tests: Iterable[Path]) -> list[Path]:
     return next(filter(None, found), [])
 
 
+def read_tests(root: Path) -> dict[Path, str]:
+    """The text of each test file."""
+    found = sorted((root / "tests").rglob("test_*.py"))
+    return {path.relative_to(root): path.read_text(encoding="utf-8") for path in found}
+
+
 if __name__ == "__main__":
-    found = [path.relative_to(ROOT) for path in sorted((ROOT / "tests").rglob("test_*.py"))]
-    print(*likely(changed(), {path: (ROOT / path).read_text(encoding="utf-8") for path in found}))
+    print(*likely(changed(), read_tests(ROOT)))

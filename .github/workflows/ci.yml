@@ -30,6 +30,17 @@ jobs:
   tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    # Together, these run every test.
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - test
+          - test-share SHARE=1
+          - test-share SHARE=2
+          - test-share SHARE=3
+          - test-share SHARE=4
+          - test-share SHARE=5
     # SLURM and the network namespaces need root.
     container:
       image: python:3.11-bookworm
@@ -37,8 +48,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"
-      - name: make test test-share
-        run: bash .ci/run
+      - name: make ${{ matrix.target }}
+        run: bash .ci/run ${{ matrix.target }}
 
   all:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

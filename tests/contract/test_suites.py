@@ -4,12 +4,13 @@ import os
 import re
 import subprocess
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 
 import numpy as np
 import pytest
 import suite_plugin
+import yaml
 
 from structlearn.hpc.machine.gpus import count_cuda_devices
 from tests.choose import Case, choose, costly_text
@@ -122,11 +123,29 @@ def test_main_has_all_that_is_not_listed_and_extended_has_the_rest(option, expec
     assert passed == expected, output
 
 
-def test_the_same_code_draws_the_same_share_and_other_code_another(run_marked):
+def test_a_share_keeps_its_functions_after_an_edit_and_takes_those_that_are_added(run_marked, tmp_path):
     source = "".join(f"def test_{number}(): ...\n" for number in range(200))
-    first, again, changed = (run_marked(text, "--share")[0] for text in (source, source, f"{source}# a change"))
-    assert first == again != changed
-    assert 0.5 < len(first) * suite_plugin.SHARES / 200 < 1.5
+    first, _ = run_marked(source, "--share=1", "tests/test_marked.py")
+    assert first == [str(number) for number in range(200) if suite_plugin.share_of(f"x.py::test_{number}") == 1]
+    other = next(str(number) for number in range(200) if str(number) not in first)
+    (tmp_path / "also.txt").write_text(f"tests/test_marked.py::test_{other}\n")
+    edited, _ = run_marked(source.replace("...", "pass"), "--share=1", "--also=also.txt", "tests/test_marked.py")
+    assert set(edited) == {*first, other}
+
+
+def test_the_shares_are_about_equal_and_split_pages_but_not_functions():
+    sizes = Counter(suite_plugin.share_of(f"x.py::test_{number}") for number in range(1000))
+    assert sorted(sizes) == list(suite_plugin.SHARES)
+    assert min(sizes.values()) > 150
+    assert len({suite_plugin.share_of(f"x.py::test_a[{number}::b]") for number in range(50)}) == 1
+    pages = {suite_plugin.share_of(f"{suite_plugin.PAGE_TEST}[{number}]") for number in range(50)}
+    assert pages == set(suite_plugin.SHARES)
+
+
+def test_the_workflow_runs_the_main_suite_and_every_share():
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8"))
+    targets = workflow["jobs"]["tests"]["strategy"]["matrix"]["target"]
+    assert targets == ["test", *(f"test-share SHARE={share}" for share in suite_plugin.SHARES)]
 
 
 def test_a_marker_that_names_no_case_fails_only_its_function(run_marked):

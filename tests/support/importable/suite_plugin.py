@@ -1,4 +1,4 @@
-"""``pytest --suite NAME`` and ``--share``: which tests run. CONTRIBUTING.md describes the suites.
+"""``pytest --suite NAME``, ``--share N`` and ``--also FILE``: which tests run. CONTRIBUTING.md describes the suites.
 
 On a function, ``device`` and ``device_ci`` may name cases by their ids, in which ``*`` stands for any text::
 
@@ -12,14 +12,15 @@ import shutil
 from collections import defaultdict
 from fnmatch import fnmatchcase
 from functools import cache
+from pathlib import Path
 
 import pytest
 
 COSTLY_FILE = "tests/costly.txt"
 ROOT_ONLY_FOLDERS = ("tests/slurm/", "tests/hosts/")
-CODE_FOLDERS = ("structlearn", "hpc", "jobs", "analysis", "tests")
-SHARES = 5
-"""``--share`` keeps one test function in so many."""
+PAGE_TEST = "tests/docs/test_pages.py::test_the_page_runs"
+SHARES = range(1, 6)
+"""The values of ``--share``. Each test is in exactly one."""
 MARKERS = ("device", "device_ci")
 NAMED_CASES = pytest.StashKey[list[str]]()
 UNKNOWN_CASES = pytest.StashKey[list[str]]()
@@ -55,20 +56,15 @@ def _has_marker(item, *names):
     return any(marker.name in names for marker in item.iter_markers())
 
 
-@cache
-def _code_hash(root):
-    """Return a hash of all Python files of the package and its tests. It needs no git, and survives a rebase."""
-    digest = hashlib.sha256()
-    for folder in CODE_FOLDERS:
-        for file in sorted((root / folder).rglob("*.py")):
-            digest.update(file.read_bytes())
-    return digest.hexdigest()
+def group_of(case):
+    """Return the id of the cases that run together: a function's, which share fixtures and cached runs, or a page."""
+    return case if function_of(case) == PAGE_TEST else function_of(case)
 
 
-def _is_drawn(item):
-    """Cases of one function are drawn together, because they share fixtures and cached runs."""
-    text = _code_hash(item.config.rootpath) + function_of(item.nodeid)
-    return int(hashlib.sha256(text.encode()).hexdigest(), 16) % SHARES == 0
+def share_of(case):
+    """Return a case's share. It follows from the name of its function or page, so no edit or move changes it."""
+    name = group_of(case).rpartition("::")[2]
+    return SHARES[int(hashlib.sha256(name.encode()).hexdigest(), 16) % len(SHARES)]
 
 
 SUITES = {
@@ -82,7 +78,8 @@ SUITES = {
 
 def pytest_addoption(parser):
     parser.addoption("--suite", choices=tuple(SUITES), help="default: all, or device with --device cuda")
-    parser.addoption("--share", action="store_true", help=f"keep one function in {SHARES}, drawn by the code's hash")
+    parser.addoption("--share", type=int, choices=SHARES, help="keep only the functions and pages of this share")
+    parser.addoption("--also", type=Path, metavar="FILE", help="with --share, also keep those that this file lists")
 
 
 def pytest_itemcollected(item):
@@ -115,10 +112,14 @@ def pytest_collection_modifyitems(config, items):
     if not any("::" in argument for argument in config.args) and not config.getoption("lf", False):
         _find_unknown_cases(items)
     suite = config.getoption("--suite") or ("device" if config.getoption("--device", "cpu") == "cuda" else "all")
-    only_share = config.getoption("--share")
+    share, also_file = config.getoption("--share"), config.getoption("--also")
+    if also_file and share is None:
+        raise pytest.UsageError("--also adds to a share; give --share, too")
+    also = set(also_file.read_text(encoding="utf-8").splitlines()) if also_file else set()
     selected, others = [], []
     for item in items:
-        is_selected = SUITES[suite](item) and (not only_share or _is_drawn(item))
+        is_in_share = share is None or share_of(item.nodeid) == share or group_of(item.nodeid) in also
+        is_selected = SUITES[suite](item) and is_in_share
         (selected if is_selected else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = selected
