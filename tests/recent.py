@@ -101,6 +101,8 @@ def nearby_files(changes, tests):
             nearby.append(file)
         elif mirrors := mirrors_of(file, tests):
             nearby += mirrors
+        elif file.name == "__init__.py":
+            continue  # nearly every test imports the package, whose version changes for each release
         elif file.suffix == ".py" and not file.match("test_*.py"):
             users += [test for test in likely([file], tests) if test != ALWAYS]
     return list(dict.fromkeys([*nearby, *users]))

@@ -60,6 +60,7 @@ def choose(root, seconds=1.0, share=NO_SHARE):
         ({"docs/guides/own-loop.md": "text"}, ["the_page_runs[own_loop]"]),
         ({"tests/docs/fixtures/readme.py": ""}, ["the_page_runs[readme]"]),
         ({"docs/reference/readme.md": "text"}, []),
+        ({"jobs/__init__.py": "version = 2"}, []),
     ],
 )
 def test_a_change_adds_its_tests_also_after_later_commits(project, files, expected):
