@@ -42,6 +42,16 @@ def save_warnings(run_dir: Path, texts: Iterable[str], scope: Scope) -> None:
         _store(run_dir, stored | {scope: merged})
 
 
+def replace_warning(run_dir: Path, start: str, text: str) -> None:
+    """Replace the warning about the whole run that begins with `start`. An empty text only removes it."""
+    stored = _load(run_dir)
+    warnings = [warning for warning in stored["run"] if not warning.startswith(start)]
+    if text:
+        warnings.append(text)
+    if warnings != stored["run"]:
+        _store(run_dir, stored | {"run": warnings})
+
+
 def clear_warnings(run_dir: Path, scope: Scope) -> None:
     """Forget the warnings of a scope. Only rank 0 calls this."""
     stored = _load(run_dir)

@@ -90,8 +90,8 @@ class Config:
     """Which model the run keeps, reports and exports. `best`: the best evaluated epoch by `monitor`, or else by
     validation accuracy; ties and regressions go by the lowest validation loss. `last`: the last epoch. If `pruning` has
     a fine-tuning phase, only its epochs count. A run that ends before that phase, or has no validation samples, keeps
-    its last model. A finished run keeps its selected model; if you change this key on resume, only later epochs are
-    considered.
+    its last model. If you change this key in a sweep, `submit` selects the scores of its runs again from their records.
+    Outside a sweep, a finished run keeps its result, and a resumed one considers only later epochs.
     """
     penalties: tuple[PenaltyConfig, ...] = ()
     """Penalties that are all added to the loss. They apply to the weights of linear layers, convolutions, recurrent

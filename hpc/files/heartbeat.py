@@ -20,6 +20,7 @@ second on average. Values that do not exist yet are left out.
 | `monitor`, `valid_NAME`, `test_NAME` | the monitor, and the metrics of the model selected so far |
 | `latest` | the last training loss and monitored value, by name; null if not finite |
 | `curves` | the same as up to 24 means over equal parts of the run |
+| `rule` | if a sweep has selected the result again: the content of `rule.json` that it has applied |
 
 While it runs:
 

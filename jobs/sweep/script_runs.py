@@ -40,7 +40,11 @@ from structlearn.methods.options import Natural, PathText, Text, section
 
 @section
 class ScriptMonitor:
-    """The logged score by which the runs of a script are compared."""
+    """The logged score by which the runs of a script are compared.
+
+    If you change it, `submit` applies it to the finished runs that have logged this score. The others keep their
+    earlier monitor, with a warning.
+    """
 
     name: Text
     """A name that the script logs."""
@@ -351,11 +355,10 @@ class ScriptKind:
         """Return None: what a script logs is compared as it is."""
 
     def warnings(self, runs: Sequence[ScriptRun]) -> list[str]:
-        """Return the doubts about values, and name the runs that began with other arguments or another direction."""
+        """Return the doubts about values, and name the runs that began with other arguments."""
         found = list(dict.fromkeys(warning for run in runs for warning in run.warnings))
         for name, mode in self._kept_modes.items():
             found.append(f"{name} does not say whether it should be min or max; the sweep keeps its mode: {mode}")
-        found += _direction_warnings(runs)
         stale = []
         for run in runs:
             if run.launch.words != run.plain_words:
@@ -494,18 +497,3 @@ def _stored_launches(folder: Path) -> Iterator[ScriptLaunch]:
             yield ScriptLaunch.read(file.parent)
         except (OSError, ValueError):
             continue
-
-
-def _direction_warnings(runs: Sequence[ScriptRun]) -> Iterator[str]:
-    """Yield a message if runs have begun with the opposite direction of their monitor, which their records keep."""
-    reversed_runs = []
-    for run in runs:
-        begun = _begun_launch(Path(run.config["run_dir"])) if run.launch.monitor else None
-        if begun and begun.monitor == run.launch.monitor and begun.mode != run.launch.mode:
-            reversed_runs.append(run)
-    if reversed_runs:
-        name, mode = reversed_runs[0].launch.monitor, reversed_runs[0].launch.mode
-        yield (
-            f"monitor: the mode of {name} is {mode}, but {format_count(len(reversed_runs), 'run')} began with the "
-            f"opposite, and the record of a finished run keeps that; give report and paper --metric {name}={mode}"
-        )

@@ -163,6 +163,7 @@ class Monitor:
 
     You may change it when you resume, except with structured pruning. That restarts the patience of early stopping and
     plateaus. The model selected so far competes with its recorded value of the new score, and loses if it has none.
+    In a sweep, another monitor gives other runs, because early stopping, plateaus and pruning follow it.
     """
 
     name: Text

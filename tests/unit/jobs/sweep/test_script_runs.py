@@ -13,6 +13,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.expansion import load_sweep
 from structlearn.jobs.sweep.halving_rule import Halving, Trial, apply_halving_rule
+from structlearn.jobs.sweep.selection_rule import describe_rule_changes
 
 
 @pytest.fixture
@@ -183,5 +184,5 @@ def test_a_sweep_that_began_with_a_guessed_direction_keeps_its_runs_and_warns(ex
     Path("runs", begun.id, "status.json").write_text('{"state": "done"}')
     expanded = expand(f"command: python train.py\nmonitor: {name}")
     assert [(run.id, run.launch.mode) for run in expanded.runs] == [(begun.id, mode)]
-    (warning,) = expanded.kind.warnings(expanded.runs)
-    assert name in warning
+    (message,) = [*expanded.kind.warnings(expanded.runs), *describe_rule_changes(expanded.runs, Path("runs"))]
+    assert name in message

@@ -1,0 +1,154 @@
+"""The record and the status that a run would have written under another selection rule. It needs no torch."""
+
+import json
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from structlearn.arguments.selected_epoch import select_epochs
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.files.record_file import RecordContents
+from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
+from structlearn.hpc.reporting.learning_failure import detect_learning_failure
+from structlearn.hpc.reporting.live_scores import finite_or_none, live_scores
+from structlearn.hpc.run_folder import complete_checkpoints
+from structlearn.hpc.script.script_record import dataset_name, has_diverged
+
+_COUNTS: Final = ("parameters", "flops")
+Status = dict[str, Any]
+
+
+def read_record(path: Path) -> RecordContents:
+    """Read all of a record, so that it can be written again. Raises what h5py raises for a damaged file."""
+    with open_unlocked(path) as file:
+        attributes = {name: value.decode() if isinstance(value, bytes) else value for name, value in file.attrs.items()}
+        groups: dict[str, dict[str, Any]] = {name: {} for name in file}
+        names: list[str] = []
+        file.visit(names.append)
+        for name in names:
+            if hasattr(file[name], "dtype"):
+                group, _, column = name.partition("/")
+                groups[group][column] = file[name][()]
+    return RecordContents(attributes, groups)
+
+
+def have_same_selection(first: RecordContents, second: RecordContents) -> bool:
+    """Return whether two versions of a record agree in all that a selection rule decides."""
+    return first.attributes == second.attributes and _size_epochs(first) == _size_epochs(second)
+
+
+def _size_epochs(record: RecordContents) -> list[int]:
+    return list(record.groups["sizes"]["answer_epoch"].tolist()) if "sizes" in record.groups else []
+
+
+def select_for_training(
+    record: RecordContents, status: Status, answer: str, run_dir: Path
+) -> tuple[RecordContents, Status]:
+    """Return the record and the status of a configured run with the epochs that `answer` selects."""
+    attributes, groups = dict(record.attributes), dict(record.groups)
+    config = yaml_io.parse_yaml(attributes["config"], str(run_dir))
+    tables = {name: {key: _to_list(array) for key, array in columns.items()} for name, columns in groups.items()}
+    epochs = select_epochs(answer, config, tables, json.loads(attributes.get("metrics", "{}")))
+    if not epochs:
+        return RecordContents(attributes, groups), status
+    table = tables["epochs"]
+    rows = [{name: column[table["epoch"].index(epoch)] for name, column in table.items()} for epoch in epochs]
+    attributes["answer_epoch"] = epochs[-1]
+    status = _with_scores(status, rows[-1])
+    status.pop("answer_epoch", None)
+    if epochs[-1] < table["epoch"][-1]:
+        status["answer_epoch"] = epochs[-1]
+    if earlier := _size_epochs(record):
+        # A size that has not been reached has no model under any rule.
+        sizes = [epochs[level] if epoch else 0 for level, epoch in enumerate(earlier)]
+        groups["sizes"] = groups["sizes"] | {"answer_epoch": np.array(sizes, np.int64)}
+        reached = [row for row, epoch in zip(rows, sizes, strict=False) if epoch]
+        if "sizes" in status:
+            pairs = zip(status["sizes"], reached, strict=True)
+            status["sizes"] = [_with_scores(size, row) | {"answer_epoch": row["epoch"]} for size, row in pairs]
+    if attributes["state"] == "done":
+        attributes["failed"] = _judge_learning(attributes, config, rows[-1], run_dir)
+        status.pop("failed", None)
+        if attributes["failed"]:
+            status["failed"] = attributes["failed"]
+    return RecordContents(attributes, groups), status
+
+
+def _to_list(array: "np.ndarray[Any, Any]") -> list[Any]:
+    return [value.decode() if isinstance(value, bytes) else value for value in array.tolist()]
+
+
+def _with_scores(summary: Status, row: Mapping[str, float]) -> Status:
+    """Return a summary whose scores and counts are those of a row of /epochs."""
+    updated = dict(summary)
+    for name in summary.keys() & row.keys():
+        if name.startswith(("valid_", "test_")):
+            updated[name] = finite_or_none(row[name])
+        elif name in _COUNTS:
+            updated[name] = None if math.isnan(row[name]) else int(row[name])
+    return updated
+
+
+def _judge_learning(
+    attributes: Mapping[str, Any], config: Mapping[str, Any], row: Mapping[str, float], run_dir: Path
+) -> str:
+    """Return the attribute `failed` for a selected row. Without a checkpoint, a verdict of `chance` stays as it is."""
+    constant = _read_constant_scores(run_dir)
+    if constant is not None:
+        custom_loss = config.get("loss") is not None
+        return detect_learning_failure({"constant": constant}, row, attributes["ended_by"], custom_loss=custom_loss)
+    has_losses = any(math.isfinite(row[name]) for name in ("valid_loss", "test_loss"))
+    if attributes["ended_by"] == "diverged" or not has_losses:
+        return "diverged"
+    return "chance" if attributes.get("failed") == "chance" else ""
+
+
+def _read_constant_scores(run_dir: Path) -> dict[str, Any] | None:
+    """Return the scores of the best constant prediction, which only checkpoints hold; None if none can be read."""
+    for checkpoint in sorted(complete_checkpoints(run_dir), reverse=True):
+        try:
+            with open_unlocked(checkpoint / "shared.h5") as file:
+                skeleton = json.loads(file["skeleton"][()].tobytes())
+            data = dict(dict(skeleton["dict"])["data"]["dict"])
+            return dict(_plain_value(data["constant"])) if "constant" in data else {}
+        except (OSError, ValueError, LookupError, TypeError, RuntimeError):
+            continue
+    return None
+
+
+def _plain_value(skeleton: Mapping[str, Any]) -> Any:
+    """Return the nested dicts of numbers in a part of a checkpoint's skeleton; see `torch_utils/state_tree.py`."""
+    if "dict" in skeleton:
+        return {key: _plain_value(inner) for key, inner in skeleton["dict"]}
+    return skeleton["value"]
+
+
+def select_for_script(
+    record: RecordContents, status: Status, monitor: str, mode: str, answer: str
+) -> tuple[RecordContents, Status]:
+    """Return the record and the status of a script run under another monitor, as `ScriptRecord` writes them."""
+    logged = json.loads(record.attributes["logged"])
+    series = {}
+    for table in ("steps", "epochs"):
+        for name in logged[table]:
+            values = record.groups[table][dataset_name(name)].tolist()
+            series[name] = [value for value in values if not math.isnan(value)]  # NaN fills the rows without a value
+            if logged["last"][name] is None and math.isnan(values[-1]):
+                series[name].append(math.nan)
+    epochs = record.groups["epochs"]["epoch"]
+    if monitor in logged["epochs"] and logged["last"][monitor] is not None:
+        epochs = epochs[~np.isnan(record.groups["epochs"][dataset_name(monitor)])]
+    has_failed = record.attributes["state"] == "done" and has_diverged(logged["last"], monitor)
+    attributes = record.attributes | {
+        "answer_epoch": max(epochs.tolist(), default=0),
+        "failed": "diverged" if has_failed else "",
+        "monitor": monitor,
+        "monitor_mode": mode,
+        "monitor_answer": answer,
+    }
+    if series:
+        status = status | live_scores(series, monitor)
+    return RecordContents(attributes, record.groups), status
