@@ -1,6 +1,7 @@
 """The final (selected) model of a finished run, rebuilt from its last checkpoint."""
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -20,13 +21,15 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, load_preprocessing
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model, without_load_report
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import is_short_probe, probe_model, probes_differ
+from structlearn.hpc.methods.last_model import ModelNotStoredError, load_last_model, stored_and_reported_epochs
 from structlearn.hpc.methods.model_object import check_model_object, model_builder, needs_model_error
 from structlearn.hpc.methods.torch_state import load_model_state
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, has_finished
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, remember_objects, remembered_objects, using_objects
 from structlearn.hpc.task.task_setup import needs_trial_batch
@@ -134,12 +137,28 @@ def load_finished_run(
             f"to resume{damaged}"
         )
     earlier = {} if size is None else _earlier_size(config, shared, size, run_dir)
+    size_index = find_size(budget_sizes(config.pruning), size) if earlier and size is not None else None
+    stored_epoch, reported_epoch = stored_and_reported_epochs(run_dir, shared, size_index)
     shared |= earlier
     data = {**shared["data"], "split": _split_settings(config, shared)}
 
     objects = _find_objects(config, run_dir, like)
     with using_objects(objects):
-        training, call = _restore_training(config, shared, run_dir, on_code_change)
+        restore = partial(_restore_training, config, run_dir=run_dir, on_code_change=on_code_change)
+        if stored_epoch == reported_epoch:
+            training, call = restore(shared)
+        else:
+            try:
+                last = shared | {"answer_plan": shared["pruning"].get("plan", {})}
+                training, call = restore(last, last_checkpoint=_checkpoint_of(checkpoints, reported_epoch))
+                shared = last
+            except ModelNotStoredError as reason:
+                print_notice(
+                    f"{run_dir}: this is the model of epoch {stored_epoch}, but since `answer` has changed, the run's "
+                    f"scores are those of epoch {reported_epoch}. That model was not kept: {reason}. To get it, train "
+                    f"the run again in another run_dir"
+                )
+                training, call = restore(shared)
     if like is not None:
         remember_objects(run_dir, objects)
     model, example = training.model, call.inputs(_example_batch(shared))
@@ -156,6 +175,16 @@ def load_finished_run(
         call, training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared) or data.get(WIDTHS_KEY)),
         objects, bool(earlier), size is None and _is_above_budget(config, shared), load_preprocessing(run_dir, data),
     )  # fmt: skip
+
+
+def _checkpoint_of(checkpoints: CheckpointManager, epoch: int) -> LoadedCheckpoint:
+    """Return the checkpoint with which the run has ended, if that was after `epoch`. Raises ModelNotStoredError."""
+    loaded = checkpoints.read_newest(lazy=("network", "average", "regularizers", "answer", "sizes", "shards"))
+    if loaded is None:
+        raise ModelNotStoredError("its last checkpoint is damaged")
+    if loaded.shared["place"]["epoch"] != epoch:
+        raise ModelNotStoredError("the training has continued after it")
+    return loaded
 
 
 def _find_objects(config: Config, run_dir: Path, like: nn.Module | None) -> dict[str, Any]:
@@ -211,9 +240,16 @@ def _fold_to_plain(model: nn.Module, example: Any, run_dir: Path) -> nn.Module:
 
 
 def _restore_training(
-    config: Config, shared: Mapping[str, Any], run_dir: Path, on_code_change: Callable[[str], None]
+    config: Config,
+    shared: Mapping[str, Any],
+    run_dir: Path,
+    on_code_change: Callable[[str], None],
+    last_checkpoint: LoadedCheckpoint | None = None,
 ) -> tuple[TrainingCore, ModelCall]:
-    """Return the final model with its methods, and how it takes a batch, from the shared state of a checkpoint."""
+    """Return the final model with its methods, and how it takes a batch, from the shared state of a checkpoint.
+
+    With `last_checkpoint`, the model is that of its training state. This may raise ModelNotStoredError.
+    """
     data, batch = shared["data"], _example_batch(shared)
     calls, inputs = list[ModelCall](), list[Any]()
 
@@ -238,9 +274,12 @@ def _restore_training(
     if plan := selected_plan_of(shared):
         units = config.pruning.units if isinstance(config.pruning, UnitRemoval) else ("channels",)
         apply_saved_plan(Structure(model, inputs[0], units), plan)
-    model_traits(model).resize_for(shared["answer"])
-    with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
-        load_model_state(model, shared["answer"])
+    if last_checkpoint is not None:
+        load_last_model(model, config, last_checkpoint, is_above_size=_is_above_budget(config, shared))
+    else:
+        model_traits(model).resize_for(shared["answer"])
+        with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
+            load_model_state(model, shared["answer"])
     training.regularizers.remove()
     return training, calls[0]
 

@@ -280,6 +280,11 @@ class CheckpointManager:
             raise RunError(self._no_usable_message(names, skipped))
         return None
 
+    def read_newest(self, lazy: Collection[str] = ()) -> LoadedCheckpoint | None:
+        """Read the newest checkpoint with its ranks' states, for read-only tools; None if it is missing or damaged."""
+        manifests = self._manifests()
+        return self._try_load(manifests[-1].parent, lazy)[0] if manifests else None
+
     # --- the pending checkpoint ------------------------------------------------------------------------
 
     def _states_by_file(self, shared: Any, own: Any) -> dict[str, Any]:
