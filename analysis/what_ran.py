@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pandas as pd
 
 from structlearn.analysis.grouping import differs
+from structlearn.analysis.mixed_runs import find_mixed_rules
 from structlearn.analysis.records.reader import parse_code_files
 from structlearn.analysis.records.record_schema import (
     CODE_FILES,
@@ -188,6 +189,8 @@ def describe_irregular_runs(records: Records, runs: pd.DataFrame) -> list[str]:
         "Runs that minimized a monitor which other runs maximized": _has_minimized(runs),
         "Runs that lost a rank": runs["run"].isin(records.lost["run"]),
     }
+    for rule, names in find_mixed_rules(runs).items():
+        masks[f"Runs that count with {rule}, unlike others"] = runs["run"].isin(names)
     for text, mask in masks.items():
         if mask.any():
             sentences.append(f"{text}: {_count_with_names(runs.loc[mask, 'group'].tolist())}.")

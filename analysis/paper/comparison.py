@@ -13,6 +13,7 @@ from structlearn.analysis.compare.training_costs import total_bytes_sent
 from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.html_report.run_selection import arrange_records, label_runs, resolve_column
 from structlearn.analysis.load import Records, load
+from structlearn.analysis.mixed_runs import MIXED_RULES_ADVICE, find_mixed_rules
 from structlearn.analysis.paper.tuning_notes import describe_tuning, select_cells
 from structlearn.analysis.paper.unit_counts import add_unit_counts
 from structlearn.analysis.plots.drawing import metric_name
@@ -163,6 +164,8 @@ def compare_records(
         notes.append(f"Runs of these settings left out by the selection {' and '.join(options.only)}: {count}.")
     notes += describe_irregular_runs(records, shown)
     warnings = [*notes, *describe_tuning(loaded, cells, advise=True), *map(str, records.problems)]
+    if find_mixed_rules(shown):
+        warnings.append(MIXED_RULES_ADVICE)
     warnings += [*describe_warnings(shown), *describe_notes(shown)]
     notes += [*tuning, *describe_custom_methods(shown), *describe_dropped_samples(shown)]
     return Comparison(records, names, shown, tasks, row_keys, notes, warnings, loaded, options, columns, cells)

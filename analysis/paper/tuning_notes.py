@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis.grouping import is_trial
 from structlearn.analysis.html_report.run_selection import select_records
+from structlearn.analysis.mixed_runs import find_mixed_cells
 from structlearn.analysis.records.record_schema import VARIANT
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ def describe_tuning(loaded: Records, cells: Sequence[TunedCell], *, advise: bool
         "Winners at the edge of their range": [cell.label for cell in cells if cell.edges and not advise],
         "Trials that diverged": _count_trials(cells, "diverged"),
         "Trials that were cancelled": _count_trials(cells, "cancelled"),
+        **find_mixed_cells(loaded.runs, cells),
     }
     sentences = [f"{text}: {_list_cells(labels)}." for text, labels in named.items() if labels]
     if loaded.study.replaced:
