@@ -1,11 +1,12 @@
 """Find the values of a winner that lie at the edge of their range, and the values to try beyond it."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import copy
 from functools import partial
 from typing import Any, Final
 
-from structlearn.jobs.sweep.random_search import parse_distribution
+from structlearn.jobs.sweep.random_search import has_distribution, parse_distribution
 from structlearn.jobs.sweep.tuning.cell import Cell, Trial
 
 EDGE_FRACTION: Final = 0.1
@@ -14,7 +15,7 @@ _CLOSE_TO_ONE: Final = 0.75
 """Values that rise to between this and 1, as momentums do, continue toward 1 and not beyond."""
 
 
-def describe_edges(cell: Cell, winner: Trial, is_valid: Callable[[str, float], bool]) -> Iterator[str]:
+def describe_edges(cell: Cell, winner: Trial, is_valid: Callable[[str, Any], bool]) -> Iterator[str]:
     """Yield a sentence for each such value. A range that ends at 0, or where valid values end, has no edge there.
 
     Args:
@@ -23,23 +24,75 @@ def describe_edges(cell: Cell, winner: Trial, is_valid: Callable[[str, float], b
         is_valid: returns whether the winner could train with another value for a key.
     """
     for key, space in cell.space.items():
-        value = winner.values[key]
-        numeric = [trial for trial in cell.trials if _is_number(trial.values[key])]
-        tried = sorted({trial.values[key] for trial in numeric if trial.is_finished})
-        if not _is_number(value) or value == 0 or len(tried) < 2:
-            continue
-        kind, bounds = parse_distribution(space) or ("choice", space)
-        for side, outward in (("smallest", tried[::-1]), ("largest", tried)):
-            if kind != "choice":
-                inner, outer = bounds if side == "largest" else bounds[::-1]
-                advice = _advise_range(kind, (inner, outer), value, outward[-1], partial(is_valid, key))
-            elif value == outward[-1]:
-                advice = _advise_list(outward, [trial.values[key] for trial in numeric], partial(is_valid, key))
-            else:
-                continue
-            if advice:
-                place = f"as the {side} value that was tried" if value == outward[-1] else f"among the {side} draws"
-                yield f"{key}={value:g} is at the edge, {place}; {advice}"
+        trials = [(trial.values[key], trial.is_finished) for trial in cell.trials]
+        yield from _describe_value(key, space, winner.values[key], trials, partial(is_valid, key))
+
+
+def _describe_value(
+    key: str, space: Any, value: Any, trials: Sequence[tuple[Any, bool]], is_valid: Callable[[Any], bool]
+) -> Iterator[str]:
+    """Yield the sentences for a winner's value and those inside it. `trials` has (value, whether it has finished)."""
+    kind, options = parse_distribution(space) or ("", ())
+    if kind == "choice" and value not in options:
+        # Only the trials that have drawn the winner's option say something about the ranges in it.
+        option = next((option for option in options if _can_give(option, value)), None)
+        if option is not None:
+            alike = [trial for trial in trials if _can_give(option, trial[0])]
+            if sum(is_finished for _, is_finished in alike) == 1 < len(trials):
+                yield f"{key} is at the edge, as the only draw of its option; give more sweep.tuning.trials"
+            yield from _describe_value(key, option, value, alike, is_valid)
+    elif not kind and has_distribution(space):
+        for name, inner in _items(space).items():
+            inner_trials = [(whole[name], is_finished) for whole, is_finished in trials]
+            if has_distribution(inner):
+                is_inner_valid = partial(_is_valid_inside, is_valid, value, name)
+                yield from _describe_value(f"{key}.{name}", inner, value[name], inner_trials, is_inner_valid)
+    elif _is_number(value) and value != 0:
+        yield from _describe_number(key, space, value, trials, is_valid)
+
+
+def _items(section: Any) -> Mapping[Any, Any]:
+    return section if isinstance(section, Mapping) else dict(enumerate(section))
+
+
+def _can_give(space: Any, value: Any) -> bool:
+    """Return whether a value can be a draw from a part of a search space."""
+    kind, given = parse_distribution(space) or ("", ())
+    if kind == "choice":
+        return any(_can_give(option, value) for option in given)
+    if kind:
+        return _is_number(value) and bool(given[0] <= value <= given[1])
+    if not has_distribution(space):
+        return bool(space == value)
+    if not isinstance(value, Mapping | list) or _items(value).keys() != _items(space).keys():
+        return False
+    return all(_can_give(inner, value[name]) for name, inner in _items(space).items())
+
+
+def _is_valid_inside(is_valid: Callable[[Any], bool], section: Any, name: Any, value: Any) -> bool:
+    changed = copy(section)
+    changed[name] = value
+    return is_valid(changed)
+
+
+def _describe_number(
+    key: str, space: Any, value: float, trials: Sequence[tuple[Any, bool]], is_valid: Callable[[float], bool]
+) -> Iterator[str]:
+    listed = [number for number, _ in trials if _is_number(number)]
+    tried = sorted({number for number, is_finished in trials if is_finished and _is_number(number)})
+    kind, bounds = parse_distribution(space) or ("choice", space)
+    if len(tried) < 2:
+        return
+    for side, outward in (("smallest", tried[::-1]), ("largest", tried)):
+        is_outermost = value == outward[-1]
+        if kind != "choice":
+            inner, outer = bounds if side == "largest" else bounds[::-1]
+            advice = _advise_range(kind, (inner, outer), value, outward[-1], is_valid)
+        else:
+            advice = _advise_list(outward, listed, is_valid) if is_outermost else ""
+        if advice:
+            place = f"as the {side} value that was tried" if is_outermost else f"among the {side} draws"
+            yield f"{key}={value:g} is at the edge, {place}; {advice}"
 
 
 def _advise_list(outward: Sequence[float], listed: Sequence[float], is_valid: Callable[[float], bool]) -> str:

@@ -73,7 +73,7 @@ class WinnerChooser:
             runs.append(run.with_resources(listed.resources))
         return runs
 
-    def _is_valid(self, trial: Combination, defaults_version: int, key: str, value: float) -> bool:
+    def _is_valid(self, trial: Combination, defaults_version: int, key: str, value: object) -> bool:
         try:
             build_run(self._source, trial._replace(values=trial.values | {key: value}), defaults_version)
         except ConfigError:

@@ -61,3 +61,26 @@ def test_a_distribution_is_widened_if_an_outer_draw_wins(space, tried, winner, e
 def test_values_that_a_run_would_refuse_are_not_advised():
     assert advice([0.125, 0.25], 0.25, is_valid=lambda _, value: value < 1) == "add 0.5"
     assert advice([0.5, 1.0], 1.0, is_valid=lambda _, value: value <= 1) == ""
+
+
+OPTIMIZERS = {"choice": [{"name": name, "lr": {"log_uniform": [0.001, high]}} for name, high in (("a", 1), ("b", 100))]}
+
+
+@pytest.mark.parametrize(
+    ("winner", "expected"),
+    [(2, "x.lr=0.9 is at the edge"), (1, ""), (3, "x is at the edge, as the only draw")],
+)
+def test_a_range_inside_a_choice_is_judged_by_the_trials_of_its_option(winner, expected):
+    drawn = [{"name": name, "lr": rate} for name, rate in (("a", 0.002), ("a", 0.03), ("a", 0.9), ("b", 50))]
+    cell = Cell("", "", {}, {"x": OPTIMIZERS}, [Trial({"x": value}, 0, state="done") for value in drawn])
+    text = "".join(describe_edges(cell, cell.trials[winner], lambda *_: True))
+    assert text.startswith(expected)
+    assert bool(text) == bool(expected)
+
+
+def test_a_range_inside_a_choice_or_list_is_widened_only_to_valid_values():
+    drawn = [{"name": "a", "lr": 0.01}, {"name": "a", "lr": 0.9}]
+    assert advice(OPTIMIZERS, drawn[1], drawn, lambda _, value: value == {"name": "a", "lr": 10}).endswith("0.001, 10]")
+    assert advice(OPTIMIZERS, drawn[1], drawn, lambda _, value: value["lr"] <= 1) == ""
+    assert advice({"choice": [0, {"log_uniform": [0.001, 1]}]}, 0.9, [0, 0.01, 0.9]).endswith("[0.001, 10]")
+    assert advice([0.9, {"uniform": [0, 0.9]}], [0.9, 0.85], [[0.9, 0.1], [0.9, 0.85]]).endswith("[0, 0.95]")
