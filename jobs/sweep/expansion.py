@@ -20,10 +20,10 @@ from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.combinations import Combination, list_combinations
 from structlearn.jobs.sweep.defaults import load_defaults_version
+from structlearn.jobs.sweep.exclude_rules import expand_exclude_rule
 from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.key_spelling import (
     check_distinct_keys,
-    normalize_exclude_rule,
     normalize_section_names,
 )
 from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, sample_settings
@@ -33,7 +33,7 @@ from structlearn.jobs.sweep.script_runs import ScriptKind, has_command
 from structlearn.jobs.sweep.sweep_section import Sweep, Tuning, check_size, check_sweep
 from structlearn.jobs.sweep.training_runs import TrainingKind
 from structlearn.jobs.sweep.variant_search import VariantSearch, split_variants
-from structlearn.jobs.sweep.variants import VARIANT_KEY, normalize_variants, resolve_variant_rule, variant_problems
+from structlearn.jobs.sweep.variants import normalize_variants, resolve_variant_rule, variant_problems
 from structlearn.methods.options import section
 
 _MAX_NAMED_RUNS: Final = 3
@@ -230,7 +230,7 @@ def _normalize_and_draw(
         raise ConfigError(problems)
     if variants and "variant" not in columns:  # a script may have a key of that name
         rules = [resolve_variant_rule(rule, list(variants)) for rule in rules]
-    exclude = [normalize_exclude_rule(rule, columns | {VARIANT_KEY: list(variants)}) for rule in rules]
+    exclude = [found for rule in rules for found in expand_exclude_rule(rule, columns, variants, random)]
     return replace(sweep, variants=dict(variants), exclude=exclude), settings
 
 

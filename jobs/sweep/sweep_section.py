@@ -135,7 +135,8 @@ class Sweep:
     """Seeds for every combination: a number N for the seeds 0 to N - 1, or a list of seeds; null: the file's `seed`."""
     exclude: list[dict[Text, Any]] = Field(default_factory=list)
     """Rules that exclude combinations: a combination is skipped if it matches all values of one rule. The key
-    `variant` names a variant."""
+    `variant` names a variant. A key may also lie inside a section that varies, as `data.name` does, or be one that
+    variants set."""
     halving: Halving | None = None
     """Asynchronous successive halving (Li et al. 2020), which stops poor runs early; null: all train to their end."""
     tuning: Tuning | None = None
