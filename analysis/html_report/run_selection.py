@@ -20,6 +20,7 @@ from structlearn.analysis.grouping import column_title, sorted_unique, value_tex
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.logged_values import implied_answer
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
+from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, VARIANT
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import SettingLabels
@@ -254,11 +255,12 @@ def _sort_positions(runs: pd.DataFrame, name: str, first: str | None = None) -> 
 
 def resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
     """Return the column of `runs` that a key names. A section stands for its name, `lr` for `optimizer.lr`."""
+    typed = column_of_key(runs, key)
     for alias in () if f"config.{key}" in runs else ALIASES:  # a script's keys have no other spellings
         if isinstance(alias, KeyAlias) and key in {alias.alias, f"{alias.key.rpartition('.')[0]}.{alias.alias}"}:
             key = alias.key
     ranks = ["world_size"] if key in ("ranks", "world", "resources.ranks") else []
-    for name in (f"config.{key}.name", f"config.{key}", key, *ranks):
+    for name in (f"config.{key}.name", f"config.{key}", key, *ranks, typed):
         if name in runs:
             return name
     endings = [name for name in grouping.setting_columns(runs) if name.endswith(f".{key}")]

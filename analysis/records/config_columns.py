@@ -38,6 +38,11 @@ def column_of_key(runs: pd.DataFrame, key: str) -> str:
         return f"config.{key}"
     if key == "resources.ranks":
         return "world_size"
+    parts = key.split(".")
+    for length in range(1, len(parts)):  # the keys of a custom class are stored below its section's `options`
+        name = ".".join(["config", *parts[:length], "options", *parts[length:]])
+        if name in runs or any(str(column).startswith(f"{name}.") for column in runs.columns):
+            return name
     section, dot, last = key.rpartition(".")
     return f"config.{section}{dot}{key_aliases(section).get(last, last)}"
 
