@@ -1,0 +1,13 @@
+"""The climb: a search that needs only a start for each key, and moves by factors until no neighbor is better.
+
+It stores nothing. `plan_climb` replays it from its start, and reads only the results of the trials that it asks for,
+a whole round at a time. So it depends neither on the order in which runs end, nor on other results that are known.
+
+`axis` has the values of one key, `strategy` chooses the trials, `rounds` counts them, and `planning` reports them.
+"""
+
+from structlearn.jobs.sweep.climb.axis import Axis, make_axis
+from structlearn.jobs.sweep.climb.planning import Climb, ClimbTrial, plan_climb, trial_limit
+from structlearn.jobs.sweep.climb.rounds import Outcome, Score
+
+__all__ = ["Axis", "Climb", "ClimbTrial", "Outcome", "Score", "make_axis", "plan_climb", "trial_limit"]

@@ -1,0 +1,123 @@
+"""Replay the climbs of one cell over the results that are known, and say what they want and how they ended."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from structlearn.jobs.sweep.climb.axis import STEP, Axis
+from structlearn.jobs.sweep.climb.rounds import Outcome, Point, RoundOpenError, Rounds, Score, TrialLimitError, Tried
+from structlearn.jobs.sweep.climb.strategy import SIDES, Climber
+
+_BASE_TRIALS: Final = 5
+_TRIALS_PER_KEY: Final = 25
+
+
+class ClimbTrial(NamedTuple):
+    """The values of all tuned keys in one trial, and its round, from 1."""
+
+    values: dict[str, Any]
+    round: int
+
+
+@dataclass(frozen=True)
+class Climb:
+    """The state of a search.
+
+    Attributes:
+        trials: all that it has wanted so far, by round and then by listed setting. The open ones can train side by
+            side. A listed setting does not wait for the others, so a later call may insert trials before the end.
+        is_ended: whether all trials have a result, and no further one will follow.
+        winner: once it has ended, the values of the best trial; None if no trial has a score.
+        notes: once it has ended, a sentence for each key whose winner lies at a bound, one if it ended at the limit,
+            and one if nothing has learned.
+    """
+
+    trials: tuple[ClimbTrial, ...]
+    is_ended: bool
+    winner: dict[str, Any] | None = None
+    notes: tuple[str, ...] = ()
+
+
+def trial_limit(axes: Sequence[Axis], listed_count: int) -> int:
+    """Return the most trials that a search can have."""
+    return listed_count * (_BASE_TRIALS + _TRIALS_PER_KEY * len(axes) if axes else 1)
+
+
+def plan_climb(
+    axes: Sequence[Axis],
+    listed: Sequence[dict[str, Any]],
+    outcome: Callable[[dict[str, Any]], Outcome],
+    is_valid: Callable[[dict[str, Any]], bool],
+) -> Climb:
+    """Replay a search up to its first open trials, or to its end.
+
+    Each listed setting has a climb of its own, as the best rate of one optimizer or schedule says little about that
+    of another. So a longer list keeps all earlier trials.
+
+    Args:
+        axes: the keys that climb.
+        listed: the distinct combinations of the other tuned keys; ``[{}]`` without any.
+        outcome: returns the result of a trial's values.
+        is_valid: returns whether a trial may have these values. Others cost no trial, and act as bounds.
+    """
+    limit = trial_limit(axes, 1)
+    climbs = [Rounds(axes, fixed, outcome, is_valid, limit) for fixed in listed]
+    is_ended, at_limit = True, 0
+    for rounds in climbs:
+        try:
+            Climber(rounds).climb()
+        except RoundOpenError:
+            is_ended = False
+        except TrialLimitError:
+            at_limit += 1
+    tried = [(rounds, trial) for rounds in climbs for trial in rounds.trials]
+    tried.sort(key=lambda pair: pair[1].round)
+    trials = tuple(ClimbTrial(rounds.values(trial.point), trial.round) for rounds, trial in tried)
+    if not is_ended:
+        return Climb(trials, is_ended=False)
+
+    notes = []
+    if at_limit:
+        which = f" for {at_limit} of {len(listed)} listed settings" if len(listed) > 1 else ""
+        notes.append(
+            f"the search ended at its limit of {limit} trials{which}, so better values may exist; "
+            f"give the best values as its start, or a larger factor"
+        )
+    scored = [(trial.outcome, rounds, trial.point) for rounds, trial in tried if isinstance(trial.outcome, Score)]
+    if not scored:
+        return Climb(trials, is_ended=True, notes=tuple(notes))
+    _, rounds, point = min(scored, key=lambda entry: (entry[0].value, entry[0].tie_break))
+    if all(score.at_chance for score, _, _ in scored):
+        notes.append("no trial did better than chance; check the other settings, or give another start")
+    notes += _describe_bounds(rounds, point)
+    return Climb(trials, is_ended=True, winner=rounds.values(point), notes=tuple(notes))
+
+
+def _describe_bounds(rounds: Rounds, winner: Point) -> Iterator[str]:
+    """Yield a sentence for each key in which the search could not go beyond the winner."""
+    for index, axis in enumerate(rounds.axes):
+        value = axis.value_at(winner[index])
+        for side in SIDES:
+            if any(side * (axis.value_at(trial.point[index]) - value) > 0 for trial in _in_line(rounds, winner, index)):
+                continue
+            option, bound, word = ("min", axis.low, "smaller") if side < 0 else ("max", axis.high, "larger")
+            position = axis.clamp(winner[index] + side * STEP)
+            if axis.scale == "integer" and value == 1 and side < 0:
+                continue
+            if value == bound:
+                yield f"{axis.key}={value:g} is at the edge, as its {option}; allow {word} values to search further"
+            elif axis.value_at(position) == value:
+                advice = axis.assumption if axis.scale == "fraction" else f"give a {word} start to search further"
+                yield f"{axis.key}={value:g} is at the edge, as far as the search can go; {advice}"
+            elif not rounds.allows((*winner[:index], position, *winner[index + 1 :])):
+                yield (
+                    f"{axis.key}={value:g} is at the edge, as the next {word} value, {axis.value_at(position):g}, "
+                    f"is invalid or excluded"
+                )
+
+
+def _in_line(rounds: Rounds, winner: Point, index: int) -> Iterator[Tried]:
+    """Yield the trials that lie within half a step of the winner in all keys but one."""
+    for trial in rounds.trials:
+        if all(abs(trial.point[other] - winner[other]) < STEP for other in range(len(winner)) if other != index):
+            yield trial

@@ -1,0 +1,257 @@
+"""Choose the trials of a climb: a pattern search (Hooke and Jeeves 1961) on the logarithms of the values.
+
+1. Try the start and its neighbors. If none has learned, scout further and further away.
+2. Ascend: move to the best neighbor until none is better. Moves in one direction get longer.
+3. Refine: try half a step toward each key's better neighbor, alone and in pairs. The pairs show whether two keys
+   form a diagonal valley, along which the climb then continues.
+4. Look out: where no trial on one side of the best is clearly worse, that may be a plateau. Try values far along it.
+
+A change to these choices gives a sweep that has begun other trials.
+"""
+
+import itertools
+import math
+import statistics
+from collections.abc import Sequence
+from typing import Final
+
+from structlearn.jobs.sweep.climb.axis import STEP
+from structlearn.jobs.sweep.climb.rounds import Point, Rounds, Score
+
+SIDES: Final = (-1, 1)
+_FIRST_STRIDES: Final = (1, 3)
+_LATER_STRIDES: Final = (2, 4, 6)
+"""The multiples of a repeated move that one round tries."""
+_HOP_RATIO: Final = 8
+"""The ratio of two probes on a plateau. The range of values that learn is seldom narrower."""
+_SCOUT_HOPS: Final = ((1, 2), (3, 4), (5, 6))
+_LOOKOUT_HOPS: Final = ((1,), (2, 3))
+"""The distances of the probes in each round."""
+_CLEAR_MARGIN: Final = 3
+"""Two scores differ clearly at this multiple of the typical difference between the best trial and the nearest ones."""
+
+
+class Climber:
+    """The decisions of one climb. They depend on nothing but the results in `rounds`."""
+
+    def __init__(self, rounds: Rounds) -> None:
+        self._rounds, self._axes = rounds, rounds.axes
+        self._start: Point = (0,) * len(self._axes)
+
+    def climb(self) -> None:
+        """Run rounds until the climb has ended. Raises RoundOpenError and TrialLimitError."""
+        self._rounds.run([self._start, *self._neighbors(self._start)])
+        if self._rounds.trials and all(trial.outcome == "skipped" for trial in self._rounds.trials):
+            return
+        self._scout()
+        if self._score(self._best()) is None:
+            return
+        self._settle()
+        while True:
+            center = self._best()
+            is_clearly_better = self._look_out(center)
+            if self._best() != center:
+                self._settle()
+            if not is_clearly_better:  # a gain that may be noise must not start a walk across the plateau
+                return
+
+    def _scout(self) -> None:
+        """Probe at growing distances from the start, until a trial has learned."""
+        has_diverged = self._rounds.outcome(self._start) == "diverged"
+        # Lower values cure most divergence. A run at chance may have a rate that is too low, or too high.
+        for sides in [(-1,), (1,)] if has_diverged else [SIDES]:
+            for hops in _SCOUT_HOPS:
+                if self._has_learned():
+                    return
+                probes = []
+                for index, side in itertools.product(range(len(self._axes)), sides):
+                    if has_diverged or not self._diverges_toward(index, side):
+                        probes += self._probes(self._start, index, side, hops)
+                if has_diverged and sides == (-1,):  # each of two keys may be too high by itself
+                    probes.append(self._shift(self._start, [-hops[-1] * hop for hop in self._hops()]))
+                self._rounds.run(probes)
+                while not self._has_learned() and (middles := self._before_cliffs()):
+                    self._rounds.run(middles)
+
+    def _diverges_toward(self, index: int, side: int) -> bool:
+        return any(self._rounds.outcome(point) == "diverged" for point in self._ray(self._start, index, side))
+
+    def _before_cliffs(self) -> list[Point]:
+        """Return the untried points halfway between a probe at chance and the next one, if that has diverged."""
+        middles = []
+        for index, side in itertools.product(range(len(self._axes)), SIDES):
+            for inner, outer in itertools.pairwise([self._start, *self._ray(self._start, index, side)]):
+                if (self._score(inner) is None) != (self._score(outer) is None):
+                    steps = abs(outer[index] - inner[index]) // STEP
+                    middles.append(self._along(inner, index, side * STEP * (steps // 2)))
+        return [point for point in middles if self._rounds.outcome(point) is None and self._rounds.allows(point)]
+
+    def _settle(self) -> None:
+        """Ascend and refine, and do so again as long as a diagonal leads further."""
+        while True:
+            self._ascend()
+            center = self._best()
+            self._refine(center)
+            refined = self._best()
+            self._rounds.run(self._promising_diagonals(center))
+            if self._best() == refined:
+                return
+            self._stride([new - old for new, old in zip(self._best(), center, strict=True)])
+
+    def _ascend(self) -> None:
+        """Move until no neighbor of the best trial is better."""
+        # The first round is already that of the start's neighbors, unless scouts or earlier moves have followed it.
+        center = self._start if self._rounds.trials[-1].round == 1 else self._best()
+        previous = [0] * len(self._axes)
+        visited: set[Point] = set()
+        while True:
+            self._rounds.run([center, *self._neighbors(center)])
+            best = self._best()
+            if best == center:
+                return
+            if best not in self._neighbors(center) or center in visited:  # the combined move was a mistake
+                center, previous = best, [0] * len(self._axes)
+                continue
+            visited.add(center)
+            move = [self._gainful_move(center, index) for index in range(len(self._axes))]
+            repeated = [now if now == before else 0 for now, before in zip(move, previous, strict=True)]
+            center, previous = self._shift(center, move), move
+            if any(repeated):
+                self._stride(repeated, center)
+                center, previous = self._best(), [0] * len(self._axes)
+
+    def _gainful_move(self, center: Point, index: int) -> int:
+        """Return the step along an axis to the better neighbor; 0 if the center is better than both."""
+        step = self._better_side(center, index) * STEP
+        return step if self._rank(self._along(center, index, step)) < self._rank(center) else 0
+
+    def _stride(self, move: Sequence[int], origin: Point | None = None) -> None:
+        """Try multiples of a move, and longer ones as long as the longest wins."""
+        origin = origin or self._best()
+        # A batch size or a width sets the memory of a run, so an integer moves by single steps.
+        has_integer = any(step and axis.scale == "integer" for step, axis in zip(move, self._axes, strict=True))
+        multiples: Sequence[int] = (1,) if has_integer else _FIRST_STRIDES
+        while True:
+            points = [self._shift(origin, [multiple * step for step in move]) for multiple in multiples]
+            self._rounds.run(points)
+            if self._best() != points[-1] or points[-1] == origin:
+                return
+            origin = points[-1]
+            if not has_integer:
+                multiples = _LATER_STRIDES
+
+    def _refine(self, center: Point) -> None:
+        """Try half steps toward the better neighbors: in each key, in each pair of keys, and in all."""
+        indices = range(len(self._axes))
+        groups = [*itertools.combinations(indices, 1), *itertools.combinations(indices, 2), tuple(indices)]
+        self._rounds.run([self._half_step(center, group) for group in groups])
+
+    def _half_step(self, center: Point, group: Sequence[int]) -> Point:
+        move = [self._better_side(center, index) if index in group else 0 for index in range(len(self._axes))]
+        return self._shift(center, move)
+
+    def _promising_diagonals(self, center: Point) -> list[Point]:
+        """Return for each pair of keys the diagonal neighbor that would be the best trial, if scores were quadratic."""
+        points = []
+        for first, second in itertools.combinations(range(len(self._axes)), 2):
+            halves = [self._half_step(center, group) for group in ((first, second), (first,), (second,))]
+            both, one, other = (self._value(point) for point in halves)
+            interaction = STEP**2 * (both - one - other + self._value(center))
+            interaction *= self._better_side(center, first) * self._better_side(center, second)
+            predicted = {}
+            for first_side, second_side in itertools.product(SIDES, SIDES):
+                beside = self._along(center, first, first_side * STEP)
+                value = self._value(beside) + self._value(self._along(center, second, second_side * STEP))
+                value += first_side * second_side * interaction - self._value(center)
+                if math.isfinite(value) and value < self._value(self._best()):
+                    predicted[self._along(beside, second, second_side * STEP)] = value
+            if predicted:
+                points.append(min(predicted, key=predicted.__getitem__))
+        return points
+
+    def _look_out(self, center: Point) -> bool:
+        """Probe the sides on which nothing is clearly worse. Return whether that found a clearly better trial."""
+        margin = _CLEAR_MARGIN * self._local_difference(center)
+        for hops in _LOOKOUT_HOPS:
+            probes = []
+            for index, side in itertools.product(range(len(self._axes)), SIDES):
+                if self._axes[index].scale == "plain" and not self._falls_off(center, index, side, margin):
+                    probes += self._probes(center, index, side, hops)
+            self._rounds.run(probes)
+            if self._value(self._best()) < self._value(center) - margin:
+                return True
+        return False
+
+    def _local_difference(self, center: Point) -> float:
+        """Return the median by which the nearest trials are worse. On a plateau, this measures the noise."""
+        others = [trial.point for trial in self._rounds.trials if trial.point != center and self._score(trial.point)]
+        nearest = sorted(others, key=lambda point: math.dist(point, center))[: len(self._axes) + 2]
+        return statistics.median([abs(self._value(point) - self._value(center)) for point in nearest] or [0])
+
+    def _falls_off(self, center: Point, index: int, side: int, margin: float) -> bool:
+        """Return whether a trial on one side is clearly worse, and within half a step in the other keys."""
+        for trial in self._rounds.trials:
+            offsets = [position - middle for position, middle in zip(trial.point, center, strict=True)]
+            is_on_side = side * offsets.pop(index) > 0 and all(abs(offset) < STEP for offset in offsets)
+            if is_on_side and self._value(trial.point) > self._value(center) + margin:
+                return True
+        return False
+
+    def _hops(self) -> list[int]:
+        """Return the distance between two probes on each axis; 0 for integers, which must not leap."""
+        return [0 if axis.scale == "integer" else axis.positions_for(_HOP_RATIO) for axis in self._axes]
+
+    def _probes(self, origin: Point, index: int, side: int, hops: Sequence[int]) -> list[Point]:
+        """Return far points along an axis. One that is invalid gives way to the last valid one before it."""
+        hop = self._hops()[index]
+        distances = [count * hop for count in hops] if hop else [2 * STEP]
+        probes = []
+        for distance in distances:
+            probe = self._along(origin, index, side * distance)
+            while side * (probe[index] - origin[index]) > STEP and not self._rounds.allows(probe):
+                probe = self._along(probe, index, -side * STEP)
+            probes.append(probe)
+        return probes
+
+    def _ray(self, origin: Point, index: int, side: int) -> list[Point]:
+        """Return the trials that differ from a point only along one side of an axis, the nearest first."""
+        points = []
+        for trial in self._rounds.trials:
+            distance = trial.point[index] - origin[index]
+            if side * distance > 0 and trial.point == self._along(origin, index, distance):
+                points.append(trial.point)
+        return sorted(points, key=lambda point: side * point[index])
+
+    def _better_side(self, center: Point, index: int) -> int:
+        """Return the side of the better neighbor. At the end of an axis, there is only one."""
+        sides = [side for side in SIDES if self._along(center, index, side * STEP) != center]
+        return min(sides or SIDES, key=lambda side: self._rank(self._along(center, index, side * STEP)))
+
+    def _neighbors(self, center: Point) -> list[Point]:
+        return [self._along(center, index, side * STEP) for index in range(len(self._axes)) for side in SIDES]
+
+    def _along(self, point: Point, index: int, distance: int) -> Point:
+        return self._shift(point, [distance if other == index else 0 for other in range(len(point))])
+
+    def _shift(self, point: Point, move: Sequence[int]) -> Point:
+        return tuple(axis.clamp(position + step) for axis, position, step in zip(self._axes, point, move, strict=True))
+
+    def _best(self) -> Point:
+        """Return the best trial, and of equal ones the first."""
+        return min((trial.point for trial in self._rounds.trials), key=self._rank, default=self._start)
+
+    def _has_learned(self) -> bool:
+        score = self._score(self._best())
+        return score is not None and not score.at_chance
+
+    def _score(self, point: Point) -> Score | None:
+        outcome = self._rounds.outcome(point)
+        return outcome if isinstance(outcome, Score) else None
+
+    def _value(self, point: Point) -> float:
+        score = self._score(point)
+        return math.inf if score is None else score.value
+
+    def _rank(self, point: Point) -> tuple[bool, float, float]:
+        score = self._score(point) or Score(math.inf, at_chance=True)
+        return score.at_chance, score.value, score.tie_break
