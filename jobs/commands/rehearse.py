@@ -28,7 +28,7 @@ from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.expansion import expand_sweep, load_sweep_source
 from structlearn.jobs.sweep.run_states import RunStatus, count_states, find_job_log
 from structlearn.jobs.sweep.script_runs import has_command
-from structlearn.jobs.sweep.search.tuning.planning import keep_earlier_draws, make_cells, stand_in_runs
+from structlearn.jobs.sweep.search.tuning.file_cells import keep_earlier_draws, make_cells, stand_in_runs
 from structlearn.jobs.sweep.submitted_code import CurrentCode
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.training_runs import SweepRun
@@ -49,8 +49,8 @@ def rehearse_sweep(
         raise ConfigError("--rehearse: a script cannot be shortened; try one of its runs with --cluster debug")
     source = keep_earlier_draws(load_sweep_source(path, overrides))
     sweep = prepare_for_cluster(expand_sweep(source), cluster)
-    winners = stand_in_runs(make_cells(source, sweep), sweep.runs)
-    runs = [*sweep.runs, *winners]
+    trials, winners = stand_in_runs(source, sweep, make_cells(source, sweep))
+    runs = [*(run for run in sweep.runs if run.id not in sweep.templates), *trials, *winners]
     # Beside the sweep's folder: on its file system, which the nodes reach, but not among its records.
     folder = SweepFolder(sweep.folder.resolve().parent / f".structlearn-rehearsal-{secrets.token_hex(4)}")
     kinds = group_into_kinds([run for run in runs if isinstance(run, SweepRun)], folder.path)
@@ -58,6 +58,8 @@ def rehearse_sweep(
     report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(runs), "kinds": rows}
     size = f"{format_count(len(runs), 'run')} of {format_count(len(kinds), 'kind')}"
     print_notice(f"{size}; a rehearsal trains each kind for {STEPS} steps")
+    if trials:
+        print_notice(f"that includes {format_count(len(trials), 'trial run')} that may follow, which is their limit")
     if winners:
         print_notice(
             f"that includes {format_count(len(winners), 'run')} of winners, at the cost of their middle trials"

@@ -18,6 +18,7 @@ from structlearn.jobs.sweep.moves import follow_move
 from structlearn.jobs.sweep.plan import Plan
 from structlearn.jobs.sweep.restarts import set_damaged_files_aside
 from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.selection_rule import apply_requested_rule
 from structlearn.jobs.sweep.submitted_code import renew_code
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
@@ -42,6 +43,8 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
     folder = SweepFolder.existing(path.absolute())
     with folder.locked():
         follow_move(folder)
+        for run in folder.runs():  # a job may have died between a run's end and this step
+            apply_requested_rule(folder.run_dir(run))
         plan, states = Plan(folder), query_run_states(folder)
         chosen = plan.runs_to_retry(states, failed=failed)
         if not chosen and (failed or not plan.search.can_advance):

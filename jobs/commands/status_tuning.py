@@ -35,18 +35,29 @@ def render_study(about: Mapping[str, Any], path: Path, *, has_jobs: bool, everyt
             text.append(f"\n  {printable(problem)}", "yellow")
     if len(rows) < len(about["cells"]):
         text.append(f"\nand {len(about['cells']) - len(rows):,} more; status --all shows them", "dim")
-    stalled = any(cell["ended"] == cell["trials"] and not (cell["decided"] or cell["error"]) for cell in about["cells"])
+    stalled = any(map(_is_due, about["cells"]))
     # With stopped, lost or new runs, the advice at the end of the status names `retry` already.
     if stalled and not has_jobs and SUBMITTABLE_STATES.isdisjoint([*about["tuning"], *about["final"]]):
         text.append(f"\nstructlearn retry {printable(folder)}   continues the study", "yellow")
     return text
 
 
+def _is_due(cell: Mapping[str, Any]) -> bool:
+    """Return whether a cell waits for nothing but a job or a command that advances it."""
+    return cell["ended"] == cell["trials"] and not (cell["decided"] or cell["error"] or cell["waits_for"])
+
+
 def _cell_progress(cell: Mapping[str, Any]) -> str:
     trials, winner = format_count(cell["trials"], "trial"), cell["winner"]
+    if cell["waits_for"]:
+        return f"waits for {' and '.join(cell['waits_for'])}"
+    if not cell["tuned"]:
+        values = make_labels([cell["inherited"]], complete=False)[0] if cell["inherited"] else ""
+        return "is due" if not cell["decided"] else f"takes over {values}" if values else "has its models to start from"
     if not cell["decided"]:
         cancelled = cell["ended"] - cell["done"]
-        return f"{cell['done']:,} of {trials} done" + (f", {cancelled:,} cancelled" if cancelled else "")
+        progress = f"{cell['done']:,} of {trials} done" + (f", {cancelled:,} cancelled" if cancelled else "")
+        return f"round {cell['round']}; {progress}" if cell["round"] else progress
     if cell["cancelled"]:
         trials = f"{format_count(cell['trials'] - cell['cancelled'], 'trial')} ({cell['cancelled']:,} more cancelled)"
     if not winner:
@@ -57,13 +68,27 @@ def _cell_progress(cell: Mapping[str, Any]) -> str:
 
 def _cell_problems(cell: Mapping[str, Any], folder: str) -> list[str]:
     """Return what the user should know or do about a cell."""
-    if cell["decided"] and cell["winner"]:
-        return list(cell["edges"])
+    if cell["decided"] and (cell["winner"] or not cell["tuned"]):
+        return [*cell["edges"], *_describe_diverged_seeds(cell)]
     if cell["decided"]:
         score = cell["objective"] or "validation score"
-        return [f"each trial has diverged, was cancelled or has no {score}; submit other values, or another monitor"]
+        return [
+            f"each trial has diverged, was cancelled or has no {score}; submit other values, or another monitor",
+            *cell["edges"],
+        ]
     if cell["failed"]:
         return [f"it waits for failed trials: retry them, or structlearn cancel {folder} {' '.join(cell['failed'])}"]
     if cell["error"]:
         return [f"the winner's runs could not be created: {cell['error']}", f"structlearn retry {folder}   tries again"]
     return []
+
+
+def _describe_diverged_seeds(cell: Mapping[str, Any]) -> list[str]:
+    """Return a remedy if chosen values have diverged in final runs. The best value often lies just below that."""
+    if not cell["diverged"] or not (cell["tuned"] or cell["inherited"]):
+        return []
+    seeds = f"{len(cell['diverged']):,} of {format_count(cell['seeds'], 'seed')}"
+    if not cell["tuned"]:
+        return [f"{seeds} diverged with these values; let this variant tune them itself"]
+    remedy = "give the key a max below its value, or try each value with more sweep.tuning.seeds and for longer"
+    return [f"{seeds} diverged with the winner; {remedy}"]

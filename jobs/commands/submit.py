@@ -19,6 +19,7 @@ from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.clusters.launchers import launcher_named
 from structlearn.jobs.clusters.slurm import check_request
 from structlearn.jobs.clusters.slurm_cli import check_log_folder, pin_clusters
+from structlearn.jobs.commands.custom_defaults import find_custom_defaults
 from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.commands.submit_code_check import check_custom_code
 from structlearn.jobs.commands.submit_jobs import submit_runs, warn_of_several_arrays
@@ -29,7 +30,8 @@ from structlearn.jobs.sweep.outdated_runs import CodeReview
 from structlearn.jobs.sweep.published import PublishedRow, read_published, save_published
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import SchedulerState, newest_jobs
-from structlearn.jobs.sweep.search.revision import Proposal, Revision
+from structlearn.jobs.sweep.search.proposal import Proposal, Site
+from structlearn.jobs.sweep.search.revision import Revision
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
@@ -51,10 +53,14 @@ def submit_sweep(
         RunError: the cluster rejects the jobs. Jobs that it accepted earlier are recorded.
     """
     source = load_sweep_source(path, overrides)
-    resources = pin_clusters(source.file.resources) if cluster == "slurm" else source.file.resources
-    room, prepare = partial(runs_at_a_time, cluster=cluster), partial(prepare_for_cluster, cluster=cluster)
-    proposal = Proposal(source, path, only, resources, room, prepare)
-    folder, expanded = proposal.folder, proposal.expanded
+    site = Site(
+        room=partial(runs_at_a_time, cluster=cluster),
+        place=pin_clusters if cluster == "slurm" else lambda resources: resources,
+        prepare=partial(prepare_for_cluster, cluster=cluster),
+        find_defaults=find_custom_defaults,
+    )
+    proposal = Proposal(source, path, only, site)
+    folder, expanded = proposal.folder, replace(proposal.whole, runs=tuple(proposal.samples))
     if not as_json:  # first: a preset may be the reason for an error that follows
         for preset in site_presets(expanded):
             print_line(f"site preset: {preset}", sys.stdout)
@@ -66,15 +72,18 @@ def submit_sweep(
         _check_torch(expanded.runs, dry_run=dry_run)
     launches = _describe_launches(expanded.runs, cluster)
     check_custom_code(expanded.runs, only_new=not outdated, may_refuse=not proposal.continues_sampling)
-    names = {name for run in proposal.whole.runs for name in run.code_names()}.union(names_in_values(source.sections))
+    names = {name for run in (*proposal.whole.runs, *expanded.runs) for name in run.code_names()}.union(
+        names_in_values(source.sections)
+    )
     code = CodeReview(folder, expanded.kind, names, copy=copy_code, retrain=outdated)
     if dry_run:
-        _print_preview(folder, Revision(proposal, code, *query_schedulers(folder)), cluster, launches, as_json=as_json)
+        revision = Revision(proposal, code, *query_schedulers(folder), dry_run=True)
+        _print_preview(folder, revision, cluster, launches, as_json=as_json)
         return 0
     with folder.locked():
         follow_move(folder)
         scheduled, unreachable = query_schedulers(folder)
-        revision = Revision(proposal, code, scheduled, unreachable)
+        revision = Revision(proposal, code, scheduled, unreachable, dry_run=False)
         revision.save()
         save_published(folder.path, published)
         _cancel_unused_jobs(folder, scheduled, revision.stopped)

@@ -82,6 +82,11 @@ def print_summary(about: dict[str, Any], *, as_json: bool) -> None:
             f"tuning: {format_count(stages['tuning'], 'run')} in {format_count(stages['cells'], 'cell')}; "
             f"final: {format_count(stages['final'], 'run')}{later}"
         )
+        if stages.get("tuning_to_come"):
+            _print_line(
+                f"further trials follow in rounds: at most {format_count(stages['tuning_to_come'], 'more run')}, "
+                f"with a limit of {format_count(stages['trial_limit'], 'trial')} in a cell"
+            )
     if not about["submitted"]:
         _print_line(
             "nothing to submit"
@@ -106,6 +111,7 @@ def _describe_hours(about: dict[str, Any]) -> str:
     hours = [f"{count:g} {kind} {'hour' if count == 1 else 'hours'}" for kind, count in amounts.items() if count]
     has_later_runs = about.get("stages", {}).get("final_to_come") or about.get("search", {}).get("remaining")
     later = ", including the runs that follow" if has_later_runs else ""
+    later += " up to the trials' limit" if about.get("stages", {}).get("tuning_to_come") else ""
     return f"the time limits add up to {' and '.join(hours)}{later}; a run that needs longer resumes and costs more"
 
 

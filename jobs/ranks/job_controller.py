@@ -180,10 +180,17 @@ class JobController:
         if self._is_fresh or math.isinf(self._deadline) or not is_script_run(run_dir):
             return False
         similar = self._queue.similar_runs(run_dir) if self._queue else []
-        needed = DURATION_MARGIN * max(map(_unsaved_seconds, similar or self._finished), default=0.0)
-        if not needed or needed <= self._deadline - time.monotonic() or needed <= self._extension():
+        finished = [other for other in similar if read_status(other).get("state") == "done"]
+        needed = DURATION_MARGIN * max(map(_unsaved_seconds, finished or self._finished), default=0.0)
+        if not needed:
             return False
-        print_notice(f"{run_dir.name} needs about {needed:.0f} s and saves no checkpoint, so it waits for a fresh job")
+        # Without a finished run of its own kind, as after shorter trials, nothing says how long it will take.
+        is_unknown = bool(similar) and not finished
+        if not is_unknown and (needed <= self._deadline - time.monotonic() or needed <= self._extension()):
+            return False
+        print_notice(
+            f"{run_dir.name} saves no checkpoint and may need more time than is left; it waits for a fresh job"
+        )
         return True
 
     def _is_out_of_time(self) -> bool:

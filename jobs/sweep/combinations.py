@@ -20,12 +20,20 @@ class Combination(NamedTuple):
         values: what it sets in the file, in this order, with the keys of its variant. None keeps the file's value.
         label: the name of its variant, and then the other values that vary. The seed comes last.
         variant: its variant and stage.
+        proxy: what a trial sets after its values.
+        template_salt: if it only stands for runs that results decide, what keeps its id apart from theirs.
     """
 
     chosen: dict[str, Any]
     values: dict[str, Any]
     label: str
     variant: Variant | None
+    proxy: Mapping[str, Any] = {}
+    template_salt: str = ""
+
+    def values_with_proxy(self) -> dict[str, Any]:
+        """Return all that it sets in the file, in order."""
+        return {key: value for key, value in self.values.items() if key not in self.proxy} | _sections_first(self.proxy)
 
 
 def iter_combinations(
@@ -46,7 +54,7 @@ def iter_combinations(
             for own_point, candidate in itertools.product(search.points, search.candidates):
                 chosen = _sections_first(point | setting) if setting else point
                 chosen = chosen | own_point | candidate | ({} if seed is None else {"seed": seed}) | variant
-                if not _is_excluded(chosen, sweep):
+                if not is_excluded(chosen, sweep):
                     yield {key: value for key, value in chosen.items() if value is not None}
 
 
@@ -56,42 +64,64 @@ def list_combinations(
     """Return the combinations of a checked sweep. Labels use the spellings of `typed_sweep`."""
     choices = list(iter_combinations(sweep, draws, searches))
     labels = restore_aliases(_label_choices(choices, sweep, searches), typed_sweep)
-    tuned = {name for name, search in searches.items() if search.tune}
+    is_study = any(search.has_cells for search in searches.values())
     variants = {}
     for position, name in enumerate(sweep.variants):
-        variants[name] = Variant(name, position, "tuning" if name in tuned else "final" if tuned else "")
+        is_tuned = name in searches and bool(searches[name].tune)
+        variants[name] = Variant(name, position, "tuning" if is_tuned else "final" if is_study else "")
     combinations = []
     for chosen, label in zip(choices, labels, strict=True):
-        values, variant = dict(chosen), variants.get(chosen.get(VARIANT_KEY))
-        varied, words = [*sweep.grid, *sweep.zip, *sweep.random], [label]
-        if variant:
-            del values[VARIANT_KEY]
-            words = [variant.name, label] if values else [variant.name]
-            values = _apply_variant(values, sweep.variants[variant.name] or {}, searches.get(variant.name))
-        values |= {key: None for key in varied if key not in values}
-        combinations.append(Combination(chosen, values, " ".join(words), variant))
+        variant = variants.get(chosen.get(VARIANT_KEY))
+        if variant is None:
+            combinations.append(combine(sweep, VariantSearch(), chosen, None, label))
+            continue
+        search = searches.get(variant.name, VariantSearch())
+        named = f"{variant.name} {label}" if len(chosen) > 1 else variant.name
+        combination = combine(sweep, search, chosen, variant, named, search.stand_in_values)
+        if search.has_templates:
+            combination = combination._replace(template_salt=f"template of {variant.name}")
+        combinations.append(combination)
     return combinations
 
 
+def combine(
+    sweep: Sweep,
+    search: VariantSearch,
+    chosen: dict[str, Any],
+    variant: Variant | None,
+    label: str,
+    derived: Mapping[str, Any] | None = None,
+) -> Combination:
+    """Return the combination with the `chosen` values. The `derived` ones come from other variants' results."""
+    values = {key: value for key, value in chosen.items() if key != VARIANT_KEY}
+    if variant:
+        values = _apply_variant(values, {**(sweep.variants[variant.name] or {}), **(derived or {})}, search)
+    values |= {key: None for key in (*sweep.grid, *sweep.zip, *sweep.random, *search.inherited) if key not in values}
+    is_trial = variant is not None and variant.stage == "tuning"
+    return Combination(chosen, values, label, variant, sweep.tuning.proxy if is_trial and sweep.tuning else {})
+
+
 def final_combinations(trial: Combination, sweep: Sweep) -> list[Combination]:
-    """Return the combinations that a trial gets if it wins: one for each of `sweep.seeds`."""
+    """Return the combinations that a trial gets if it wins: one for each of `sweep.seeds`, without the proxy."""
     assert trial.variant
-    variant, label = trial.variant._replace(stage="final"), trial.label.rpartition(" ")[0]
+    variant = trial.variant._replace(stage="final")
+    label = trial.label.rpartition(" ")[0] if "seed" in trial.chosen else trial.label
     finals = []
     for seed in sweep.seed_values:
         chosen, values = trial.chosen | {"seed": seed}, trial.values | {"seed": seed}
-        if not _is_excluded(chosen, sweep):
+        if not is_excluded(chosen, sweep):
             finals.append(Combination(chosen, values, label if seed is None else f"{label} seed={seed}", variant))
     return finals
 
 
-def _is_excluded(chosen: Mapping[str, Any], sweep: Sweep) -> bool:
+def is_excluded(chosen: Mapping[str, Any], sweep: Sweep) -> bool:
+    """Return whether a rule of `sweep.exclude` matches these values."""
     return any(all(key in chosen and chosen[key] == value for key, value in rule.items()) for rule in sweep.exclude)
 
 
-def _apply_variant(chosen: dict[str, Any], fixed: Mapping[str, Any], search: VariantSearch | None) -> dict[str, Any]:
+def _apply_variant(chosen: dict[str, Any], fixed: Mapping[str, Any], search: VariantSearch) -> dict[str, Any]:
     """Add a variant's fixed values, except those that its own search replaces."""
-    own = search.varied_keys if search else []
+    own = search.varied_keys
     replaced = tuple(f"{key}." for key in own if key in chosen)
     values = {key: value for key, value in chosen.items() if key not in own}
     values |= {key: value for key, value in fixed.items() if not f"{key}.".startswith(replaced)}

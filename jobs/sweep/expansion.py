@@ -32,8 +32,14 @@ from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Run, RunKind
 from structlearn.jobs.sweep.script_runs import ScriptKind, has_command
 from structlearn.jobs.sweep.sweep_section import Sweep, Tuning, check_size, check_sweep
 from structlearn.jobs.sweep.training_runs import TrainingKind
+from structlearn.jobs.sweep.variant_links import link_variants
 from structlearn.jobs.sweep.variant_search import VariantSearch, split_variants
-from structlearn.jobs.sweep.variants import normalize_variants, resolve_variant_rule, variant_problems
+from structlearn.jobs.sweep.variants import (
+    normalize_overrides,
+    normalize_variants,
+    resolve_variant_rule,
+    variant_problems,
+)
 from structlearn.methods.options import section
 
 _MAX_NAMED_RUNS: Final = 3
@@ -81,7 +87,7 @@ class SweepSource(NamedTuple):
         return self._replace(searches={**self.searches, **changed})
 
     def combinations(self) -> list[Combination]:
-        """Return the values of each run. A variant with `tune` has only its trials here."""
+        """Return the values of each run. A variant with `tune` has only its trials here, or templates of them."""
         return list_combinations(self.file.sweep, self.draws, self.searches, self.sections.get("sweep"))
 
 
@@ -97,6 +103,7 @@ class ExpandedSweep:
         halving: the successive halving rule, if there is one.
         defaults_version: the set of defaults for the folder to store; None if no single set explains its runs.
         kind: what the runs are: trainings or scripts.
+        templates: the ids of the runs that never train. They stand for those that only results can tell.
         combination_ids: the id of the run that each of the source's combinations makes.
     """
 
@@ -107,6 +114,7 @@ class ExpandedSweep:
     halving: Halving | None = None
     defaults_version: int | None = None
     kind: RunKind[Any] = field(default_factory=TrainingKind, compare=False, repr=False)
+    templates: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
     combination_ids: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     @property
@@ -144,7 +152,13 @@ def parse_sweep(
         runs=sweep.runs or 0, trials=(sweep.tuning or Tuning()).trials, seed=sweep.seed or 0
     )
     variants, searches = split_variants(sweep.variants, draws_of_variants, typed, kind)
-    sweep = replace(sweep, variants=variants)
+    variants, searches = link_variants(
+        normalize_variants(variants, common, kind), searches, common, is_script=isinstance(kind, ScriptKind)
+    )
+    sweep = replace(sweep, variants=dict(variants))
+    if sweep.tuning and sweep.tuning.proxy:
+        proxy = normalize_overrides(sweep.tuning.proxy, "sweep.tuning.proxy", common, kind)
+        sweep = replace(sweep, tuning=replace(sweep.tuning, proxy=proxy))
     check_size(sweep, searches, common)
     sweep, draws = _normalize_and_draw(sweep, searches, common, kind, draws)
     check_sweep(sweep, searches, common)
@@ -216,7 +230,7 @@ def _normalize_and_draw(
         raise ConfigError(
             f"sweep: {twice} varies, and is also drawn with {inner[fold_spelling(twice)]}; remove one of them"
         )
-    variants = normalize_variants(sweep.variants, values, kind)
+    variants = {name: given or {} for name, given in sweep.variants.items()}
     with_seeds = varied if sweep.seeds is None else varied | {"seed": []}
     problems = [problem for name in variants for problem in variant_problems(name, variants[name], with_seeds)]
     columns = dict(varied)
@@ -236,7 +250,7 @@ def _normalize_and_draw(
 
 def build_run(source: SweepSource, combination: Combination, defaults_version: int, *, salt: str = "") -> Run:
     """Return the run of one combination. With a `salt`, it has a folder apart from equal runs. Raises ConfigError."""
-    chosen = combination.values
+    chosen = combination.values_with_proxy()
     resources = _run_resources(source.sections, source.file, chosen)
     own = {key: value for key, value in chosen.items() if not key.startswith("resources.")}
     run = source.kind.build_run(source.values, own, combination.label, resources, defaults_version, salt=salt)
@@ -252,7 +266,7 @@ def _expand_runs(source: SweepSource, combinations: Sequence[Combination], defau
         check_trial_count(len(combinations))
     for combination in combinations:
         try:
-            run = build_run(source, combination, defaults_version)
+            run = build_run(source, combination, defaults_version, salt=combination.template_salt)
             if run.variant and run.variant.stage == "tuning" and runs.get(run.id, run).variant != run.variant:
                 run = build_run(source, combination, defaults_version, salt=run.variant.name)  # their spaces overlap
             first = runs.setdefault(run.id, run)
@@ -274,6 +288,7 @@ def _expand_runs(source: SweepSource, combinations: Sequence[Combination], defau
         len(ids) - len(runs),
         defaults_version=version,
         kind=kind,
+        templates=frozenset(run for run, each in zip(ids, combinations, strict=True) if each.template_salt),
         combination_ids=tuple(ids),
     )
 

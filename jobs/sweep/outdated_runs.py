@@ -64,8 +64,11 @@ class CodeReview:
         self._with_jobs = {state.id for state in states if _has_job(state)}
         return {state.id for state in states if edits.get(state.code_checksum) and not _has_job(state)}
 
-    def review(self, runs: Sequence[Run], states: Sequence[RunStatus]) -> list[RunStatus]:
-        """Say which runs have other code, and return their states, in which those that start over are new."""
+    def review(self, runs: Sequence[Run], states: Sequence[RunStatus], variants: Iterable[str]) -> list[RunStatus]:
+        """Say which runs have other code, and return their states, in which those that start over are new.
+
+        `variants` are those of the submission, also if they have no run yet.
+        """
         index, edits = self._store.index(), self._edits_by_checksum(states)
         trained: dict[str, set[str]] = {}
         active: dict[str, set[str]] = {}
@@ -91,7 +94,7 @@ class CodeReview:
         if not self._retrain:
             return list(states)
         self.restarted = list(trained)
-        self._variants = {run.variant.name for run in runs if run.variant}
+        self._variants = set(variants)
         return [RunStatus(state.id, state.label, "new") if state.id in trained else state for state in states]
 
     def apply(self) -> None:
@@ -120,11 +123,11 @@ class CodeReview:
         print_notice(f"the old results are in {aside}")
 
     def _outdated_replaced_runs(self) -> Iterator[str]:
-        """Yield the runs of earlier winners whose old results would return to the tables if they won again."""
+        """Yield the obsolete runs whose old results would return if a search chose them again."""
         for run in self._folder.runs().values():
             if run.id in self._with_jobs:
                 continue
-            if run.variant and run.variant.stage == "replaced" and run.variant.name in self._variants:
+            if run.obsolete and run.variant and run.variant.stage and run.variant.name in self._variants:
                 code = RunCode.read(self._folder.run_dir(run.id))
                 if code and self._changed_files(code.root, code.files):
                     yield run.id

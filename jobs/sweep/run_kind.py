@@ -68,7 +68,7 @@ class Run(Protocol):
         """Return the values that decide its result, by dotted key."""
 
     def dotted_values(self) -> dict[str, Any]:
-        """Return all its values by dotted key, with the defaults. Those that the file gives are spelled as there."""
+        """Return all its values by dotted key, with the defaults. Names are spelled as in the file."""
 
     def code_names(self) -> tuple[str, ...]:
         """Return the names by which it refers to the user's modules, scripts and settings files."""
@@ -81,6 +81,19 @@ class Run(Protocol):
 
     def freeze(self) -> None:
         """Create its folder with everything that its job needs. Raises RunError."""
+
+
+def all_dotted_values(values: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
+    """Return nested values by dotted key. A list is there both whole and by its items."""
+    found: dict[str, Any] = {}
+    for key, value in values.items():
+        if isinstance(value, Mapping) and value:
+            found |= all_dotted_values(value, f"{prefix}{key}.")
+            continue
+        found[f"{prefix}{key}"] = value
+        if isinstance(value, list | tuple):
+            found |= all_dotted_values(dict(enumerate(value)), f"{prefix}{key}.")
+    return found
 
 
 def hash_run(identity: Mapping[str, Any], resources: Resources, salt: str) -> str:

@@ -25,6 +25,7 @@ from structlearn.jobs.sweep.backlog import Backlog
 from structlearn.jobs.sweep.plan import Plan
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.search.stored import has_rungs, import_libraries
+from structlearn.jobs.sweep.selection_rule import apply_requested_rule
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 LOCK_TIMEOUT_S: Final = 1800.0
@@ -90,6 +91,8 @@ class RunQueue:
         self, folder: SweepFolder, assigned: deque[Path], last: Assignment | None, stopping: Callable[[], bool]
     ) -> Assignment | None:
         """Tell the plan about the last assignment, and return the next; None if the job has nothing left to do."""
+        if last:
+            apply_requested_rule(last[0])  # the file's `answer` may have changed while it trained
         if not Plan.is_dynamic(folder):
             return (assigned.popleft(), 0) if assigned else None
         if last is None and not has_rungs(folder):  # the first run needs no lock, for which all jobs would queue
@@ -139,7 +142,7 @@ class RunQueue:
         return not plan.search.rung(run_dir.name) or self.owns_run(run_dir)  # a rung must not be given to two jobs
 
     def similar_runs(self, run_dir: Path) -> list[Path]:
-        """Return finished runs that took about as long as this one will, if the plan knows any."""
+        """Return runs that take about as long as this one, if the plan knows any."""
         folder = SweepFolder(run_dir.parent)
         return list(map(folder.run_dir, Plan(folder).search.similar_runs(run_dir.name)))
 

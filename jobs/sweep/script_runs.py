@@ -14,7 +14,6 @@ from typing import Any, Final, Literal, Self, cast
 
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, validate_section
 from structlearn.hpc.config.overrides import items_last, parse_overrides, set_dotted_key
@@ -35,7 +34,7 @@ from structlearn.jobs.scripts.script_code import script_names
 from structlearn.jobs.scripts.script_source import entry_point, read_source
 from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, hash_run, typed_key
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, all_dotted_values, hash_run, typed_key
 from structlearn.methods.options import Natural, PathText, Text, section
 
 
@@ -206,7 +205,7 @@ class ScriptRun:
 
     def dotted_values(self) -> dict[str, Any]:
         """Return the script's values."""
-        return flatten_keys(self.values, into_lists=True) | flatten_keys(self.values)
+        return all_dotted_values(self.values)
 
     def code_names(self) -> tuple[str, ...]:
         """Return the modules and files that its command names."""

@@ -15,7 +15,7 @@ import json
 import os
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -117,27 +117,31 @@ def apply_requested_rule(run_dir: Path) -> bool:
         return False
 
 
-def describe_rule_changes(runs: Sequence[Run], folder: Path) -> list[str]:
-    """Return sentences on the finished runs that get another rule, and on those that cannot. Nothing is written."""
-    following, refusing = Counter[SelectionRule](), dict[str, list[str]]()
-    for run in runs:
-        run_dir = folder / run.id
+class RuleChanges:
+    """Counts the finished runs that get another rule, and those that cannot. It writes nothing."""
+
+    def __init__(self) -> None:
+        self._following, self._refusing = Counter[SelectionRule](), dict[str, list[str]]()
+
+    def note(self, run: Run, run_dir: Path) -> None:
+        """Count a run if the file changes its rule. Call this before `request_rule`."""
         rule = _changed_rule(run, run_dir, _read_request(run_dir))
-        if rule is None or not _is_due(rule, run_dir):
-            continue
-        if rule == _stored_rule(run_dir):
-            continue
+        if rule is None or not _is_due(rule, run_dir) or rule == _stored_rule(run_dir):
+            return
         if obstacle := _find_obstacle(rule, read_status(run_dir)):
-            refusing.setdefault(obstacle, []).append(run.label or run.id)
+            self._refusing.setdefault(obstacle, []).append(run.label or run.id)
         else:
-            following[rule] += 1
-    sentences = []
-    for rule, count in following.items():
-        sentences.append(f"{rule.describe()} now selects the result of {format_count(count, 'finished run')}")
-    for obstacle, labels in refusing.items():
-        count_text = format_count(len(labels), "finished run")
-        sentences.append(f"the earlier rule stays for {count_text}, such as {labels[0]}: {obstacle}")
-    return sentences
+            self._following[rule] += 1
+
+    def describe(self) -> list[str]:
+        """Return a sentence for each new rule, and for each obstacle."""
+        sentences = []
+        for rule, count in self._following.items():
+            sentences.append(f"{rule.describe()} now selects the result of {format_count(count, 'finished run')}")
+        for obstacle, labels in self._refusing.items():
+            count_text = format_count(len(labels), "finished run")
+            sentences.append(f"the earlier rule stays for {count_text}, such as {labels[0]}: {obstacle}")
+        return sentences
 
 
 def _changed_rule(run: Run, run_dir: Path, requested: SelectionRule | None) -> SelectionRule | None:

@@ -41,6 +41,10 @@ class Tuning:
       unless the loss is tuned, and then to the earlier trial.
     - A trial with a run that diverged or has no score cannot win. One with a cancelled run is left out. One with a
       failed run holds its cell until that is retried or cancelled.
+    - A key without a range *climbs*: `tune: [KEY]`, or `tune: {KEY: {start: 0.01, factor: 2, min: 0.001, max: 1}}`
+      with any of the four. It starts at `start`, or else at the winner of the variant that it extends, the variant's
+      own value, or the method's default. A round tries the neighbors of the best trial, which differ by `factor`.
+      Each combination of the variant's lists and draws has its own climb, of at most 5 trials and 25 for each key.
     - A sweep with `tune` has at most 20,000 runs. It does not combine with `halving` or `sampler: tpe`.
     """
 
@@ -49,6 +53,9 @@ class Tuning:
     all values of its lists. A larger number later adds the next draws."""
     seeds: Annotated[Count, Field(le=MAX_TUNING_RUNS)] = 1
     """Number of seeds for each trial. They start at 1,000,000."""
+    proxy: dict[Text, Any] = Field(default_factory=dict)
+    """Keys that only the trials get, such as a shorter `steps`, a narrower model or a part of the data. They are
+    nested or dotted, and replace the values of variants and grids. Cells that then have equal trials share them."""
 
     @property
     def trial_seeds(self) -> range:
@@ -67,12 +74,20 @@ class Sweep:
     file's sections, another `name` starts its section afresh, and null sets a key to null. They may set `resources`.
     A key that `grid`, `zip`, `random` or `seeds` varies is refused, as are two variants that make the same run.
     Names are no part of a run's identity: submitting with other names, or in another order, only relabels the runs.
-    The runs of a variant that was edited or removed keep their name, and reports show the keys in which they differ.
+    The runs of a variant that was removed keep their row. If it was edited, its earlier runs leave the tables of a
+    sweep that has used `tune` or `model.weights: {variant: NAME}`. In any other sweep they stay, and reports show the
+    keys in which they differ.
 
     A variant may have its own `grid`, `zip` and `random`, the last with its own `runs`, and tables show all their
-    settings. Its `tune` has keys with a list of values or a distribution, among which validation chooses; see `tuning`.
+    settings. Its `tune` has the keys whose values validation chooses, each alone or with a list or a distribution;
+    see `tuning`.
     These four replace the variant's fixed values. In a script's sweep, such a word is an ordinary key if the command
     has a placeholder for it.
+
+    `extends: NAME` gives a variant the fixed values, `grid`, `zip` and `random` of another one, and in each cell the
+    values of that one's winner. Its own keys then act like overrides. `model.weights: {variant: NAME}` starts each run
+    from the selected model of that variant's run with the same cell and seed. A trial starts from the model of one of
+    those seeds, and keeps that run's split of the data. Such variants wait for the others, and follow a new winner.
 
     **Random search.** `log_uniform` and `log_integer` draw each order of magnitude equally often. Integer bounds are
     included, and all bounds lie within ±10^15. Numbers are rounded to four digits, or more in a narrow interval. The
@@ -175,12 +190,15 @@ def _tuning_problems(sweep: Sweep, searches: Mapping[str, VariantSearch], values
     """Yield the conflicts between the variants' `tune` and the other keys of the `sweep` section."""
     if not any(search.tune for search in searches.values()):
         if sweep.tuning:
-            yield "sweep.tuning: no variant has tune; add one, as in SGD: {tune: {optimizer.lr: [0.01, 0.1]}}"
+            yield "sweep.tuning: no variant has tune; add one, as in SGD: {tune: [optimizer.lr]}"
+        if any(search.has_cells for search in searches.values()):
+            yield from _waiting_problems(sweep, searches)
         return
+    yield from _proxy_problems(sweep, searches)
     if sweep.halving:
         yield "sweep.halving: it does not combine with tune, whose trials all train to their end; remove one of them"
     if sweep.sampler != "random":
-        yield "sweep.sampler: tpe does not combine with tune, whose trials are all drawn at once; remove one of them"
+        yield "sweep.sampler: tpe does not combine with tune, which chooses its trials itself; remove one of them"
     own_keys = [key for search in searches.values() if search.tune for key in search.varied_keys]
     sets_seed = any("seed" in (sweep.variants[name] or {}) for name, search in searches.items() if search.tune)
     if sets_seed or "seed" in [*sweep.grid, *sweep.zip, *sweep.random, *own_keys]:
@@ -191,6 +209,25 @@ def _tuning_problems(sweep: Sweep, searches: Mapping[str, VariantSearch], values
     reserved = (sweep.tuning or Tuning()).trial_seeds
     if not seeds or any(seed in reserved for seed in seeds):
         yield f"sweep.seeds: winners need fresh seeds, and those of the trials start at {reserved[0]}; give lower ones"
+
+
+def _waiting_problems(sweep: Sweep, searches: Mapping[str, VariantSearch]) -> Iterator[str]:
+    """Yield the conflicts between the variants that start from another's model, and the other keys."""
+    if sweep.halving or sweep.sampler != "random":
+        yield "sweep: a variant that starts from another's model does not combine with halving or tpe; remove one"
+    own_keys = [key for search in searches.values() for key in search.varied_keys]
+    if "seed" in [*sweep.grid, *sweep.zip, *sweep.random, *own_keys]:
+        yield "sweep: where a variant starts from another's model, only sweep.seeds can vary the seed"
+
+
+def _proxy_problems(sweep: Sweep, searches: Mapping[str, VariantSearch]) -> Iterator[str]:
+    """Yield a message for each key of the proxy that would undo what the trials are for."""
+    for key in sweep.tuning.proxy if sweep.tuning else ():
+        if key.partition(".")[0] in {"run_dir", "sweep", "seed", "monitor", "answer"} or key == "resources":
+            yield f"sweep.tuning.proxy: {key} cannot differ between trials and winners; leave it out"
+        for name, search in searches.items():
+            if any(f"{tuned}.".startswith(f"{key}.") or key.startswith(f"{tuned}.") for tuned in search.tune):
+                yield f"sweep.tuning.proxy: it sets {key}, which {name} tunes; remove one of them"
 
 
 def check_sweep(sweep: Sweep, searches: Mapping[str, VariantSearch], values: Mapping[str, Any]) -> None:
@@ -230,7 +267,7 @@ def check_size(sweep: Sweep, searches: Mapping[str, VariantSearch], values: Mapp
     for search in searches.values():
         runs += search.count_points() * (seeds + search.count_trials() * tuning.seeds)
     runs *= settings * rows * prod(map(len, sweep.grid.values()))
-    limit = MAX_TUNING_RUNS if any(search.tune for search in searches.values()) else MAX_RUNS
+    limit = MAX_TUNING_RUNS if any(search.has_cells for search in searches.values()) else MAX_RUNS
     if runs > limit:
         count = f"{runs:,}" if runs <= 10**18 else "more than 10^18"  # Python refuses to print thousands of digits
         raise ConfigError(

@@ -14,7 +14,6 @@ from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings, single_rank_warnings
 from structlearn.hpc.config.data_files.copies import are_copies
-from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
 from structlearn.hpc.config.identity import run_identity
@@ -29,7 +28,7 @@ from structlearn.jobs.sweep.defaults import keep_begun_defaults, mixed_optimizer
 from structlearn.jobs.sweep.halving_rule import Halving, losses_differ
 from structlearn.jobs.sweep.key_spelling import normalize_section_names, resolve_aliases
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, hash_run, typed_key
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, all_dotted_values, hash_run, typed_key
 
 
 @dataclass(frozen=True)
@@ -73,9 +72,10 @@ class SweepRun:
         return run_identity(self.config)
 
     def dotted_values(self) -> dict[str, Any]:
-        """Return the values of its configuration, and over them the user's."""
-        typed = {key: value for key, value in flatten_keys(self.values).items() if value is not None}
-        return flatten_keys(asdict(self.config), into_lists=True) | flatten_keys(asdict(self.config)) | typed
+        """Return the values of its configuration. The user's add other spellings, of keys and of names."""
+        typed, resolved = all_dotted_values(self.values), all_dotted_values(asdict(self.config))
+        names = {key: value for key, value in typed.items() if isinstance(value, str) and key.endswith(".name")}
+        return typed | {key: value for key, value in resolved.items() if value is not None or key not in typed} | names
 
     def code_names(self) -> tuple[str, ...]:
         """Return the modules and files that its configuration names."""

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from structlearn.hpc.config.user_input import match_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.climb import trial_limit
 from structlearn.jobs.sweep.random_search import (
     check_space,
     draw_distinct,
@@ -24,6 +25,14 @@ from structlearn.jobs.sweep.run_kind import RunKind
 from structlearn.jobs.sweep.variants import normalize_name
 
 _PARTS: Final = ("grid", "zip", "random", "tune")
+CLIMB: Final = "climb"
+"""In `tune`, a key without a range has the value {CLIMB: its options}."""
+_CLIMB_OPTIONS: Final = ("start", "factor", "min", "max")
+
+
+def is_climb(space: Any) -> bool:
+    """Return whether a key's entry in `tune` is a search without a range."""
+    return isinstance(space, Mapping) and space.keys() == {CLIMB}
 
 
 def grid_points(grid: Mapping[str, list[Any]]) -> list[dict[str, Any]]:
@@ -43,11 +52,15 @@ class VariantSearch:
     Attributes:
         where: the variant's key in the file, for messages.
         grid, zip, random: as in the section `sweep`.
-        tune: a list of values or a distribution for each key that validation chooses.
+        tune: a list of values, a distribution or a climb for each key that validation chooses.
         runs: the number of draws from `random`.
         trials: the number of draws from the distributions of `tune`.
         seed: the seed of both.
         kept_draws: draws for `tune` from earlier bounds, which lie within the present ones.
+        extends: the variant whose settings it takes; empty if there is none.
+        inherited: the keys that get their values from that variant's winner, each with a value that stands in until
+            then, or None.
+        starts_from: the variant whose trained models it starts from; empty if there is none.
     """
 
     where: str = ""
@@ -59,6 +72,30 @@ class VariantSearch:
     trials: int = 0
     seed: int = 0
     kept_draws: Sequence[dict[str, Any]] = ()
+    extends: str = ""
+    inherited: dict[str, Any] = field(default_factory=dict)
+    starts_from: str = ""
+
+    @property
+    def has_cells(self) -> bool:
+        """Whether its runs follow from the results of other runs."""
+        return bool(self.tune or self.inherited or self.starts_from)
+
+    @property
+    def has_templates(self) -> bool:
+        """Whether not even its first runs are known from the file, whose combinations then only stand for them."""
+        return bool(self.climbed or self.inherited or self.starts_from)
+
+    @cached_property
+    def climbed(self) -> dict[str, dict[str, Any]]:
+        """The options of each key of `tune` that has no range."""
+        return {key: space[CLIMB] for key, space in self.tune.items() if is_climb(space)}
+
+    @property
+    def stand_in_values(self) -> dict[str, Any]:
+        """The values with which its settings are checked, of the keys that results decide."""
+        starts = {key: options["start"] for key, options in self.climbed.items() if "start" in options}
+        return {key: value for key, value in self.inherited.items() if value is not None} | starts
 
     @property
     def varied_keys(self) -> list[str]:
@@ -73,7 +110,7 @@ class VariantSearch:
     @cached_property
     def tuned_lists(self) -> dict[str, list[Any]]:
         """The part of `tune` that is tried whole."""
-        return {key: value for key, value in self.tune.items() if key not in self.tuned_distributions}
+        return {key: value for key, value in self.tune.items() if key not in self.tuned_distributions | self.climbed}
 
     @cached_property
     def points(self) -> list[dict[str, Any]]:
@@ -84,7 +121,7 @@ class VariantSearch:
 
     @cached_property
     def candidates(self) -> list[dict[str, Any]]:
-        """The values of each trial. Without `tune`, that is one empty setting."""
+        """The values of each trial. Without `tune`, that is one empty setting. Climbs are left out."""
         draws = draw_distinct(self.tuned_distributions, self.trials, self.seed) if self.tuned_distributions else [{}]
         draws += [draw for draw in self.kept_draws if draw not in draws]
         return [point | draw for draw, point in itertools.product(draws, grid_points(self.tuned_lists))]
@@ -103,7 +140,8 @@ class VariantSearch:
         """Return the most trials that a cell can have."""
         if not self.tune:
             return 0
-        return prod(map(len, self.tuned_lists.values())) * (self.trials if self.tuned_distributions else 1)
+        listed = prod(map(len, self.tuned_lists.values())) * (self.trials if self.tuned_distributions else 1)
+        return trial_limit(len(self.climbed), listed)
 
     def count_characters(self) -> int:
         """Return about how many characters its values add to a run."""
@@ -139,7 +177,7 @@ def split_variants(
             raise ConfigError(f"sweep.variants: two variants are named {name}; rename one")
         search = replace(defaults, where=f"sweep.variants.{name}")
         fixed[name], search = _take_search(given or {}, search, placeholders)
-        if search.varied_keys:
+        if search.varied_keys or search.extends:
             # The fixed values say which sections are custom code, whose keys have no other spellings.
             parts = [search.grid, search.zip, search.random, search.tune, fixed[name]]
             grid, together, random, tune, _ = kind.spell_keys(parts, [], values)
@@ -156,22 +194,68 @@ def _take_search(
     parts: dict[str, Any] = {part: {} for part in _PARTS}
     for key, value in given.items():
         first, _, rest = key.partition(".")
-        word = None if first in placeholders else match_spelling(first, (*_PARTS, "runs"))
+        word = None if first in placeholders else match_spelling(first, (*_PARTS, "runs", "extends"))
         if word is None:
             fixed[key] = value
+        elif word == "extends":
+            search = replace(search, extends=_read_parent(key, value, search.where))
         elif word == "runs":
             runs = normalize_input(value, int)
         elif value is not None:
-            for dotted, column in _dotted_part(word, {rest: value} if rest else value, search.where):
+            part = {rest: value} if rest else _name_climbs(value, search.where) if word == "tune" else value
+            for dotted, column in _dotted_part(word, part, search.where):
                 if dotted in parts[word]:
                     raise ConfigError(f"{search.where}.{word}: {dotted} is given twice; keep one")
                 parts[word][dotted] = column
+    parts["tune"] = _group_climbs(parts["tune"], search.where)
     if runs is not None and (type(runs) is not int or runs < 1 or not parts["random"]):
         raise ConfigError(
             f"{search.where}.runs: got {runs!s:.80}; it is the number of draws from the variant's random, 1 or more. "
             f"For the draws from tune, give sweep.tuning.trials"
         )
     return fixed, replace(search, **parts, runs=runs or search.runs)
+
+
+def _read_parent(key: str, value: Any, where: str) -> str:
+    if value is None and "." not in key:
+        return ""
+    if "." in key or isinstance(value, Mapping | list):
+        raise ConfigError(f"{where}.extends: got {value!s:.80}; give the name of one other variant")
+    return normalize_name(value)
+
+
+def _name_climbs(part: Any, where: str) -> Any:
+    """Return `tune` as a mapping, if it only names one key or a list of keys."""
+    keys = [part] if isinstance(part, str) else part
+    if not isinstance(keys, list):
+        return part
+    if not keys or not all(isinstance(key, str) and key for key in keys) or len(set(keys)) < len(keys):
+        raise ConfigError(f"{where}.tune: got {part!s:.80}; name each key once, as in tune: [optimizer.lr]")
+    return {key: {} for key in keys}
+
+
+def _group_climbs(leaves: Mapping[str, Any], where: str) -> dict[str, Any]:
+    """Return `tune` with the options of each climb under its key. A list below such an option is another key's."""
+    tune: dict[str, Any] = {}
+    for dotted, value in leaves.items():
+        key, _, option = dotted.rpartition(".")
+        if value == {}:
+            tune.setdefault(dotted, {CLIMB: {}})
+        elif key and option in _CLIMB_OPTIONS and not isinstance(value, Mapping | list):
+            if key in leaves and leaves[key] != {}:
+                raise ConfigError(f"{where}.tune: {key} has both values and {option}; keep one")
+            options = tune.setdefault(key, {CLIMB: {}})[CLIMB]
+            if value is not None:
+                options[option] = _read_number(value)
+        else:
+            tune[dotted] = value
+    return tune
+
+
+def _read_number(value: Any) -> Any:
+    """Return a number in any spelling as a number, and anything else as it is."""
+    whole = normalize_input(value, int) if isinstance(value, str) else value
+    return normalize_input(whole, float) if isinstance(whole, str) else whole
 
 
 def _dotted_part(word: str, part: Any, where: str) -> Iterator[tuple[str, Any]]:
@@ -190,7 +274,7 @@ def _check_search(search: VariantSearch) -> None:
     for word, part in (("grid", search.grid), ("zip", search.zip), ("tune", search.tuned_lists)):
         wanted = "a list of one value or more"
         if word == "tune":
-            wanted += ", or a distribution such as {log_uniform: [0.01, 1]}"
+            wanted += ", a distribution such as {log_uniform: [0.01, 1]}, or any of start, factor, min and max"
         for key, column in part.items():
             if not isinstance(column, list) or not column:
                 problems.append(f"{where}.{word}: {key}: got {column!s:.80}; give {wanted}")

@@ -16,15 +16,22 @@ def normalize_variants(
     variants: Mapping[Any, Mapping[str, Any] | None], values: Mapping[str, Any], kind: RunKind[Any]
 ) -> dict[str, dict[str, Any]]:
     """Return each variant's overrides by dotted key, spelled like those of a grid. Raises ConfigError."""
-    normalized: dict[str, dict[str, Any]] = {}
-    for name, given in variants.items():
-        overrides = {}
-        for key, value in _dotted_items(given or {}):
-            if key in overrides:
-                raise ConfigError(f"sweep.variants.{name}: {key} is given for the second time; keep one")
-            overrides[key] = EXPLICIT_NULL if value is None else value
-        normalized[name] = kind.spell_keys([overrides], [], values)[0]
-    return normalized
+    return {
+        name: normalize_overrides(given or {}, f"sweep.variants.{name}", values, kind)
+        for name, given in variants.items()
+    }
+
+
+def normalize_overrides(
+    given: Mapping[str, Any], where: str, values: Mapping[str, Any], kind: RunKind[Any]
+) -> dict[str, Any]:
+    """Return nested or dotted overrides by dotted key, spelled like those of a grid. Raises ConfigError."""
+    overrides = {}
+    for key, value in _dotted_items(given):
+        if key in overrides:
+            raise ConfigError(f"{where}: {key} is given for the second time; keep one")
+        overrides[key] = EXPLICIT_NULL if value is None else value
+    return kind.spell_keys([overrides], [], values)[0]
 
 
 def variant_problems(name: str, overrides: Mapping[str, Any], varied: Mapping[str, Sequence[Any]]) -> Iterator[str]:

@@ -38,9 +38,9 @@ class Climb:
     notes: tuple[str, ...] = ()
 
 
-def trial_limit(axes: Sequence[Axis], listed_count: int) -> int:
-    """Return the most trials that a search can have."""
-    return listed_count * (_BASE_TRIALS + _TRIALS_PER_KEY * len(axes) if axes else 1)
+def trial_limit(keys: int, listed_count: int) -> int:
+    """Return the most trials that a search can have, with this many keys that climb."""
+    return listed_count * (_BASE_TRIALS + _TRIALS_PER_KEY * keys if keys else 1)
 
 
 def plan_climb(
@@ -60,7 +60,7 @@ def plan_climb(
         outcome: returns the result of a trial's values.
         is_valid: returns whether a trial may have these values. Others cost no trial, and act as bounds.
     """
-    limit = trial_limit(axes, 1)
+    limit = trial_limit(len(axes), 1)
     climbs = [Rounds(axes, fixed, outcome, is_valid, limit) for fixed in listed]
     is_ended, at_limit = True, 0
     for rounds in climbs:

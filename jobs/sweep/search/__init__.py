@@ -2,6 +2,7 @@
 
 interface.py    what the plan asks of a search
 stored.py       the search of a sweep's folder
+proposal.py     a submitted file, checked
 revision.py     what a submitted file does to the folder's searches
 results.py      the one reader of results, and the choice of the score
 halving/        successive halving

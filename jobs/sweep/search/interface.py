@@ -82,7 +82,7 @@ class Search:
         return states
 
     def similar_runs(self, run: str) -> list[str]:
-        """Return finished runs that took about as long as this one will."""
+        """Return runs that take about as long as this one; none if the search does not know the run."""
         return []
 
     def outstanding(self) -> Outstanding:

@@ -1,135 +1,33 @@
 """Revise a sweep's plan for a submitted file. Only :meth:`Revision.save` changes the plan on disk."""
 
 import contextlib
-import os
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.run_folder import RECORD_LOST
 from structlearn.hpc.runtime.console import format_count, print_notice
-from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.sweep.attempts import allow_restart
 from structlearn.jobs.sweep.backlog import Backlog
 from structlearn.jobs.sweep.defaults import save_defaults_version
-from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, expand_sweep
-from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER
+from structlearn.jobs.sweep.expansion import ExpandedSweep
 from structlearn.jobs.sweep.outdated_runs import CodeReview
-from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.restarts import prepare_restart, stop_obsolete_runs
-from structlearn.jobs.sweep.run_filter import RunFilter
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, read_run_states
 from structlearn.jobs.sweep.search.halving.state import HalvingState, plan_halving
-from structlearn.jobs.sweep.search.interface import Room
-from structlearn.jobs.sweep.search.results import check_objective
-from structlearn.jobs.sweep.search.tpe.planning import new_search, plan_search
+from structlearn.jobs.sweep.search.proposal import Proposal
+from structlearn.jobs.sweep.search.tpe.planning import plan_search
 from structlearn.jobs.sweep.search.tpe.state import SearchState, end_search
-from structlearn.jobs.sweep.search.tuning.planning import (
-    StudyRevision,
-    Submitted,
-    keep_earlier_draws,
-    make_cells,
-    plan_study,
-    stand_in_runs,
-)
-from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
+from structlearn.jobs.sweep.search.tuning.file_cells import stand_in_runs
+from structlearn.jobs.sweep.search.tuning.planning import StudyRevision, plan_study
+from structlearn.jobs.sweep.selection_rule import RuleChanges, request_rule
+from structlearn.jobs.sweep.sweep_folder import PlannedRun
 
 _NUM_THREADS: Final = 16
 """Number of threads that create run folders. They mostly wait for the disk or the file server."""
-
-
-class Proposal:
-    """A sweep file, checked as far as that is possible without the results on disk. It prints its warnings.
-
-    Args:
-        source: the file.
-        path: its path.
-        only: the conditions of ``--only``.
-        resources: its resources as the cluster gets them.
-        room: how many runs the cluster trains at a time.
-        prepare: checks runs for the cluster, and returns them as it gets them.
-
-    Attributes:
-        whole: its runs. A variant with `tune` has only its trials here, and TPE a sample that may never train.
-        expanded: those of them that meet the conditions.
-        part: these runs, and their cells.
-
-    Raises:
-        ConfigError: the file is invalid, or its runs cannot be compared.
-    """
-
-    def __init__(
-        self,
-        source: SweepSource,
-        path: Path,
-        only: Sequence[str],
-        resources: Resources,
-        room: Room,
-        prepare: Callable[[ExpandedSweep], ExpandedSweep],
-    ) -> None:
-        self.source, self.folder = keep_earlier_draws(source), SweepFolder(source.folder)
-        self.tpe: SearchState | None = None
-        warnings: list[str] = []
-        if source.file.sweep.sampler == "random":
-            expanded = expand_sweep(self.source)
-        else:
-            self.tpe, expanded, warnings = new_search(self.source, resources)
-            self.tpe.fit_workers(room)
-        for warning in [*warnings, *self._check_objective(expanded)]:
-            print_notice(warning)
-        self.whole = prepare(expanded)
-        cells = make_cells(self.source, self.whole)
-        self.part = Submitted(self.source, os.path.relpath(path), self.whole.runs, cells)
-        if only:
-            self.part = _select_part(self.part, only)
-        self.expanded = replace(self.whole, runs=tuple(self.part.runs))
-        if expanded.halving and expanded.kind.loss_columns(expanded.runs):
-            print_notice(LOSSES_DIFFER)
-
-    @property
-    def continues_sampling(self) -> bool:
-        """Whether TPE has begun in the folder, so that the runs of `expanded` are only a sample."""
-        return self.tpe is not None and self.folder.search_file.exists()
-
-    def _check_objective(self, expanded: ExpandedSweep) -> list[str]:
-        if expanded.halving:
-            halving = HalvingState.read(self.folder)
-            begun_with = str(halving.rule.metric) if halving else ""
-            return check_objective(str(expanded.halving.metric), "sweep.halving", begun_with=begun_with)
-        if self.tpe:
-            earlier = SearchState.read(self.folder)
-            begun_with = earlier.objective.name if earlier else ""
-            return check_objective(self.tpe.objective.name, "sweep.sampler: tpe", begun_with=begun_with)
-        return []
-
-
-def _select_part(whole: Submitted, only: Sequence[str]) -> Submitted:
-    """Return the runs that meet the conditions. A cell is selected with all its trials. Raises ConfigError."""
-    sweep = whole.source.file.sweep
-    if sweep.sampler != "random":
-        raise ConfigError("--only: the runs of tpe follow from each other's results, so none can be left out")
-    conditions, runs = RunFilter(only, whole.runs, sweep.seed_values), {run.id: run for run in whole.runs}
-    trials = {run for cell in whole.cells for run in cell.trial_runs}
-    selected = {run.id for run in whole.runs if run.id not in trials and conditions.accepts(run)}
-    seeds = [seed for seed in sweep.seed_values if conditions.accepts_seed(seed)]
-    cells, others = [], []
-    for cell in whole.cells:
-        if not seeds or not conditions.accepts(runs[cell.trial_runs[0]], ignored=["seed", *cell.space]):
-            others.append(cell)
-            continue
-        if tuned := [key for key in conditions.keys if key in cell.space]:
-            raise ConfigError(f"--only: {cell.variant} tunes {tuned[0]}, so all its values compete; name another key")
-        if seeds != sweep.seed_values:
-            cell.only_seeds, cell.seeds = seeds, min(cell.seeds, len(seeds))
-        cells.append(cell)
-        selected.update(cell.trial_runs)
-    if not selected:
-        raise ConfigError(f"--only: no run of this file has {' and '.join(only)}; loosen a condition")
-    part = [run for run in whole.runs if run.id in selected]
-    return Submitted(whole.source, whole.path, part, cells, frozenset(runs.keys() - selected), others, is_partial=True)
 
 
 class Revision:
@@ -140,6 +38,7 @@ class Revision:
         code: the user's code as it is now.
         scheduled: the states of the sweep's jobs.
         unreachable: the jobs whose cluster did not respond.
+        dry_run: whether to leave the results as they are, if the file selects them by another `answer`.
 
     Attributes:
         expanded: the wanted runs that exist by now, with TPE's settings and the seeds of known winners.
@@ -157,14 +56,23 @@ class Revision:
         code: CodeReview,
         scheduled: Mapping[str, SchedulerState],
         unreachable: Collection[str],
+        *,
+        dry_run: bool,
     ) -> None:
         self._proposal, self._folder, self._code = proposal, proposal.folder, code
         self._scheduled, self._unreachable = scheduled, unreachable
+        self._dry_run, self._reselected = dry_run, set[str]()
         self._study: StudyRevision | None = None
         self._obsolete: list[str] = []
         self.stopped: list[str] = []
         competing = self._earlier_competitors()
-        self.expanded = self._draw_first_settings(proposal.tpe) if proposal.tpe else proposal.expanded
+        self.expanded = replace(proposal.whole, runs=tuple(proposal.part.runs))
+        if proposal.tpe:
+            self.expanded = self._draw_first_settings(proposal.tpe)
+        # The file's rule selects each result before a search reads it.
+        self._rule_changes = RuleChanges()
+        for run in self.expanded.runs:
+            self._follow_rule(run)
         listed = self._folder.runs_with(self.expanded.runs)
         self._states = self._read_states(listed.values())
         if proposal.part.cells or any(run.variant and run.variant.stage for run in listed.values()):
@@ -173,7 +81,11 @@ class Revision:
             self._drop_competitors([run for run in competing if run in listed and not proposal.part.is_partial])
         else:
             self._describe_earlier_runs(listed.values())
-        self.states = code.review(self.expanded.runs, [self._states[run.id] for run in self.expanded.runs])
+        for sentence in self._rule_changes.describe():
+            print_notice(sentence)
+        self.states = code.review(
+            self.expanded.runs, [self._states[run.id] for run in self.expanded.runs], proposal.part.variants
+        )
         self._halving, missing = self._revise_halving()
         listed |= {run.id: PlannedRun.of(run) for run in self.expanded.runs}
         self.missing = [listed[run] for run in missing]
@@ -182,6 +94,11 @@ class Revision:
                 f"the record of {format_count(lost, 'finished run')} is missing or damaged. Submitting restores it "
                 f"from the last checkpoint, or else trains the run again"
             )
+
+    def _follow_rule(self, run: Run) -> None:
+        self._rule_changes.note(run, self._folder.run_dir(run.id))
+        if not self._dry_run and request_rule(run, self._folder.run_dir(run.id)):
+            self._reselected.add(run.id)
 
     def _read_states(self, runs: Iterable[PlannedRun]) -> dict[str, RunStatus]:
         halving = HalvingState.read(self._folder)
@@ -200,13 +117,15 @@ class Revision:
         """Choose the winners that are known, and find the runs that a study's file no longer needs."""
         states = list(self._states.values())
         restarting = {state.id for state in states if _is_restarted(state)} | self._code.find_restarted(states)
-        self._study = plan_study(self._proposal.part, restarting)
+        variants = self._proposal.part.variants  # `--only` leaves the others as they are
+        restarting = {run for run in restarting if self._states[run].variant in variants}
+        self._study = plan_study(self._proposal.part, restarting, self._proposal.site.place, self._follow_rule)
         for sentence in self._study.describe():
             print_notice(sentence)
         self._obsolete, self.stopped = [run.id for run in self._study.dropped], self._study.stopped
-        self.expanded = replace(self.expanded, runs=(*self.expanded.runs, *self._study.finals))
+        self.expanded = replace(self.expanded, runs=(*self.expanded.runs, *self._study.derived))
         self._states |= self._read_states(
-            PlannedRun.of(run) for run in self._study.finals if run.id not in self._states
+            PlannedRun.of(run) for run in self._study.derived if run.id not in self._states
         )
 
     def _earlier_competitors(self) -> list[str]:
@@ -243,9 +162,9 @@ class Revision:
     def _revise_halving(self) -> tuple[HalvingState | None, list[str]]:
         """Return the state of halving, if the folder keeps one, and the runs that need a job."""
         expanded, tpe, restarted = self.expanded, self._proposal.tpe, set(self._code.restarted)
-        is_partial = self._proposal.part.is_partial
+        is_partial, stale = self._proposal.part.is_partial, restarted | self._reselected
         if tpe:
-            tpe.results = {run: result for run, result in tpe.results.items() if run not in restarted}
+            tpe.results = {run: result for run, result in tpe.results.items() if run not in stale}
         return plan_halving(
             self._folder,
             expanded.halving,
@@ -256,7 +175,7 @@ class Revision:
             if expanded.halving
             else None,
             growing=bool(tpe and tpe.remaining),
-            restarted=restarted,
+            restarted=stale,
             is_partial=is_partial,
         )
 
@@ -271,7 +190,11 @@ class Revision:
         tpe = self._proposal.tpe
         if tpe:
             return self.missing[:1] * tpe.remaining * tpe.runs_per_setting
-        return list(map(PlannedRun.of, stand_in_runs(self._proposal.part.cells, self.expanded.runs)))
+        trials, finals = self._stand_ins()
+        return list(map(PlannedRun.of, [*trials, *finals]))
+
+    def _stand_ins(self) -> tuple[list[Run], list[Run]]:
+        return stand_in_runs(self._proposal.source, self._proposal.whole, self._proposal.part.cells)
 
     def summarize(self) -> dict[str, Any]:
         """Return the number of runs, and the sections of ``submit --json`` about the file's search."""
@@ -280,8 +203,16 @@ class Revision:
         runs = len(self.expanded.runs) + to_come
         about: dict[str, Any] = {"runs": runs}
         if cells:
-            trials = sum(len(cell.trial_runs) for cell in cells)
-            about["stages"] = {"cells": len(cells), "tuning": trials, "final": runs - trials, "final_to_come": to_come}
+            trials = len({run for cell in cells for run in cell.trial_runs})
+            about["stages"] = {
+                "cells": sum(bool(cell.space) for cell in cells),
+                "tuning": trials,
+                "final": runs - trials,
+                "final_to_come": to_come,
+            }
+            if any(cell.trial_limit for cell in cells):
+                about["stages"]["trial_limit"] = max(cell.trial_limit for cell in cells)
+                about["stages"]["tuning_to_come"] = len(self._stand_ins()[0])
         if rule:
             epochs = max(run.epochs for run in self.expanded.runs)
             about |= {"rungs": rule.rungs(epochs or rule.from_epochs * rule.factor**3), "epochs": epochs or None}

@@ -1,5 +1,7 @@
-"""Two-stage tuning: a cell's trials train, and then its winner trains with fresh seeds.
+"""Tuning: a cell's trials train, and then its winner trains with fresh seeds.
 
-There is no daemon. ``submit`` plans the cells (``planning.py``). A job that has ended a trial locks the sweep, reads
-the results (``cell.py``), and creates the winner's runs if that trial was its cell's last (``winners.py``).
+There is no daemon. One planner (``cell_planner.py``) derives a cell's runs from the file and the results: the next
+round of a climb, or the winner's seeds. A cell may first wait for others (``links.py``). ``submit`` makes the file's
+cells (``file_cells.py``) and advances them all (``planning.py``). A job that has ended a run locks the sweep, reads the
+results of its cell (``cell.py``), and advances that and the cells that build on it (``winners.py``).
 """

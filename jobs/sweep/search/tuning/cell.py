@@ -3,12 +3,14 @@
 import json
 import math
 import statistics
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from structlearn.jobs.sweep.climb import Outcome, Score
 from structlearn.jobs.sweep.search.results import Objective, find_validation_score, read_progress
+from structlearn.jobs.sweep.selection_rule import apply_requested_rule
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 TrialState = Literal["open", "failed", "cancelled", "diverged", "done"]
@@ -26,6 +28,7 @@ class Trial:
         runs: the ids of its runs, one for each seed.
         state: as it was last read. A finished trial without a score counts as diverged.
         score: the mean score of its runs, if it is done.
+        round: the round of the climb that has chosen it, from 1; 0 if the file lists or draws it.
     """
 
     values: dict[str, Any]
@@ -33,6 +36,7 @@ class Trial:
     runs: list[str] = field(default_factory=list)
     state: TrialState = "open"
     score: float | None = None
+    round: int = 0
 
     @property
     def is_finished(self) -> bool:
@@ -47,15 +51,15 @@ class Trial:
 
 @dataclass
 class Cell:
-    """A tuned variant at one point of the sweep.
+    """A variant at one point of the sweep, if it is tuned or builds on another variant's results.
 
     Attributes:
         variant: the variant's name.
         label: that name, and the point.
         point: the values of the keys that tell the variant's cells apart.
-        space: the variant's `tune`.
+        space: the variant's `tune`, which may be empty. A key without a range has its options under `climb`.
         trials: each has its `values`, the ids of its `runs`, their mean `score`, and a `state`, which is `open`,
-            `failed`, `cancelled` (by a run's id), `diverged` or `done`.
+            `failed`, `cancelled` (by a run's id), `diverged` or `done`. The `round` of a climb's trial is from 1.
         objective: the score by which trials are compared; for a script without a monitor, empty until one has ended.
         mode: `min` or `max`; empty until it is known.
         has_one_loss: whether the trials' validation losses can be compared, to break ties.
@@ -63,12 +67,25 @@ class Cell:
         winner: the winner's position among the trials; null if there is none yet, or if no trial has a score.
         decided: whether the trials have ended, and the winner's runs exist. Until then, an earlier winner stays.
         final: the ids of the winner's runs.
-        edges: a sentence for each value of the winner that lies at the edge of its range.
+        edges: a sentence for each value of the winner that lies at the edge of its range, and on how a climb
+            has ended.
         error: why the winner's runs could not be created.
         file: the position of its sweep file among the study's.
         defaults_version: the set of defaults of its trials; 0 for a script.
         only_seeds: the seeds to which `submit --only` has limited the winner's runs; null: all.
         sweep_file: the path of the file that it comes from, relative to the directory of the submission.
+        combination: the position of its template among that file's combinations; null if the file lists its trials.
+        starts: the value from which each key without a range climbs.
+        trial_limit: the most trials that it can have; 0 if the file lists them.
+        proxy: what its trials set beyond their values.
+        extends: the variant from whose winner it takes values; empty if there is none.
+        inherited: those values.
+        starts_from: the variant from whose models its runs start; empty if there is none.
+        sources: for each of its runs, the id of the run whose model it starts from.
+        waits_for: the unfinished runs of that variant, for which it waits.
+        setting: a hash of the values of its final runs, without their seeds.
+        final_by_seed: the id of each seed's final run.
+        is_frozen: whether its variant is deleted, so that it only keeps its row.
     """
 
     variant: str
@@ -89,6 +106,18 @@ class Cell:
     defaults_version: int = 0
     only_seeds: list[int | None] | None = None
     sweep_file: str = ""
+    combination: int | None = None
+    starts: dict[str, Any] = field(default_factory=dict)
+    trial_limit: int = 0
+    proxy: dict[str, Any] = field(default_factory=dict)
+    extends: str = ""
+    inherited: dict[str, Any] = field(default_factory=dict)
+    starts_from: str = ""
+    sources: dict[str, str] = field(default_factory=dict)
+    waits_for: list[str] = field(default_factory=list)
+    setting: str = ""
+    final_by_seed: dict[str, str] = field(default_factory=dict)
+    is_frozen: bool = False
 
     @property
     def key(self) -> str:
@@ -109,6 +138,21 @@ class Cell:
     def runs_to_come(self) -> int:
         """The number of final runs that do not exist yet. Those of an earlier winner count until it is replaced."""
         return 0 if self.decided else max(0, self.seeds - len(self.final))
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it is decided, and has a winner if it is tuned."""
+        return self.decided and (self.winner is not None or not self.space)
+
+    @property
+    def chosen_values(self) -> dict[str, Any]:
+        """The values that tuning has chosen for it, here or in the variants that it extends."""
+        return self.inherited | ({} if self.winner is None else self.trials[self.winner].values)
+
+    def builds_on(self, other: "Cell") -> bool:
+        """Return whether it may take values or models from another cell."""
+        is_named = other.variant in {self.extends, self.starts_from}
+        return is_named and not self.is_frozen and points_agree(self.point, other.point)
 
     @property
     def is_due(self) -> bool:
@@ -136,7 +180,18 @@ class Cell:
             return tied[0]
         return min(tied, key=lambda index: _mean_loss(self.trials[index], folder))
 
+    def outcome(self, trial: Trial, folder: SweepFolder) -> Outcome:
+        """Return what a climb learns from a trial."""
+        if trial.holds_cell:
+            return "open"
+        if trial.score is None:
+            return "skipped" if trial.state == "cancelled" else "diverged"
+        at_chance = all(read_progress(folder.run_dir(run)).status.get("failed") == "chance" for run in trial.runs)
+        tie_break = _mean_loss(trial, folder) if self.has_one_loss else 0.0
+        return Score(Objective(self.objective, self.mode).signed(trial.score), tie_break, at_chance)
+
     def _read_run(self, run_dir: Path) -> tuple[TrialState, float]:
+        apply_requested_rule(run_dir)  # its job may have died before it did that
         progress, status = read_progress(run_dir)
         if progress == "given up":
             return "cancelled", math.nan
@@ -164,5 +219,15 @@ def _mean_loss(trial: Trial, folder: SweepFolder) -> float:
 
 
 def cell_key(variant: str, point: object) -> str:
-    """Return a text that is equal for equal points, also after they were stored."""
-    return json.dumps(json.loads(json.dumps([variant, point])), sort_keys=True)
+    """Return a text that is equal for the same cell."""
+    return stored_text([variant, point])
+
+
+def points_agree(point: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    """Return whether two points have equal values in the keys that both have."""
+    return all(stored_text(point[key]) == stored_text(other[key]) for key in point.keys() & other.keys())
+
+
+def stored_text(values: object) -> str:
+    """Return a text that is equal for equal values, also after they were stored."""
+    return json.dumps(json.loads(json.dumps(values)), sort_keys=True)

@@ -24,11 +24,15 @@ class TuningSearch(Search):
         study.created = {}
 
     def advance(self, ended: str, stopping: Callable[[], bool]) -> None:
-        """Read the cell of a trial that has ended, and no other."""
+        """Read the cell of a trial that has ended, or those that wait for a run's model, and no others."""
         self._advance_cells_of([ended])
 
     def _advance_cells_of(self, runs: Collection[str]) -> None:
-        cells = [cell for cell in self._study.cells if any(run in runs for run in cell.trial_runs)]
+        cells = [
+            cell
+            for cell in self._study.cells
+            if not cell.is_frozen and any(run in runs for run in (*cell.trial_runs, *cell.waits_for))
+        ]
         for cell in cells:
             for trial in cell.trials:
                 if any(run in runs for run in trial.runs):
@@ -62,11 +66,12 @@ class TuningSearch(Search):
             ConfigError: a winner's runs cannot be created, and there is nothing else to do.
         """
         study, retried = self._study, set(runs)
-        for cell in study.cells:
+        cells = [cell for cell in study.cells if not cell.is_frozen]
+        for cell in cells:
             for trial in cell.trials:
                 if not trial.is_finished or not retried.isdisjoint(trial.runs):
                     cell.read_trial(trial, study.folder)
-        self._decide(study.cells)
+        self._decide(cells)
         listed = study.folder.runs()
         wanted = [run for run in runs if not listed[run].obsolete]
         errors = [f"{cell.label}: {cell.error}" for cell in study.undecided if cell.error]
@@ -85,10 +90,13 @@ class TuningSearch(Search):
         self._is_changed = True
 
     def similar_runs(self, run: str) -> list[str]:
-        """For a winner's run, return those of its trial."""
+        """Return the cell's other runs of the same stage, and for a winner's run those of its trial."""
         for cell in self._study.cells:
-            if run in cell.final and cell.winner is not None:
-                return cell.trials[cell.winner].runs
+            if run in cell.trial_runs:
+                return cell.trial_runs
+            if run in cell.final:
+                has_same_length = cell.winner is not None and not cell.proxy
+                return [*cell.final, *(cell.trials[cell.winner or 0].runs if has_same_length else ())]
         return []
 
     def outstanding(self) -> Outstanding:

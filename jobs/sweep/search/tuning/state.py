@@ -66,6 +66,10 @@ class Study:
         }
         write_atomically(self.folder.tuning_file, json.dumps(values, separators=(",", ":")) + "\n")
 
+    def dependents(self, cell: Cell) -> list[Cell]:
+        """Return the cells that build on a cell."""
+        return [other for other in self.cells if other.builds_on(cell)]
+
     @property
     def undecided(self) -> list[Cell]:
         """The cells whose winner is still to be chosen."""
@@ -74,4 +78,4 @@ class Study:
     @property
     def incomplete(self) -> list[Cell]:
         """The undecided cells, and those in which no trial has a score."""
-        return [cell for cell in self.cells if not cell.decided or cell.winner is None]
+        return [cell for cell in self.cells if not cell.is_complete]

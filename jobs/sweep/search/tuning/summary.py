@@ -16,7 +16,7 @@ def summarize_study(study: Study, states: Sequence[RunStatus]) -> dict[str, Any]
         "final": count_states([state for state in states if state.stage in {"final", ""}]),
         "final_to_come": sum(cell.runs_to_come for cell in study.cells),
         "replaced": sum(state.stage == "replaced" for state in states),
-        "cells": [_summarize_cell(cell, by_id) for cell in study.cells],
+        "cells": [_summarize_cell(cell, by_id) | {"waits_for": _awaited(cell, study, by_id)} for cell in study.cells],
     }
 
 
@@ -45,4 +45,19 @@ def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, An
         "winner": winner and {"values": winner.values, "score": winner.score, "runs": cell.final},
         "edges": cell.edges,
         "error": cell.error,
+        "tuned": list(cell.space),
+        "round": max((trial.round for trial in cell.trials), default=0),
+        "inherited": cell.inherited,
+        "seeds": len(cell.final),
+        "diverged": [run for run in cell.final if run in states and states[run].failed == "diverged"],
     }
+
+
+def _awaited(cell: Cell, study: Study, states: Mapping[str, RunStatus]) -> list[str]:
+    """Return the variants whose winner or models a cell has yet to get."""
+    if cell.decided or not (cell.extends or cell.starts_from):
+        return []
+    awaited = [other.variant for other in study.cells if cell.builds_on(other) and not other.is_complete]
+    if any(run not in states or states[run].kind != "done" for run in cell.waits_for):
+        awaited.append(cell.starts_from)
+    return list(dict.fromkeys(awaited))

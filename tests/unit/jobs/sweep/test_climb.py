@@ -16,7 +16,11 @@ def axis(start, key="x", **options):
 def climb(axes, outcome, listed=({},), is_valid=lambda _: True):
     result = plan_climb(axes, listed, outcome, is_valid)
     assert result.is_ended
-    assert len({repr(trial.values) for trial in result.trials}) == len(result.trials) <= trial_limit(axes, len(listed))
+    assert (
+        len({repr(trial.values) for trial in result.trials})
+        == len(result.trials)
+        <= trial_limit(len(axes), len(listed))
+    )
     return result
 
 
@@ -180,7 +184,7 @@ def test_a_winner_at_a_bound_or_beside_invalid_values_is_noted():
 def test_a_search_that_ends_at_its_limit_says_so():
     axes = [axis(1, factor=1.01)]
     result = climb(axes, lambda values: Score(-values["x"]))
-    assert len(result.trials) == trial_limit(axes, 1)
+    assert len(result.trials) == trial_limit(len(axes), 1)
     assert "limit" in result.notes[0]
 
 

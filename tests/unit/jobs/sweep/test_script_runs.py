@@ -14,7 +14,7 @@ from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.expansion import load_sweep
 from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.search.halving.promotion import Trial, apply_halving_rule
-from structlearn.jobs.sweep.selection_rule import describe_rule_changes
+from structlearn.jobs.sweep.selection_rule import RuleChanges
 
 
 @pytest.fixture
@@ -185,5 +185,8 @@ def test_a_sweep_that_began_with_a_guessed_direction_keeps_its_runs_and_warns(ex
     Path("runs", begun.id, "status.json").write_text('{"state": "done"}')
     expanded = expand(f"command: python train.py\nmonitor: {name}")
     assert [(run.id, run.launch.mode) for run in expanded.runs] == [(begun.id, mode)]
-    (message,) = [*expanded.kind.warnings(expanded.runs), *describe_rule_changes(expanded.runs, Path("runs"))]
+    changes = RuleChanges()
+    for run in expanded.runs:
+        changes.note(run, Path("runs", run.id))
+    (message,) = [*expanded.kind.warnings(expanded.runs), *changes.describe()]
     assert name in message

@@ -4,7 +4,7 @@ import pytest
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.expansion import expand_sweep, load_sweep_source
-from structlearn.jobs.sweep.search.tuning.planning import make_cells
+from structlearn.jobs.sweep.search.tuning.file_cells import make_cells
 
 TUNED = "variants: {A: {tune: {optimizer.lr: [0.1, 1]}}}"
 DRAWN = "optimizer.lr: {log_uniform: [0.001, 1]}"

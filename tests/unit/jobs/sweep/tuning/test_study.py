@@ -20,7 +20,7 @@ from structlearn.jobs.commands.rehearse import rehearse_sweep
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.attempts import CONFIG_ERROR_CODE, Attempt, append_attempt
 from structlearn.jobs.sweep.run_queue import RunQueue
-from structlearn.jobs.sweep.search.tuning import winners
+from structlearn.jobs.sweep.search.tuning import cell_planner
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from tests.support.stepped_cluster import KilledError, SteppedCluster
@@ -265,7 +265,9 @@ def test_retry_continues_if_the_last_job_could_not_create_the_runs_of_the_winner
 
     lab.send()
     with monkeypatch.context() as patch:
-        patch.setattr(*((winners, "build_run") if isinstance(error, ConfigError) else (SweepFolder, "add_runs")), fail)
+        patch.setattr(
+            *((cell_planner, "build_run") if isinstance(error, ConfigError) else (SweepFolder, "add_runs")), fail
+        )
         lab.finish()
     assert lab.runs() == []
     assert "structlearn retry" in lab.status(capsys)

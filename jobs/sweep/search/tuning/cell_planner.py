@@ -1,0 +1,262 @@
+"""Derive a cell's runs from its sweep file and the results on disk. ``submit`` and the jobs use the same code."""
+
+import functools
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.climb import Axis, Outcome, make_axis, plan_climb
+from structlearn.jobs.sweep.combinations import Combination, combine, final_combinations, is_excluded
+from structlearn.jobs.sweep.expansion import SweepSource, build_run
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.run_labels import make_labels
+from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial, stored_text
+from structlearn.jobs.sweep.search.tuning.edges import describe_edges
+from structlearn.jobs.sweep.search.tuning.links import LinkFinder, Links, setting_of
+from structlearn.jobs.sweep.search.tuning.state import Study
+from structlearn.jobs.sweep.sweep_folder import PlannedRun
+from structlearn.jobs.sweep.sweep_section import Tuning
+from structlearn.jobs.sweep.variant_search import CLIMB
+
+
+@dataclass
+class Surroundings:
+    """What a planner knows beside its file.
+
+    Attributes:
+        listed: the sweep's runs. The winner of listed trials keeps their resources.
+        owners: the variant of each run that is wanted, by id. A run can be in only one row.
+        restarting: the runs that are about to train, whatever their folders say.
+        place: returns resources as the cluster gets them.
+        adopt: called with each run that is built for a cell, before its result is read.
+    """
+
+    listed: Mapping[str, PlannedRun]
+    owners: dict[str, str]
+    restarting: Collection[str]
+    place: Callable[[Resources], Resources]
+    adopt: Callable[[Run], object]
+
+
+class CellPlanner:
+    """Advances the cells of one sweep file. It creates no run's folder."""
+
+    def __init__(self, study: Study, source: SweepSource, surroundings: Surroundings) -> None:
+        self._study, self._source, self._around = study, source, surroundings
+        self._sweep, self._combinations = source.file.sweep, source.combinations()
+        self._finder = LinkFinder(source, self._combinations)
+        self._untuned = set(study.untuned)
+
+    def advance(self, cell: Cell) -> list[Run]:
+        """Give a cell the trials, the winner and the final runs that follow from what is known, and return new runs.
+
+        The trials that it has must have been read. Raises ConfigError.
+        """
+        links, trial_runs, notes = Links(), list[Run](), list[str]()
+        if cell.combination is not None:
+            build = functools.partial(build_run, self._source, defaults_version=cell.defaults_version)
+            resolved = self._finder.resolve(cell, self._study, build, self._around.restarting)
+            self._forget_other_links(cell, resolved)
+            if resolved is None:
+                return []
+            links = resolved
+        winner = None
+        if cell.combination is not None and cell.space:
+            winner, trial_runs, notes = self._replay_trials(cell, links)
+        elif not any(trial.holds_cell for trial in cell.trials):
+            winner = cell.best_trial(self._study.folder)
+        if any(trial.holds_cell for trial in cell.trials):
+            cell.decided = False
+            return trial_runs
+        return [*trial_runs, *self._decide(cell, winner, links, notes)]
+
+    def final_runs(self, cell: Cell, winner: int) -> list[Run]:
+        """Return the runs that a listed trial gets if it wins. Raises ConfigError."""
+        finals = self._build_listed_finals(cell, cell.trials[winner])
+        return [run for seed, run in finals.items() if cell.only_seeds is None or seed in cell.only_seeds]
+
+    def _forget_other_links(self, cell: Cell, links: Links | None) -> None:
+        """Let a cell start again unless its runs come from exactly these values and models."""
+        models = {model.run for model in links.models.values()} if links else set()
+        is_same = links is not None and stored_text(links.inherited) == stored_text(cell.inherited)
+        if not is_same or not models.issuperset(cell.sources.values()):
+            cell.trials, cell.winner, cell.final, cell.decided = [], None, [], False
+            cell.edges, cell.sources, cell.final_by_seed = [], {}, {}
+        cell.inherited = links.inherited if links else {}
+
+    def _decide(self, cell: Cell, winner: int | None, links: Links, notes: list[str]) -> list[Run]:
+        finals = self._build_finals(cell, winner, links) if winner is not None or not cell.space else {}
+        edges = [*self._describe_edges(cell, winner, links), *notes] if winner is not None else notes
+        # A winner keeps the runs that it has: the seeds that `--only` does not name, or that version 0.3 has left it.
+        kept = [run for run in cell.final if run not in self._untuned] if winner == cell.winner else []
+        runs = [run for seed, run in finals.items() if cell.only_seeds is None or seed in cell.only_seeds]
+        kept += [run.id for run in finals.values() if self._around.owners.get(run.id) == cell.variant]
+        for run in runs:
+            self._claim(run, cell)
+        cell.final = list(dict.fromkeys([*(run.id for run in runs), *kept]))
+        cell.final_by_seed = {str(seed): run.id for seed, run in finals.items() if run.id in cell.final}
+        cell.setting = setting_of(next(iter(finals.values()))) if finals else ""
+        cell.winner, cell.decided, cell.error, cell.edges = winner, True, "", edges
+        cell.sources = {run: origin for run, origin in cell.sources.items() if run in cell.runs}
+        return runs
+
+    def _build_finals(self, cell: Cell, winner: int | None, links: Links) -> dict[int | None, Run]:
+        """Return the final run of each seed."""
+        if cell.combination is None:
+            assert winner is not None
+            return self._build_listed_finals(cell, cell.trials[winner])
+        values = {} if winner is None else self._as_typed(cell, cell.trials[winner].values)
+        finals = {}
+        for seed in self._sweep.seed_values:
+            combination = self._combine(cell, values, seed, links, is_trial=False)
+            if not is_excluded(combination.chosen, self._sweep) and (not links.models or links.model_for(seed)):
+                finals[seed] = self._build(cell, combination, links)
+        return finals
+
+    def _build_listed_finals(self, cell: Cell, trial: Trial) -> dict[int | None, Run]:
+        combination = self._combinations[trial.combination]
+        build = functools.partial(build_run, self._source, defaults_version=cell.defaults_version)
+        assert combination.variant
+        name = combination.variant.name
+        # A trial that an earlier variant has too is salted with its variant's name, and so are its final runs.
+        salt = next((salt for salt in ("", name) if build(combination, salt=salt).id == trial.runs[0]), None)
+        listed = self._around.listed.get(trial.runs[0])
+        if salt is None or listed is None:
+            raise ConfigError("the sweep's file does not give the winner's trial any more; submit the file again")
+        if not combination.proxy:  # perhaps renamed by a later file. With a proxy, the trial may be another cell's too
+            combination = combination._replace(label=listed.label, variant=listed.variant)
+        has_own_resources = any(key.startswith("resources.") for key in combination.proxy)
+        finals = {}
+        for final in final_combinations(combination, self._sweep):
+            run = build(final, salt=salt)
+            if self._is_taken(run, cell):
+                run = build(final, salt=name)
+            resources = self._around.place(run.resources) if has_own_resources else listed.resources
+            finals[final.chosen["seed"]] = run.with_resources(resources)
+        return finals
+
+    def _replay_trials(self, cell: Cell, links: Links) -> tuple[int | None, list[Run], list[str]]:
+        """Give a cell the trials that its results lead to; return the winner, the new runs, and notes on the end."""
+        search, folder = self._source.searches[cell.variant], self._study.folder
+        known = {stored_text(trial.values): trial for trial in cell.trials}
+        earlier_winner = None if cell.winner is None else cell.trials[cell.winner]
+        built: dict[str, list[Run]] = {}
+
+        def is_valid(values: dict[str, Any]) -> bool:
+            return self._key(cell, values) in known or self._is_valid(cell, values, links)
+
+        def outcome(values: dict[str, Any]) -> Outcome:
+            key = self._key(cell, values)
+            if key not in known:
+                built[key] = self._build_trial(cell, values, links)
+                runs = [run.id for run in built[key]]
+                known[key] = Trial({name: values.get(name) for name in cell.space}, cell.combination or 0, runs)
+                cell.read_trial(known[key], folder, self._around.restarting)
+            return cell.outcome(known[key], folder)
+
+        axes = self._make_axes(cell, links)
+        climb = plan_climb(axes, search.candidates, outcome, is_valid)
+        cell.trials = []
+        for values, number in climb.trials:
+            outcome(values)
+            cell.trials.append(known[self._key(cell, values)])
+            cell.trials[-1].round = number if axes else 0
+        if not cell.trials:
+            raise ConfigError(f"sweep.variants.{cell.variant}: tune: its start is excluded or invalid; give another")
+        cell.winner = next((index for index, trial in enumerate(cell.trials) if trial is earlier_winner), None)
+        cell.final = [] if cell.winner is None else cell.final
+        runs = [run for trial in cell.trials for run in built.get(stored_text(trial.values), ())]
+        winner = None if climb.winner is None else cell.trials.index(known[self._key(cell, climb.winner)])
+        return winner, runs, list(climb.notes)
+
+    def _make_axes(self, cell: Cell, links: Links) -> list[Axis]:
+        axes = []
+        for key, options in self._source.searches[cell.variant].climbed.items():
+            if key in links.inherited:  # the winner of the variant that it extends, within its own bounds
+                start = links.inherited[key]
+                if isinstance(start, int | float):
+                    start = min(max(start, options.get("min", start)), options.get("max", start))
+                cell.starts[key] = float(start) if isinstance(cell.starts.get(key), float) else start
+            axes.append(axis_of(cell, key))
+        return axes
+
+    def _build_trial(self, cell: Cell, values: Mapping[str, Any], links: Links) -> list[Run]:
+        runs = []
+        for seed in (self._sweep.tuning or Tuning()).trial_seeds:
+            runs.append(self._build(cell, self._combine(cell, values, seed, links, is_trial=True), links))
+            self._claim(runs[-1], cell)
+        return runs
+
+    def _combine(
+        self, cell: Cell, values: Mapping[str, Any], seed: int | None, links: Links, *, is_trial: bool
+    ) -> Combination:
+        """Return the combination of a cell's template with other tuned values and another seed."""
+        template = self._combinations[cell.combination or 0]
+        assert template.variant
+        chosen = {key: value for key, value in template.chosen.items() if key not in {*cell.space, "seed"}}
+        own = {key: value for key, value in {**values, "seed": seed}.items() if value is not None}
+        shown = {key: value for key, value in links.inherited.items() if key not in own} | own
+        label = f"{cell.label} {make_labels([shown], complete=False)[0]}" if shown else cell.label
+        variant = template.variant._replace(stage="tuning" if is_trial else "final")
+        search = self._source.searches[cell.variant]
+        return combine(self._sweep, search, chosen | own, variant, label, links.values_for(seed, self._source))
+
+    def _build(self, cell: Cell, combination: Combination, links: Links) -> Run:
+        run = build_run(self._source, combination, cell.defaults_version)
+        if self._is_taken(run, cell):
+            run = build_run(self._source, combination, cell.defaults_version, salt=cell.variant)
+        if model := links.model_for(combination.chosen.get("seed")):
+            cell.sources[run.id] = model.run
+        return run.with_resources(self._around.place(run.resources))
+
+    def _is_taken(self, run: Run, cell: Cell) -> bool:
+        return run.id in self._untuned or self._around.owners.get(run.id, cell.variant) != cell.variant
+
+    def _claim(self, run: Run, cell: Cell) -> None:
+        self._around.owners[run.id] = cell.variant
+        self._around.adopt(run)
+
+    def _is_valid(self, cell: Cell, values: Mapping[str, Any], links: Links) -> bool:
+        seed = (self._sweep.tuning or Tuning()).trial_seeds[0]
+        combination = self._combine(cell, values, seed, links, is_trial=True)
+        return not is_excluded(combination.chosen, self._sweep) and self._can_build(cell, combination)
+
+    def _can_build(self, cell: Cell, combination: Combination) -> bool:
+        try:
+            build_run(self._source, combination, cell.defaults_version)
+        except ConfigError:
+            return False
+        return True
+
+    def _describe_edges(self, cell: Cell, winner: int, links: Links) -> list[str]:
+        """Return the sentences on the winner's listed and drawn values. A climb has its own."""
+        trial, climbed = cell.trials[winner], self._source.searches[cell.variant].climbed
+
+        def is_valid(key: str, value: Any) -> bool:
+            if cell.combination is not None:
+                return self._is_valid(cell, self._as_typed(cell, trial.values) | {key: value}, links)
+            listed = self._combinations[trial.combination]
+            return self._can_build(cell, listed._replace(values=listed.values | {key: value}))
+
+        space = {key: given for key, given in cell.space.items() if key not in climbed}
+        return list(describe_edges(replace(cell, space=space), trial, is_valid))
+
+    def _as_typed(self, cell: Cell, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a trial's stored values with its listed ones as the file has them."""
+        for candidate in self._source.searches[cell.variant].candidates:
+            if stored_text(candidate) == stored_text({key: values[key] for key in candidate}):
+                return {**values, **candidate}
+        return dict(values)
+
+    @staticmethod
+    def _key(cell: Cell, values: Mapping[str, Any]) -> str:
+        return stored_text({name: values.get(name) for name in cell.space})
+
+
+def axis_of(cell: Cell, key: str) -> Axis:
+    """Return the axis along which a key of a cell climbs. Raises ConfigError."""
+    options = cell.space[key][CLIMB]
+    where, bounds = f"sweep.variants.{cell.variant}.tune", (options.get("min"), options.get("max"))
+    return make_axis(where, key, cell.starts.get(key), options.get("factor"), *bounds)

@@ -1,0 +1,174 @@
+"""The cells of a sweep file, before any result is known."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from structlearn.hpc.config.default_sets import latest_defaults_version
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.climb import trial_limit
+from structlearn.jobs.sweep.combinations import Combination, final_combinations
+from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, build_run
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Run
+from structlearn.jobs.sweep.run_labels import make_labels
+from structlearn.jobs.sweep.script_runs import ScriptRun
+from structlearn.jobs.sweep.search.results import check_objective, choose_objective
+from structlearn.jobs.sweep.search.tpe.sampler import find_parameters
+from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial, cell_key
+from structlearn.jobs.sweep.search.tuning.cell_planner import axis_of
+from structlearn.jobs.sweep.search.tuning.links import LinkFinder
+from structlearn.jobs.sweep.search.tuning.state import Study
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.sweep_section import Tuning
+from structlearn.jobs.sweep.variants import VARIANT_KEY
+
+FindDefaults = Callable[[Sequence[tuple[Run, str]]], Sequence[Any]]
+"""Returns the default that a run's custom code has for a dotted key, for each such pair; None where it is unknown."""
+_REAL_KEYS: Final = ("optimizer.lr", "optimizer.weight_decay")
+"""A custom optimizer's 1 for these is no count."""
+
+
+def keep_earlier_draws(source: SweepSource) -> SweepSource:
+    """Let finished trials from other bounds compete if they lie within the new ones, which give other draws."""
+    study = Study.read(SweepFolder(source.folder)) if source.searches else None
+    if study is None:
+        return source
+    kept: dict[str, dict[str, dict[str, Any]]] = {}
+    for cell in study.cells:
+        space = source.searches[cell.variant].tuned_distributions if cell.variant in source.searches else {}
+        draws = list(study.files[cell.file].kept_draws.get(cell.variant, ()))
+        if any(cell.space.get(key) != space[key] for key in space):
+            draws += [{key: trial.values.get(key) for key in space} for trial in cell.trials if trial.is_finished]
+        for draw in draws:
+            if find_parameters(space, draw) is not None:
+                kept.setdefault(cell.variant, {})[repr(draw)] = draw
+    return source.with_kept_draws({name: list(draws.values()) for name, draws in kept.items()})
+
+
+def make_cells(source: SweepSource, expanded: ExpandedSweep) -> list[Cell]:
+    """Return the cells of a sweep file, without results.
+
+    Raises:
+        ConfigError: their trials cannot be compared, or one does not find the setting that it builds on.
+    """
+    if not any(search.has_cells for search in source.searches.values()):
+        return []
+    combinations, runs = source.combinations(), {run.id: run for run in expanded.runs}
+    cells: dict[str, Cell] = {}
+    trials: dict[str, Trial] = {}
+    samples: dict[str, dict[str, Run]] = {}
+    seen = set()
+    for index, (combination, run) in enumerate(zip(combinations, expanded.combination_ids, strict=True)):
+        search = source.searches.get(combination.variant.name) if combination.variant else None
+        if not (combination.variant and search and search.has_cells):
+            continue
+        point = {
+            key: value for key, value in combination.chosen.items() if key not in {*search.tune, "seed", VARIANT_KEY}
+        }
+        key = cell_key(combination.variant.name, point)
+        # Two points that give the same runs are one cell, unless only the proxy makes their trials equal.
+        identity = (key, run) if combination.proxy else run
+        if identity in seen:
+            continue
+        seen.add(identity)
+        if key not in cells:
+            cells[key] = _new_cell(source, combination, point, index)
+        samples.setdefault(key, {})[run] = runs[run]
+        if not search.has_templates:
+            values = {name: combination.chosen.get(name) for name in search.tune}
+            if key + repr(values) not in trials:
+                trials[key + repr(values)] = Trial(values, index)
+                cells[key].trials.append(trials[key + repr(values)])
+            trials[key + repr(values)].runs.append(run)
+    finder, found = LinkFinder(source, combinations), list(cells.values())
+    for key, cell in cells.items():
+        _set_objective(cell, replace(expanded, runs=tuple(samples[key].values())))
+        finder.check(cell, found)
+    return found
+
+
+def _new_cell(source: SweepSource, combination: Combination, point: dict[str, Any], index: int) -> Cell:
+    assert combination.variant
+    name = combination.variant.name
+    search = source.searches[name]
+    label = f"{name} {make_labels([point], complete=False)[0]}" if point else name
+    cell = Cell(name, label, point, search.tune, seeds=len(final_combinations(combination, source.file.sweep)))
+    cell.proxy = {key: None if value is EXPLICIT_NULL else value for key, value in combination.proxy.items()}
+    if search.has_templates:
+        cell.combination, cell.starts_from = index, search.starts_from
+        cell.extends = search.extends if search.inherited else ""
+        cell.trial_limit = trial_limit(len(search.climbed), len(search.candidates)) if search.tune else 0
+    return cell
+
+
+def _set_objective(cell: Cell, trials: ExpandedSweep) -> None:
+    where, first = f"sweep.variants.{cell.variant}: tune", trials.runs[0]
+    cell.defaults_version = trials.kind.defaults_version([first], latest_defaults_version()) or 0
+    if not cell.space:
+        return
+    objective = choose_objective(trials, where)
+    check_objective(objective.name, where)
+    if not isinstance(first, ScriptRun) or first.launch.monitor:
+        cell.objective, cell.mode = objective.name, objective.mode
+    tunes_loss = any(key.startswith("loss.") for key in cell.space) and cell.combination is not None
+    cell.has_one_loss = not tunes_loss and trials.kind.loss_columns(trials.runs) is None
+    if tunes_loss and objective.name == "valid_loss" and not isinstance(first, ScriptRun):
+        raise ConfigError(f"{where} would compare runs by valid_loss, but tunes the loss; make a metric the monitor")
+
+
+def sample_run(cell: Cell, expanded: ExpandedSweep, runs: Mapping[str, Run]) -> Run:
+    """Return a cell's template, or else its middle trial. `runs` are those of `expanded`, by id."""
+    if cell.combination is None:
+        return runs[cell.trials[len(cell.trials) // 2].runs[0]]
+    return runs[expanded.combination_ids[cell.combination]]
+
+
+def find_starts(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Cell], find: FindDefaults) -> list[str]:
+    """Give each climb its start, and return what is assumed about the keys. Raises ConfigError."""
+    runs, unknown = {run.id: run for run in expanded.runs}, []
+    climbs = [(cell, key) for cell in cells for key in source.searches[cell.variant].climbed]
+    for cell, key in climbs:
+        template = sample_run(cell, expanded, runs)
+        cell.starts[key] = template.dotted_values().get(key)
+        if cell.starts[key] is None:
+            unknown.append((cell, template, key))
+    for (cell, _, key), default in zip(unknown, find([(run, key) for _, run, key in unknown]), strict=True):
+        cell.starts[key] = default
+    problems, assumptions = list[str](), list[str]()
+    for cell, key in climbs:
+        if key in _REAL_KEYS and type(cell.starts[key]) is int and not isinstance(expanded.runs[0], ScriptRun):
+            cell.starts[key] = float(cell.starts[key])
+        if key in source.searches[cell.variant].inherited:  # only the winner will tell
+            continue
+        try:
+            assumptions.append(axis_of(cell, key).assumption)
+        except ConfigError as error:
+            problems += error.problems
+    if problems:
+        raise ConfigError(list(dict.fromkeys(problems)))
+    return list(dict.fromkeys(filter(None, assumptions)))
+
+
+def sample_finals(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Cell]) -> dict[str, Run]:
+    """Return a run like the final ones for each cell, by its key. Raises ConfigError if only the proxy is valid."""
+    runs, finals = {run.id: run for run in expanded.runs}, {}
+    combinations = source.combinations() if any(cell.proxy for cell in cells) else []
+    for cell in cells:
+        finals[cell.key] = sample_run(cell, expanded, runs)
+        if cell.proxy:
+            index = cell.trials[len(cell.trials) // 2].combination if cell.combination is None else cell.combination
+            whole = combinations[index]._replace(proxy={})
+            finals[cell.key] = build_run(source, whole, cell.defaults_version, salt="template")
+    return finals
+
+
+def stand_in_runs(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Cell]) -> tuple[list[Run], list[Run]]:
+    """Return a stand-in for each trial run that undecided cells may still add, and for each of their final runs."""
+    runs, finals = {run.id: run for run in expanded.runs}, sample_finals(source, expanded, cells)
+    seeds = (source.file.sweep.tuning or Tuning()).seeds
+    trials_to_come, finals_to_come = [], []
+    for cell in cells:
+        if not cell.decided:
+            trials_to_come += [sample_run(cell, expanded, runs)] * max(0, cell.trial_limit - len(cell.trials)) * seeds
+            finals_to_come += [finals[cell.key]] * cell.runs_to_come
+    return trials_to_come, finals_to_come

@@ -1,0 +1,175 @@
+"""What a cell takes from other variants: the values of a winner, and trained models."""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeVar
+
+from structlearn.hpc.config.identity import hash_identity
+from structlearn.hpc.config.moved_inputs import VARIANT_MODEL_PREFIX
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.combinations import Combination
+from structlearn.jobs.sweep.expansion import SweepSource
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Run
+from structlearn.jobs.sweep.search.results import read_progress
+from structlearn.jobs.sweep.search.tuning.cell import Cell, points_agree, stored_text
+from structlearn.jobs.sweep.search.tuning.state import Study
+from structlearn.jobs.sweep.sweep_section import FIRST_TRIAL_SEED
+from structlearn.jobs.sweep.variant_links import WEIGHTS_KEY
+from structlearn.jobs.sweep.variants import VARIANT_KEY
+
+_Match = TypeVar("_Match")
+
+
+class Model(NamedTuple):
+    """A finished run that others start from.
+
+    Attributes:
+        run: its id.
+        name: what stands for its folder in the identity of those runs. It is the same for all seeds of a setting, and
+            wherever the sweep is. It changes with the code, so that a model that is trained again gets new successors.
+    """
+
+    run: str
+    name: str
+
+
+@dataclass
+class Links:
+    """What a cell has from other variants.
+
+    Attributes:
+        inherited: the values of the winner that it extends.
+        models: for each seed that has one, as text, the run that it starts from.
+    """
+
+    inherited: dict[str, Any] = field(default_factory=dict)
+    models: dict[str, Model] = field(default_factory=dict)
+
+    def model_for(self, seed: int | None) -> Model | None:
+        """Return the model of a seed. The seeds of trials take those of the final seeds in turn."""
+        if not self.models or str(seed) in self.models or seed is None or seed < FIRST_TRIAL_SEED:
+            return self.models.get(str(seed))
+        return list(self.models.values())[(seed - FIRST_TRIAL_SEED) % len(self.models)]
+
+    def values_for(self, seed: int | None, source: SweepSource) -> dict[str, Any]:
+        """Return what a run with this seed sets."""
+        model = self.model_for(seed)
+        if model is None:
+            return dict(self.inherited)
+        path = str(source.folder / model.run)
+        # The trials of one seed must not be taken for those of another, whose model has the same name.
+        is_own = str(seed) in self.models
+        name = model.name if is_own else f"{model.name}-{list(self.models)[list(self.models.values()).index(model)]}"
+        return self.inherited | {WEIGHTS_KEY: path, "original_paths": [[path, name]]}
+
+
+class LinkFinder:
+    """Finds the cells and runs that the cells of one sweep file build on.
+
+    Args:
+        source: the sweep file.
+        combinations: its combinations.
+    """
+
+    def __init__(self, source: SweepSource, combinations: Sequence[Combination]) -> None:
+        self._source = source
+        self._plain: dict[str, dict[str, list[Combination]]] = {}
+        """For each variant without cells that others start from, the combinations of each point."""
+        for name in {search.starts_from for search in source.searches.values() if search.starts_from}:
+            if name not in source.searches or not source.searches[name].has_cells:
+                self._plain[name] = {}
+        for combination in combinations:
+            if combination.variant and combination.variant.name in self._plain:
+                points = self._plain[combination.variant.name]
+                points.setdefault(stored_text(_point_of(combination)), []).append(combination)
+
+    def check(self, cell: Cell, cells: Sequence[Cell]) -> None:
+        """Raise ConfigError unless each variant that a cell builds on has exactly one setting for it."""
+        if cell.extends:
+            self._find_cell(cell, cell.extends, cells)
+        if cell.starts_from in self._plain:
+            self._find_combinations(cell)
+        elif cell.starts_from:
+            self._find_cell(cell, cell.starts_from, cells)
+
+    def resolve(
+        self, cell: Cell, study: Study, build: Callable[[Combination], Run], restarting: Collection[str]
+    ) -> Links | None:
+        """Return what a cell takes from others, or None, and set its `waits_for`. Raises ConfigError."""
+        links, cell.waits_for = Links(), []
+        if cell.extends:
+            parent = self._find_cell(cell, cell.extends, study.cells)
+            if not parent.is_complete:
+                return None
+            for key in self._source.searches[cell.variant].inherited:
+                if parent.chosen_values.get(key) is not None:
+                    links.inherited[key] = self._as_typed(key, parent.chosen_values[key])
+        if not cell.starts_from:
+            return links
+        if cell.starts_from in self._plain:
+            runs = {str(each.chosen.get("seed")): build(each) for each in self._find_combinations(cell)}
+            setting, by_seed = setting_of(next(iter(runs.values()))), {seed: run.id for seed, run in runs.items()}
+        else:
+            origin = self._find_cell(cell, cell.starts_from, study.cells)
+            if not origin.is_complete:
+                return None
+            setting, by_seed = origin.setting, origin.final_by_seed
+        for seed, run in by_seed.items():
+            progress, status = read_progress(study.folder.run_dir(run))
+            if progress != "done" or run in restarting:
+                cell.waits_for.append(run)
+            name = hash_identity({"setting": setting, "code": status.get("code_checksum", "")})
+            links.models[seed] = Model(run, f"{VARIANT_MODEL_PREFIX}{name}")
+        return None if cell.waits_for or not by_seed else links
+
+    def _find_cell(self, cell: Cell, variant: str, cells: Sequence[Cell]) -> Cell:
+        return self._find_match(cell, variant, [(other.point, other) for other in cells if other.variant == variant])
+
+    def _find_combinations(self, cell: Cell) -> list[Combination]:
+        points = self._plain[cell.starts_from].values()
+        return self._find_match(cell, cell.starts_from, [(_point_of(seeds[0]), seeds) for seeds in points])
+
+    def _find_match(self, cell: Cell, variant: str, offered: Sequence[tuple[Mapping[str, Any], _Match]]) -> _Match:
+        """Return the one offer whose point is the cell's. The cell's fixed values decide between several."""
+        agreeing = [(point, offer) for point, offer in offered if points_agree(point, cell.point)]
+        if len(agreeing) > 1:
+            fixed = self._source.file.sweep.variants[cell.variant] or {}
+            given = {key: value for key, value in fixed.items() if value is not EXPLICIT_NULL}
+            # A point that leaves a key out stands for the file's own value, and so for no other.
+            agreeing = [
+                (point, offer)
+                for point, offer in agreeing
+                if points_agree(point, given) and all(key in point for key in cell.point if _is_varied(key, offered))
+            ] or agreeing
+        if len(agreeing) > 1:
+            agreeing = [(point, offer) for point, offer in agreeing if point.keys() <= cell.point.keys()] or agreeing
+        if len(agreeing) == 1:
+            return agreeing[0][1]
+        where = f"sweep.variants.{cell.variant}"
+        if not agreeing:
+            raise ConfigError(f"{where}: {variant} has no setting for {cell.label}; give both the same, or exclude it")
+        keys = ", ".join(dict.fromkeys(key for point, _ in agreeing for key in point if key not in cell.point))
+        raise ConfigError(
+            f"{where}: {variant} has {len(agreeing):,} settings for {cell.label}, which differ in {keys}; give "
+            f"{cell.variant} one of these values, or the same grid"
+        )
+
+    def _as_typed(self, key: str, value: Any) -> Any:
+        """Return a stored value as the file has it: JSON knows neither unquoted words nor numbers as keys."""
+        if isinstance(value, int | float):
+            return value
+        listed = (candidate.get(key) for search in self._source.searches.values() for candidate in search.candidates)
+        return next((typed for typed in listed if stored_text(typed) == stored_text(value)), value)
+
+
+def setting_of(run: Run) -> str:
+    """Return a hash of a run's values without its seed."""
+    return hash_identity(run.identity() | {"seed": None, "ranks": run.resources.ranks})
+
+
+def _point_of(combination: Combination) -> dict[str, Any]:
+    return {key: value for key, value in combination.chosen.items() if key not in {"seed", VARIANT_KEY}}
+
+
+def _is_varied(key: str, offered: Sequence[tuple[Mapping[str, Any], object]]) -> bool:
+    return any(key in point for point, _ in offered)
