@@ -14,7 +14,7 @@ RUNS = config_columns(
         }
         for size in (16, 32)
     ]
-)
+).assign(world_size=1)
 
 
 @pytest.mark.parametrize(

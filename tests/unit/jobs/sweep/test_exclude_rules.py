@@ -20,7 +20,7 @@ def kept_epochs(tmp_path, sweep, rule):
     [
         (ZIPPED, "{optimizer.name: sgd}", [3]),
         (ZIPPED, "{optimizer.name: sgd, optimizer.lr: 0.1}", [2, 3]),
-        (ZIPPED, "{optimizer.learning_rate: 0.1, epochs: 3}", [1, 2]),
+        (ZIPPED, "{optimizer.LR: 0.1, epochs: 3}", [1, 2]),
         (ZIPPED, "{optimizer.lr: 7}", [1, 2, 3]),
         (ZIPPED, "{optimizer: {name: adam, lr: 0.1}}", [1, 2]),
         (DOTTED, "{optimizer: {name: adam}}", [1]),
