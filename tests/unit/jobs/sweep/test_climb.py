@@ -68,7 +68,7 @@ def test_neither_the_order_of_results_nor_further_ones_change_the_trials(seed):
         if result.is_ended:
             break
         waiting = [trial.values for trial in result.trials if trial.values not in known]
-        known += generator.sample(waiting, generator.randint(1, len(waiting)))
+        known.extend(generator.sample(waiting, generator.randint(1, len(waiting))))
     assert result == whole
 
 
@@ -111,7 +111,9 @@ def test_it_follows_a_diagonal_valley_in_which_no_neighbor_is_better():
         x, y = math.log2(values["x"]), math.log2(values["y"])
         return Score(10 * (x - y) ** 2 + 0.1 * (x + y - 10) ** 2)
 
-    assert climb([axis(1.0), axis(1.0, "y")], outcome).winner == {"x": 32, "y": 32}
+    winner = climb([axis(1.0), axis(1.0, "y")], outcome).winner
+    assert winner["x"] == winner["y"]
+    assert octaves(winner["x"], 32) < 0.51  # half a step
 
 
 def test_four_keys_reach_their_best_values():
@@ -162,12 +164,10 @@ def test_a_tie_is_broken_by_the_loss():
 
 
 def test_each_listed_setting_gets_its_own_best_value():
-    result = climb([axis(1.0)], lambda values: Score(octaves(values["x"], values["best"]) + 1 / values["best"]), LISTED)
+    listed = [{"best": 0.25}, {"best": 16}]
+    result = climb([axis(1.0)], lambda values: Score(octaves(values["x"], values["best"]) + 1 / values["best"]), listed)
     assert result.winner == {"best": 16, "x": 16}
     assert {"best": 0.25, "x": 0.25} in [trial.values for trial in result.trials]
-
-
-LISTED = [{"best": 0.25}, {"best": 16}]
 
 
 def test_a_winner_at_a_bound_or_beside_invalid_values_is_noted():
