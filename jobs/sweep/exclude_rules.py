@@ -49,7 +49,7 @@ def expand_exclude_rule(
 
 def _flatten_rule(rule: Mapping[str, Any], columns: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
     """Return a rule with dotted keys. A section that varies as a whole stays one."""
-    flat = {}
+    flat: dict[str, Any] = {}
     for key, value in rule.items():
         if isinstance(value, Mapping) and value and not match_spelling(key, columns):
             flat |= _flatten_rule({f"{key}.{name}": inner for name, inner in value.items()}, columns)
