@@ -61,7 +61,7 @@ def _can_give(space: Any, value: Any) -> bool:
     if kind == "choice":
         return any(_can_give(option, value) for option in given)
     if kind:
-        return _is_number(value) and bool(given[0] <= value <= given[1])
+        return _is_number(value) and bool(min(given) <= value <= max(given))
     if not has_distribution(space):
         return bool(space == value)
     if not isinstance(value, Mapping | list) or _items(value).keys() != _items(space).keys():
