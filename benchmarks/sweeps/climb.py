@@ -128,8 +128,7 @@ def measure_digits() -> None:
     problems = digits_problems(0.1)
     rows.append(format_row("full grid", digits_grid, problems))
     rows.append(format_row("random", partial(random_search, trials=24), problems))
-    rows.append(format_row("TPE", partial(tpe_search, trials=24), problems))
-    publish("An MLP on the digits, with eight seeds for the trials", "error of fresh seeds, %", rows)
+    publish("An MLP on the digits, with three seeds for the trials", "error of fresh seeds, %", rows)
 
 
 if __name__ == "__main__":
