@@ -30,6 +30,7 @@ from structlearn.jobs.sweep.published import PublishedRow, read_published, save_
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import SchedulerState, newest_jobs
 from structlearn.jobs.sweep.search.revision import Proposal, Revision
+from structlearn.jobs.sweep.selection_rule import describe_rule_changes, request_rule
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
@@ -68,13 +69,17 @@ def submit_sweep(
     check_custom_code(expanded.runs, only_new=not outdated, may_refuse=not proposal.continues_sampling)
     names = {name for run in proposal.whole.runs for name in run.code_names()}.union(names_in_values(source.sections))
     code = CodeReview(folder, expanded.kind, names, copy=copy_code, retrain=outdated)
+    for sentence in describe_rule_changes(expanded.runs, folder.path):
+        print_notice(sentence)
     if dry_run:
         _print_preview(folder, Revision(proposal, code, *query_schedulers(folder)), cluster, launches, as_json=as_json)
         return 0
     with folder.locked():
         follow_move(folder)
         scheduled, unreachable = query_schedulers(folder)
+        _request_rules(folder, expanded.runs)
         revision = Revision(proposal, code, scheduled, unreachable)
+        _request_rules(folder, revision.expanded.runs)  # now with the runs of winners, and TPE's
         revision.save()
         save_published(folder.path, published)
         _cancel_unused_jobs(folder, scheduled, revision.stopped)
@@ -102,6 +107,12 @@ def _print_preview(
     if not as_json:
         for text in preview:
             print_line(text, sys.stdout)
+
+
+def _request_rules(folder: SweepFolder, runs: Sequence[Run]) -> None:
+    for run in runs:
+        if folder.run_dir(run.id).is_dir():
+            request_rule(run, folder.run_dir(run.id))
 
 
 def _check_published(source: SweepSource, expanded: ExpandedSweep) -> list[PublishedRow]:

@@ -25,6 +25,7 @@ from structlearn.jobs.sweep.backlog import Backlog
 from structlearn.jobs.sweep.plan import Plan
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.search.stored import has_rungs, import_libraries
+from structlearn.jobs.sweep.selection_rule import apply_requested_rule
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 LOCK_TIMEOUT_S: Final = 1800.0
@@ -81,6 +82,7 @@ class RunQueue:
                 if read_status(last[0]).get("state") != "stopped":
                     continue
             yield last
+            apply_requested_rule(last[0])
             if last[1] and paused_epoch(read_status(last[0])):  # the rule may have changed meanwhile
                 assigned.appendleft(last[0])
         self.places.leave()
