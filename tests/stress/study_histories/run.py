@@ -14,6 +14,7 @@ import time
 import traceback
 from collections import defaultdict
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[3]))
@@ -28,11 +29,11 @@ def parse_seeds(text: str) -> range:
     return range(int(first), int(last or first) + 1)
 
 
-def try_seed(seed: int) -> tuple[dict[str, str], float]:
+def try_seed(seed: int, *, with_fresh_folder: bool) -> tuple[dict[str, str], float]:
     """Return the first fault of each kind that a sequence gives, and its CPU seconds."""
     began = time.process_time()
     try:
-        faults = play(seed, draw_events(seed)).faults
+        faults = play(seed, draw_events(seed), with_fresh_folder=with_fresh_folder).faults
     except Exception as error:  # noqa: BLE001 - the other sequences go on
         faults = [("error", repr(error))]
         traceback.print_exc()
@@ -53,14 +54,17 @@ def main() -> int:
     parser.add_argument("--processes", type=int, default=1)
     parser.add_argument("--events", nargs="*", help="play these after the seed's first file, and print all output")
     parser.add_argument("--no-shrink", action="store_true", help="only list the sequences that fail")
+    parser.add_argument("--no-fresh", action="store_true", help="compare only with the closed form")
     arguments = parser.parse_args()
     if arguments.events is not None:
         return show(arguments.seeds[0], arguments.events)
     play(0, [])  # imports what the processes need
     gc.freeze()
+    gc.set_threshold(50_000)
+    trying = partial(try_seed, with_fresh_folder=not arguments.no_fresh)
     seeds_by_kind, cpu_s = defaultdict(list), 0.0
     with ProcessPoolExecutor(arguments.processes, multiprocessing.get_context("fork")) as pool:
-        for seed, (faults, seconds) in zip(arguments.seeds, pool.map(try_seed, arguments.seeds), strict=True):
+        for seed, (faults, seconds) in zip(arguments.seeds, pool.map(trying, arguments.seeds), strict=True):
             cpu_s += seconds
             for kind, description in faults.items():
                 seeds_by_kind[kind].append(seed)

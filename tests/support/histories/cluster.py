@@ -36,7 +36,7 @@ def as_process(directory, environment, output):
 def set_environment(environment):
     for key in os.environ.keys() - environment.keys():
         del os.environ[key]
-    os.environ.update(environment)
+    os.environ.update({key: value for key, value in environment.items() if os.environ.get(key) != value})
 
 
 @dataclass(eq=False)

@@ -8,6 +8,7 @@ import json
 import random
 import shutil
 from dataclasses import replace
+from unittest import mock
 
 from structlearn.hpc.run_folder import read_status
 from tests.support.histories.study import DIVERGING, FOLDER, MAX_SEEDS, RULES, VALUES, StudyFile, Variant
@@ -15,6 +16,7 @@ from tests.support.histories.training import read_setting
 from tests.support.histories.world import LOCK_TOKENS
 
 MAX_EVENTS = 15
+_PROXIES = ("fixed", "point")
 _NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 
@@ -26,13 +28,25 @@ def first_file(seed):
         return StudyFile(draw.choice(["halving", "tpe", "tpe+halving"]), **resources)
     variants = [_new_variant(draw, "A", "a", is_tuned=True), _new_variant(draw, "B", "b", is_tuned=draw.random() < 0.6)]
     seeds = {"seeds": draw.choice([1, 2, 2]), "trial_seeds": draw.choice([1, 1, 1, 1, 2])}
-    return StudyFile(variants=tuple(variants), **seeds, **resources)
+    file = StudyFile(variants=tuple(variants), **seeds, **resources)
+    if not _has_links(seed):
+        return file
+    first = replace(variants[0], climbs=draw.random() < 0.6)
+    second = replace(variants[1], climbs=draw.random() < 0.6, extends=draw.choice(["", "A", "A"]))
+    return replace(file, variants=(first, second), proxy=draw.choice(["", "", *_PROXIES]))
+
+
+def _has_links(seed):
+    """Return whether a sequence may have climbs, `extends`, a proxy and `--only`. Version 0.3 can play the others."""
+    return seed % 5 in {1, 2, 3}
 
 
 def draw_events(seed):
     """Return a sequence. As in a real study, some runs often end first, and an edit often follows a cancellation."""
     draw = random.Random(f"events {seed}")
     edits = _TUNING if first_file(seed).search == "tune" else _SEARCH
+    if _has_links(seed):
+        edits = edits | _LINKS
     length, chosen = draw.randint(3, MAX_EVENTS), [end_runs] if draw.random() < 0.5 else []
     while len(chosen) < length:
         weights = edits if chosen[-1:] == [cancel_all] and draw.random() < 0.6 else _ANY_SWEEP | edits
@@ -54,11 +68,16 @@ def _edit(world, **changes):
     world.submit(replace(world.project.file, **changes))
 
 
+def _redirect(variants, old, new):
+    """Let the variants that extend one extend another."""
+    return tuple(replace(variant, extends=new) if variant.extends == old else variant for variant in variants)
+
+
 def _edit_variant(world, draw, change):
     variants = list(world.project.file.variants)
     index = draw.randrange(len(variants))
-    variants[index] = change(variants[index])
-    _edit(world, variants=tuple(variants))
+    name, variants[index] = variants[index].name, change(variants[index])
+    _edit(world, variants=_redirect(variants, name, variants[index].name))
 
 
 def _unused_name(world):
@@ -77,7 +96,7 @@ def delete_variant(world, draw):
     variants = world.project.file.variants
     if len(variants) > 1:
         gone = draw.choice(variants)
-        _edit(world, variants=tuple(variant for variant in variants if variant != gone))
+        _edit(world, variants=_redirect([variant for variant in variants if variant != gone], gone.name, gone.extends))
 
 
 def rename_variant(world, draw):
@@ -108,6 +127,43 @@ def shrink_list(world, draw):
 
 def toggle_tuning(world, draw):
     _edit_variant(world, draw, lambda variant: replace(variant, is_tuned=not variant.is_tuned))
+
+
+def toggle_climb(world, draw):
+    _edit_variant(world, draw, lambda variant: replace(variant, climbs=not variant.climbs, is_tuned=True))
+
+
+def add_extension(world, draw):
+    """Add a variant that extends another. Some change nothing but their name."""
+    variants, name = world.project.file.variants, _unused_name(world)
+    parent = draw.choice(variants)
+    child = _new_variant(draw, name, parent.method if draw.random() < 0.2 else name.lower(), is_tuned=False)
+    child = replace(child, extends=parent.name, is_tuned=draw.random() < 0.4, climbs=draw.random() < 0.8)
+    _edit(world, variants=(*variants, child))
+
+
+def change_parent(world, draw):
+    file = world.project.file
+
+    def change(variant):
+        names = ["", *(other.name for other in file.variants if not file.descends(other.name, variant.name))]
+        return replace(variant, extends=draw.choice([name for name in names if name != variant.extends] or [""]))
+
+    _edit_variant(world, draw, change)
+
+
+def change_proxy(world, draw):
+    _edit(world, proxy=draw.choice([key for key in ("", *_PROXIES) if key != world.project.file.proxy]))
+
+
+def submit_only(world, draw):
+    """Submit a part of the file, mostly after an edit."""
+    files = []
+    with mock.patch.object(world, "submit", files.append):
+        draw.choice(_PARTIAL_EDITS)(world, draw)
+    file = files[0] if files else world.project.file
+    variant, point = draw.choice(file.variants).name, draw.choice(file.points)
+    world.submit(file, "--only", draw.choice([f"variant={variant}", f"variant={variant}", f"point={point}", "seed=0"]))
 
 
 def toggle_fixed_setting(world, _draw):
@@ -295,6 +351,11 @@ _TUNING = {
     add_diverging_trial: 1, toggle_tuning: 3, toggle_fixed_setting: 2, change_seeds: 3, change_grid: 2, change_rule: 3,
     undo_edit: 3, fix_code: 1, fix_code_outdated: 2,
 }  # fmt: skip
+_LINKS = {toggle_climb: 4, add_extension: 3, change_parent: 2, change_proxy: 3, submit_only: 5, rename_variant: 4}
 _SEARCH = {extend_search: 3}
 """The events with their relative frequencies."""
-_BY_NAME = {event.__name__: event for event in (*_ANY_SWEEP, *_TUNING, *_SEARCH)}
+_BY_NAME = {event.__name__: event for event in (*_ANY_SWEEP, *_TUNING, *_LINKS, *_SEARCH)}
+_PARTIAL_EDITS = (
+    submit, add_variant, add_extension, delete_variant, rename_variant, extend_list, toggle_tuning, toggle_climb,
+    toggle_fixed_setting, change_seeds, change_grid,
+)  # fmt: skip

@@ -12,7 +12,7 @@ import time
 import types
 import warnings
 from concurrent.futures import ThreadPoolExecutor
-from importlib import import_module
+from importlib import import_module, metadata
 from unittest import mock
 
 import typer.main
@@ -24,8 +24,9 @@ from tests.support.histories.training import FabricatedRun
 
 _SLURM_COMMANDS = ("sbatch", "squeue", "scancel", "scontrol", "srun")
 _PROMOTE = "structlearn.jobs.commands.promote"
-# These two take longer than most commands, and always give the same.
+# These take longer than most commands, and always give the same.
 _get_command = functools.cache(typer.main.get_command)
+_package_version = functools.cache(metadata.version)
 _installed_packages = functools.cache(provenance.installed_packages)
 
 
@@ -126,6 +127,7 @@ def simulating(world):
         (ThreadPoolExecutor, "map", lambda _, call, *items: map(call, *items)),  # quicker, and in one order
         (os, "fsync", lambda _: None),
         (typer.main, "get_command", _get_command),
+        (metadata, "version", _package_version),
         (provenance, "installed_packages", _installed_packages),
     ]
     with contextlib.ExitStack() as stack:

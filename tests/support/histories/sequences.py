@@ -1,5 +1,6 @@
 """Play a sequence of events, follow the advice, and compare with a fresh folder; shrink a sequence that fails."""
 
+import os
 import random
 import tempfile
 from pathlib import Path
@@ -10,20 +11,27 @@ from tests.support.histories.seams import simulating
 from tests.support.histories.tables import check_search, check_study
 from tests.support.histories.world import World
 
+_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+"""Where files cost the least."""
 
-def play(seed, events):
+
+def play(seed, events, *, with_fresh_folder=True):
     """Return the world after a sequence. Its `faults` are empty if all is right."""
-    with tempfile.TemporaryDirectory(prefix="history-") as root:
+    with tempfile.TemporaryDirectory(prefix="history-", dir=_MEMORY) as root:
         world, draw = World(Path(root).resolve()), random.Random(f"cluster {seed}")
         with simulating(world):
             world.begin_project("project", first_file(seed))
             for event in events:
                 apply_event(world, event)
+            if len(world.project.files_in_force) > 1:
+                world.submit(world.project.file)
             follow_advice(world, draw)
-            if world.project.file.search == "tune":
+            if world.project.file.search != "tune":
+                check_search(world)
+            elif with_fresh_folder:
                 _compare_with_fresh_folder(world, draw)
             else:
-                check_search(world)
+                check_study(world)
     return world
 
 

@@ -1,5 +1,6 @@
-"""The file of a simulated study, the scores of its script, and the winners that follow from both in closed form."""
+"""The file of a simulated study, the scores of its script, and the result of a run in closed form."""
 
+import functools
 import math
 import random
 from dataclasses import dataclass
@@ -15,9 +16,10 @@ SCRIPT = "train.py"
 EPOCHS = 4
 VALUES = (1, 2, 3, 4, 5, 6)
 DIVERGING = 9
-"""The value of `x` with which the script logs NaN."""
+"""A value of `x` with which the script logs NaN, as it does with all above `VALUES`."""
 MAX_SEEDS = 3
 """The seeds of trials are larger."""
+_DUMPER = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 
 
 class Setting(NamedTuple):
@@ -44,17 +46,44 @@ RULES = [Rule(monitor, answer) for monitor in ("valid_loss", "valid_acc") for an
 
 @dataclass(frozen=True)
 class Variant:
-    """A variant. Without `tune` it has the first of its values."""
+    """A variant. Without `tune` it has the first of its values, or the `x` of the variant that it extends.
+
+    One that climbs starts from that value, and unless it extends another, stays within its values.
+    """
 
     name: str
     method: str
     values: tuple[int, ...]
     is_tuned: bool = True
+    climbs: bool = False
+    extends: str = ""
+
+    @property
+    def bounds(self):
+        if self.extends or len(self.values) == 1:
+            return None, None
+        return min(self.values), max(self.values)
+
+    def section(self):
+        section = {"method": self.method}
+        if self.extends:
+            section["extends"] = self.extends
+        low, high = self.bounds
+        if self.is_tuned and not self.climbs:
+            return section | {"tune": {"x": list(self.values)}}
+        if self.is_tuned and low:
+            return section | {"tune": {"x": {"start": self.values[0], "min": low, "max": high}}}
+        if not self.extends:
+            section["x"] = self.values[0]
+        return section | {"tune": ["x"]} if self.is_tuned else section
 
 
 @dataclass(frozen=True)
 class StudyFile:
-    """A sweep file. `search` is "tune", or else "halving", "tpe" or "tpe+halving" over `settings` values of `x`."""
+    """A sweep file. `search` is "tune", or else "halving", "tpe" or "tpe+halving" over `settings` values of `x`.
+
+    `proxy` names a key that the trials change. With "point", the cells of a variant share their trials.
+    """
 
     search: str = "tune"
     variants: tuple[Variant, ...] = ()
@@ -66,10 +95,29 @@ class StudyFile:
     parallel: int = 8
     pack: int = 1
     settings: int = 5
+    proxy: str = ""
 
-    @property
+    @functools.cached_property
     def seeds_of_trials(self):
         return list(Tuning(seeds=self.trial_seeds).trial_seeds)
+
+    @property
+    def proxy_values(self):
+        return {self.proxy: 3} if self.proxy else {}
+
+    def lineage(self, name):
+        """Return a variant and those that it extends, the nearest first."""
+        for variant in self.variants:
+            if variant.name == name:
+                return [variant, *self.lineage(variant.extends)]
+        return []
+
+    def descends(self, name, ancestor):
+        return any(variant.name == ancestor for variant in self.lineage(name))
+
+    def is_plain(self, variant):
+        """Return whether the file itself lists a variant's final runs."""
+        return not any(each.is_tuned for each in self.lineage(variant.name))
 
     def text(self):
         monitor = {"name": self.rule.monitor}
@@ -87,36 +135,25 @@ class StudyFile:
             values["sweep"] = self._tuning_section()
         else:
             values |= {"method": "a", "point": 1, "seed": 0, "sweep": self._search_section()}
-        return yaml.safe_dump(values, sort_keys=False, default_flow_style=None)
+        return yaml.dump(values, Dumper=_DUMPER, sort_keys=False, default_flow_style=None)
 
     def _tuning_section(self):
-        variants = {}
-        for variant in self.variants:
-            choice = {"tune": {"x": list(variant.values)}} if variant.is_tuned else {"x": variant.values[0]}
-            variants[variant.name] = {"method": variant.method, **choice}
+        variants = {variant.name: variant.section() for variant in self.variants}
         section = {"seeds": self.seeds, "grid": {"point": list(self.points)}, "variants": variants}
         if any(variant.is_tuned for variant in self.variants):
             section["tuning"] = {"seeds": self.trial_seeds}
+            if self.proxy:
+                section["tuning"]["proxy"] = self.proxy_values
         return section
 
     def _search_section(self):
         if "tpe" in self.search:
             section = {"random": {"x": {"uniform": [0, 1]}}, "runs": self.settings, "sampler": "tpe", "concurrent": 2}
         else:
-            section = {"grid": {"x": list(range(10, 10 + self.settings))}}
+            section = {"grid": {"x": [number / 16 for number in range(1, self.settings + 1)]}}
         if "halving" in self.search:
             section["halving"] = {"factor": 2, "from_epochs": 1}
         return section
-
-    def has(self, setting, *, tuned):
-        """Return whether a tuned, or else an untuned variant lists a setting, whatever its seed."""
-        if setting.fixed != self.fixed or setting.point not in self.points:
-            return False
-        for variant in self.variants:
-            values = variant.values if tuned else variant.values[:1]
-            if variant.is_tuned == tuned and variant.method == setting.method and setting.x in values:
-                return True
-        return False
 
 
 def script_text(version):
@@ -127,26 +164,14 @@ def scores(setting, version, epoch):
     """Return what the script logs. Any change of an argument gives unrelated scores, so no mix-up goes unseen."""
     draw = random.Random(repr([setting.method, *map(float, setting[1:]), version, epoch]))
     names = ("valid_loss", "valid_acc", "test_loss")
-    return {name: math.nan if setting.x == DIVERGING else draw.uniform(0.1, 0.9) for name in names}
+    return {name: math.nan if setting.x > max(VALUES) else draw.uniform(0.1, 0.9) for name in names}
 
 
+@functools.lru_cache(10_000)
 def result(setting, version, rule):
     """Return the scores of the epoch with which a finished run counts."""
     epochs = [scores(setting, version, epoch) for epoch in range(1, EPOCHS + 1)]
     if rule.answer == "last":
         return epochs[-1]
-    return _chooser(rule)(epochs, key=lambda row: row[rule.monitor])
-
-
-def trial_score(setting, seeds, version, rule):
-    return sum(result(setting._replace(seed=seed), version, rule)[rule.monitor] for seed in seeds) / len(seeds)
-
-
-def best_value(setting, values, seeds, version, rule):
-    """Return the value of `x` that wins the cell of a setting; None if none has a score."""
-    finite = [x for x in values if x != DIVERGING]
-    return _chooser(rule)(finite, key=lambda x: trial_score(setting._replace(x=x), seeds, version, rule), default=None)
-
-
-def _chooser(rule):
-    return min if rule.monitor == "valid_loss" else max
+    choose = min if rule.monitor == "valid_loss" else max
+    return choose(epochs, key=lambda row: row[rule.monitor])

@@ -10,7 +10,8 @@ from structlearn.analysis import RecordError
 from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.load import load
 from structlearn.analysis.paper.comparison import load_comparison
-from tests.support.histories.study import EPOCHS, FOLDER, RULES, Setting, best_value, result, scores, trial_score
+from tests.support.histories.courses import find_earning, follow_course, mean_score, trial_runs
+from tests.support.histories.study import EPOCHS, FOLDER, RULES, Setting, result, scores
 
 
 class Shown(NamedTuple):
@@ -58,8 +59,14 @@ def check_study(world):
             world.fail("dead end", str(error))
         return {}
     rows, known_faults = {}, len(world.faults)
-    for variant, point in itertools.product(project.file.variants, project.file.points):
-        rows[variant.name, point] = _check_present_row(world, table, variant, point)
+    file = project.file
+    for variant in sorted(file.variants, key=lambda variant: len(file.lineage(variant.name))):
+        for point in file.points:
+            rows[variant.name, point] = _check_present_row(world, table, variant, point, rows)
+        points = {run.setting.point for run in table.runs if run.variant == variant.name}
+        points.update(cell.point["point"] for cell in table.cells if cell.variant == variant.name and cell.point)
+        if not points.issubset(file.points):
+            world.fail("wrong row", f"{variant.name} has the points {sorted(points)}, not {file.points}")
     _check_earlier_rows(world, table)
     lacks_winner = any(row["x"] is None for row in rows.values())
     if code and not lacks_winner and len(world.faults) == known_faults:
@@ -67,59 +74,61 @@ def check_study(world):
     return rows
 
 
-def _check_present_row(world, table, variant, point):
+def _check_present_row(world, table, variant, point, rows):
+    """Check that a variant has exactly the runs of the present file. `rows` has the one that it extends."""
     project, file, where = world.project, world.project.file, f"{variant.name} at point {point}"
     cells = [cell for cell in table.cells if cell.variant == variant.name and cell.point.get("point", point) == point]
+    cells = [cell for cell in cells if cell.trials]
     shown = [run for run in table.runs if run.variant == variant.name and run.setting.point == point]
-    wanted, row = Setting(variant.method, variant.values[0], file.fixed, point, 0), {}
-    if len(cells) != variant.is_tuned:
+    parent = rows[variant.extends, point] if variant.extends else {"x": variant.values[0]}
+    has_trials = variant.is_tuned and not (variant.climbs and parent["x"] is None)
+    if len(cells) != has_trials:
         world.fail("wrong row", f"{where} has {len(cells)} tuned cells")
         return {"x": None}
-    if variant.is_tuned:
-        row = _check_cell(world, cells[0], variant, wanted)
-        wanted = wanted._replace(x=row["x"])
-        if others := [run.setting for run in shown if run.setting[:4] != wanted[:4]]:
-            world.fail("wrong row", f"{where} shows {others[0]}, but x={wanted.x} wins")
-            return row
-    shown = [run for run in shown if run.setting[:4] == wanted[:4]]
-    seeds = sorted(run.setting.seed for run in shown if run.setting.seed < file.seeds)
+    row = _check_cell(world, cells[0], variant, point, parent["x"]) if has_trials else {"x": parent["x"]}
+    row["left_out"] = row.get("left_out") or parent.get("left_out") or []
+    wanted = Setting(variant.method, row["x"], file.fixed, point, 0)
+    if others := [run.setting for run in shown if run.setting[:4] != wanted[:4] or run.setting.seed >= file.seeds]:
+        world.fail("wrong row", f"{where} shows {others[0]}, but has {file.seeds} seed(s) of {wanted}")
+        return row
+    seeds = sorted(run.setting.seed for run in shown)
     if wanted.x is not None and seeds != list(range(file.seeds)):
         world.fail("dead end", f"{where} has the seeds {seeds} of {file.seeds}")
     if len({run.row for run in shown}) > 1:
         world.fail("wrong row", f"the seeds of {where} are in several rows")
     for run in shown:
-        if _has_score(run, [project.version], [file.rule]):
-            continue
-        # A further seed of an earlier file may have older code, if the table says so.
-        is_old = run.setting.seed >= file.seeds and _has_score(run, range(1, project.version), [file.rule])
-        if not (is_old and "code" in table.notes):
+        if not _has_score(run, [project.version], [file.rule]):
             world.fail("wrong score", f"{where}: {run.setting} has {_explain(project, run)}")
-    present = {run.setting.seed: run.test_loss for run in shown if run.setting.seed < file.seeds}
-    return row | {"x": wanted.x, "scores": present}
+    return row | {"scores": {run.setting.seed: run.test_loss for run in shown}}
 
 
-def _check_cell(world, cell, variant, setting):
+def _check_cell(world, cell, variant, point, inherited):
     """Check the trials and the winner of a cell. A trial that the user has cancelled by its id may be left out."""
     project, file = world.project, world.project.file
-    seeds, tried = file.seeds_of_trials, sorted(trial.setting["x"] for trial in cell.trials)
+    tried = sorted(trial.setting["x"] for trial in cell.trials)
     left_out = [
         trial.setting["x"] for trial in cell.trials if trial.state == "cancelled" and project.cancelled & {*trial.runs}
     ]
+
+    def outcome(x):
+        runs = trial_runs(file, variant, point, x)
+        return "skipped" if x in left_out else mean_score(runs, [project.version] * len(runs), file.rule)
+
     competing = [trial for trial in cell.trials if trial.setting["x"] not in left_out]
-    best = best_value(setting, set(variant.values) - set(left_out), seeds, project.version, file.rule)
+    course = follow_course(variant, inherited, file.rule, outcome)
     winner = cell.winner.setting["x"] if cell.winner else None
-    if tried != sorted(variant.values):
-        world.fail("wrong row", f"{cell.label} has tried {tried}, not {variant.values}")
-    elif not cell.decided or any(trial.state not in {"done", "diverged"} for trial in competing):
+    if not cell.decided or any(trial.state not in {"done", "diverged"} for trial in competing):
         world.fail("dead end", f"{cell.label} is left with the trials {[trial.state for trial in cell.trials]}")
-    elif winner != best:
-        world.fail("wrong winner", f"{cell.label} has the winner {winner}, not {best}")
+    elif tried != sorted(course.tried):
+        world.fail("wrong row", f"{cell.label} has tried {tried}, not {sorted(course.tried)}")
+    elif winner != course.winner:
+        world.fail("wrong winner", f"{cell.label} has the winner {winner}, not {course.winner}")
     else:
         for trial in competing:
-            score = trial_score(setting._replace(x=trial.setting["x"]), seeds, project.version, file.rule)
+            score = outcome(trial.setting["x"])
             if not (math.isclose(trial.score, score, rel_tol=1e-6) or (math.isnan(trial.score) and math.isnan(score))):
                 world.fail("wrong score", f"{cell.label}: the trial {trial.setting} has {trial.score}, not {score}")
-    return {"x": best, "trials": tried, "left_out": left_out}
+    return {"x": course.winner, "trials": tried, "left_out": left_out}
 
 
 def _has_score(run, versions, rules):
@@ -135,34 +144,27 @@ def _explain(project, run):
 
 
 def _check_earlier_rows(world, table):
-    """Check the rows that only an earlier file has: they may stay, if they are what that file would have given."""
+    """Check the rows of deleted variants: they may stay, if they are what an earlier file would have given."""
     project, file = world.project, world.project.file
     versions, rules = range(1, project.version + 1), {earlier.rule for earlier in project.files}
-    tuned = {variant.name for variant in file.variants if variant.is_tuned}
+    present = {variant.name for variant in file.variants}
     rows = defaultdict(list)
     for run in table.runs:
-        if not (run.variant in tuned and run.setting.point in file.points):
+        if run.variant not in present:
             rows[run.variant, run.setting._replace(seed=0)].append(run)
     for (name, setting), runs in rows.items():
         for run in runs:
             if not _has_score(run, versions, rules):
                 world.fail("wrong score", f"{name}: {run.setting} has {_explain(project, run)}")
-        if any(earlier.has(setting, tuned=False) for earlier in project.files):
+        earning = list(find_earning(project, setting))
+        if any(earlier.is_plain(variant) for earlier, variant in earning):
             continue
-        won = [earlier for earlier in project.files if _has_won(project, earlier, setting, versions, rules)]
+        won = [earlier for earlier, _ in earning]
         is_disturbed = any(other[:4] == setting[:4] for other in project.purged | project.ever_cancelled)
         if not won:
             world.fail("winner from part of the trials", f"{name} shows {setting}")
         elif len(runs) < min(earlier.seeds for earlier in won) and not is_disturbed:
             world.fail("incomplete earlier row", f"{name} shows {len(runs)} seed(s) of {setting}")
-
-
-def _has_won(project, file, setting, versions, rules):
-    """Return whether a setting is the best of a file's cell whose trials have all ended."""
-    for rivals, version, rule in itertools.product(project.ended_cells(file, setting), versions, rules):
-        if best_value(setting, rivals, file.seeds_of_trials, version, rule) == setting.x:
-            return True
-    return False
 
 
 def check_search(world):

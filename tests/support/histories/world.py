@@ -14,6 +14,7 @@ from structlearn.jobs.cli import main
 from structlearn.jobs.sweep.attempts import needs_manual_retry, read_attempts
 from structlearn.jobs.sweep.provenance import collect_provenance
 from tests.support.histories.cluster import Cluster, as_process
+from tests.support.histories.courses import find_earning, is_wanted_trial
 from tests.support.histories.seams import Clock
 from tests.support.histories.study import FILE, FOLDER, SCRIPT, StudyFile, script_text
 from tests.support.histories.training import read_setting
@@ -30,7 +31,10 @@ class Project:
     Attributes:
         path: the folder.
         files: all sweep files that were submitted; the last is the present one.
+        files_in_force: the last one that was submitted whole, and those after it.
+        partial_files: those that were submitted with `--only`.
         version: the version of the script.
+        versions: for each setting, the versions of the script with which it has ever ended.
         results: the id and the setting of each run that has ended, with its version of the script and last epoch.
         cancelled: the ids of the runs that the user has cancelled one by one, and not submitted again.
         ever_cancelled: the settings of all runs that the user has cancelled one by one.
@@ -39,7 +43,10 @@ class Project:
 
     path: Path
     files: list[StudyFile] = field(default_factory=list)
+    files_in_force: list[StudyFile] = field(default_factory=list)
+    partial_files: set = field(default_factory=set)
     version: int = 1
+    versions: dict = field(default_factory=dict)
     results: list = field(default_factory=list)
     cancelled: set = field(default_factory=set)
     ever_cancelled: set = field(default_factory=set)
@@ -57,22 +64,6 @@ class Project:
     def has_had_twins(self):
         """Whether two variants of a file had one method. Then a setting may train once for each."""
         return any(len({variant.method for variant in file.variants}) < len(file.variants) for file in self.files)
-
-    def ended_cells(self, file, setting):
-        """Yield the competing values of each cell of a file that lists a setting, and whose trials have all ended."""
-        if setting.fixed != file.fixed or setting.point not in file.points:
-            return
-        ended = {result[1] for result in self.results} | self.purged
-        for variant in file.variants:
-            if variant.is_tuned and variant.method == setting.method and setting.x in variant.values:
-                runs = {x: {setting._replace(x=x, seed=seed) for seed in file.seeds_of_trials} for x in variant.values}
-                needed = {x for x in runs if not runs[x] & self.ever_cancelled}
-                if all(runs[x] <= ended for x in needed):
-                    yield needed | {setting.x}
-
-    def has_earned(self, setting):
-        """Return whether a file has given a final run its setting: as an untuned one, or after all trials."""
-        return any(file.has(setting, tuned=False) or any(self.ended_cells(file, setting)) for file in self.files)
 
 
 class World:
@@ -152,8 +143,14 @@ class World:
         (project.path / SCRIPT).write_text(script_text(project.version))
         plain = self._queued_plain_runs(file) if project.files and "--outdated" not in flags else set()
         project.files.append(file)
+        if "--only" in flags:
+            project.partial_files.add(file)
+            project.files_in_force.append(file)
+        else:
+            project.files_in_force = [file]
         # A failed trial that was given up waits for `retry --failed`, also after a submission.
-        project.cancelled = {run for run in project.cancelled if read_status(project.folder / run).get("exit_code")}
+        if "--only" not in flags:
+            project.cancelled = {run for run in project.cancelled if read_status(project.folder / run).get("exit_code")}
         code, output = self.command("submit", FILE, "--cluster", "slurm", *flags)
         if code and "SubmitJobLimit" not in output:
             self.fail("refused submission", output)
@@ -170,7 +167,7 @@ class World:
     def _queued_plain_runs(self, new_file):
         """Return the queued runs of untuned variants. Those of a method that is or was tuned may be replaced."""
         files = [*self.project.files, new_file]
-        tuned = {variant.method for file in files for variant in file.variants if variant.is_tuned}
+        tuned = {variant.method for file in files for variant in file.variants if not file.is_plain(variant)}
         plain = {variant.method for file in files for variant in file.variants} - tuned
         runs = self._queued_runs() if plain else ()
         return {run_dir for run_dir in runs if read_setting(run_dir).method in plain}
@@ -207,9 +204,9 @@ class World:
             if other.run_dir == run_dir:
                 self.fail("two jobs train one run", f"{job.name} and {other.name} train {run_dir.name}")
         project = self._project_of(run_dir)
-        if setting.is_trial and not project.file.has(setting, tuned=True):
+        if setting.is_trial and not is_wanted_trial(project, setting):
             self.fail("obsolete trial starts", f"{run_dir.name}, {setting}")
-        if project.file.search == "tune" and not setting.is_trial and not project.has_earned(setting):
+        if project.file.search == "tune" and not setting.is_trial and not any(find_earning(project, setting)):
             self.fail("winner from part of the trials", f"{run_dir.name} starts, with {setting}")
 
     def note_result(self, run_dir, setting, version, epoch):
@@ -218,4 +215,5 @@ class World:
             is_same = earlier_id == run_dir.name or (earlier_setting == setting and not project.has_had_twins)
             if is_same and rest == [version, epoch]:
                 self.fail("run trains twice", f"{run_dir.name}, {setting}")
+        project.versions.setdefault(setting, set()).add(version)
         project.results.append((run_dir.name, setting, version, epoch))

@@ -4,9 +4,13 @@ from dataclasses import replace
 
 import pytest
 
+from structlearn.jobs.ranks import job_controller
+from structlearn.jobs.sweep.restarts import stop_obsolete_runs
+from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.search import revision
 from tests.support.histories import tables
 from tests.support.histories.advice import read_advice
-from tests.support.histories.events import draw_events
+from tests.support.histories.events import draw_events, first_file
 from tests.support.histories.sequences import kinds_of_faults, play, replay_command
 
 
@@ -44,6 +48,37 @@ def test_a_table_with_another_winner_is_a_fault(monkeypatch):
 
     monkeypatch.setattr(tables, "read_table", with_losers)
     assert kinds_of_faults(play(0, [])) == ["wrong winner"]
+
+
+def faults_of(seed, events):
+    return kinds_of_faults(play(seed, events, with_fresh_folder=False))
+
+
+def test_a_submission_that_starts_finished_runs_over_is_a_fault(monkeypatch):
+    save = revision.Revision.save
+
+    def forgetting_results(self):
+        save(self)
+        for status in self._folder.path.glob("*/status.json"):
+            status.unlink()
+            status.with_name("record.h5").unlink(missing_ok=True)
+
+    monkeypatch.setattr(revision.Revision, "save", forgetting_results)
+    assert "run trains twice" in faults_of(0, ["drain:0", "submit:0"])
+
+
+def test_a_second_job_in_the_folder_of_a_running_run_is_a_fault(monkeypatch):
+    monkeypatch.setattr(RunStatus, "is_idle", property(lambda state: state.kind != "done"))
+    monkeypatch.setattr(job_controller, "wait_for_unlock", lambda *_: True)
+    assert "two jobs train one run" in faults_of(
+        0, ["start_jobs:0", "submit:0", *(f"start_jobs:{n}" for n in range(9))]
+    )
+
+
+def test_a_submission_that_cancels_plain_runs_is_a_fault(monkeypatch):
+    monkeypatch.setattr(revision, "stop_obsolete_runs", lambda folder, _: stop_obsolete_runs(folder, folder.runs()))
+    seed = next(seed for seed in range(0, 100, 5) if not first_file(seed).variants[1].is_tuned)
+    assert "plain run loses its job" in faults_of(seed, ["submit:0"])
 
 
 def test_the_user_reads_the_commands_in_a_text():
