@@ -124,6 +124,7 @@ class JobController:
         lost_nodes: Callable[[Path], str] = lambda _: "",
         is_fresh: bool = True,
     ) -> None:
+        self._seconds = seconds
         self._queue, self._is_fresh, self._finished = run_queue, is_fresh, list[Path]()
         self._reached_time_limit, self._lost_nodes = reached_time_limit, lost_nodes
         self._run_queue = run_queue or (lambda _: iter([(run_dir, 0) for run_dir in run_dirs]))
@@ -184,9 +185,9 @@ class JobController:
         needed = DURATION_MARGIN * max(map(_unsaved_seconds, finished or self._finished), default=0.0)
         if not needed:
             return False
-        # Without a finished run of its own kind, as after shorter trials, nothing says how long it will take.
-        is_unknown = bool(similar) and not finished
-        if not is_unknown and (needed <= self._deadline - time.monotonic() or needed <= self._extension()):
+        if similar and not finished:  # as after the short trials of a proxy: it may take any time
+            needed = max(needed, self._seconds / 2)
+        if needed <= self._deadline - time.monotonic() or needed <= self._extension():
             return False
         print_notice(
             f"{run_dir.name} saves no checkpoint and may need more time than is left; it waits for a fresh job"

@@ -40,7 +40,8 @@ class Halving:
     - A paused run has the state `stopped` and `ended_by: rung` in its files. `structlearn train RUN_DIR/config.yaml`
       trains it to its end, and `--sweep.halving null` does so for all.
     - After resubmitting, new settings compete with the earlier ones, and a new seed trains as far as its setting has.
-      Runs that the file no longer lists stay at their next rung. A changed rule applies to what is already trained.
+      Runs that the file no longer lists stay at their next rung, or do not begin. A changed rule applies to what is
+      already trained.
     - There is no daemon. A job whose run has paused takes the next promoted run, and submits jobs for the others. Where
       compute nodes may not submit, those wait for a free job or for `retry`.
     """
@@ -49,7 +50,7 @@ class Halving:
     """Score by which settings are compared, as the mean over their seeds: `valid_accuracy`, `valid_loss`, or `valid_`
     and the name of a metric; null: the runs' `monitor`, or else `valid_accuracy`. Of equal scores the lower loss wins.
     Where `loss` varies, the cross-entropy or the mean squared error is compared instead. For a script it is any name
-    that the script logs; null: its `monitor`, or else `valid_loss`."""
+    that the script logs, except a test score; null: its `monitor`, or else `valid_loss`."""
     mode: Mode | None = None
     """For a script: whether the best run has the lowest metric (`min`) or the highest (`max`); null: as the name
     implies, such as `val_loss` or `val/acc`."""

@@ -102,7 +102,8 @@ class Resources:
     """
     parallel: Count = 256
     """Maximum number of jobs of one array that run at the same time. Runs with other resources, and jobs beyond SLURM's
-    largest array, are in arrays of their own. With --cluster local, all submissions together also use no more than this
+    largest array, are in arrays of their own; `submit` then says how many jobs can run at once.
+    With --cluster local, all submissions together also use no more than this
     machine's CPU cores and GPUs."""
     pack: Count = 1
     """Number of runs that one job trains, one after the other: for runs of a minute, which would queue for longer, and

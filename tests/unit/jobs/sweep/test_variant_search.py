@@ -76,7 +76,7 @@ REFUSED = {
     "tuning: {trials: 3}": "no variant has tune",
     "variants: {A: {tune: {optimizer.lr: 0.1}}}": "A.tune: optimizer.lr: got 0.1",
     "variants: {A: {tune: {optimizer.lr: []}}}": "one value or more",
-    "variants: {A: {tune: [optimizer.lr]}}": "give keys",
+    "variants: {A: {grid: [1]}}": "give keys",
     "variants: {A: {tune: {optimizer.lr: {log_uniform: [0, 1]}}}}": "A.tune: optimizer.lr: log_uniform",
     "variants: {A: {tune: {run_dir: [a]}}}": "cannot vary",
     "variants: {A: {tune: {epochs: [1]}, grid: {epochs: [1]}}}": "more than one of",
