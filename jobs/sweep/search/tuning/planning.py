@@ -211,7 +211,12 @@ def _advance_cells(study: Study, submitted: Submitted, earlier: Study, around: S
                 cell.winner, cell.final = index, [run.id for run in of_file if run.id in earlier_finals[trial.runs[0]]]
                 selected = of_file if cell.only_seeds is None else planner.final_runs(cell, index)
                 shown = [run for run in selected if run.id in cell.final]
-        derived += planner.advance(cell) if cell.is_due else shown
+        if cell.is_due:
+            derived += planner.advance(cell)
+        else:
+            for run in shown:  # a job that confirms this winner finds its runs known, and leaves them as they are
+                around.adopt(run)
+            derived += shown
         if submitted.is_partial and (cell.key not in before or before[cell.key].final != cell.final):
             for other in study.dependents(cell):  # `retry`, or the job that decides this cell, lets them follow
                 other.decided = False

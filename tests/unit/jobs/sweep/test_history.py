@@ -36,6 +36,10 @@ def test_a_variant_that_was_cancelled_and_deleted_gets_no_winner():
     check(0, ["end_runs:0", "cancel_all:0", "delete_variant:1"])
 
 
+def test_a_winner_that_stays_follows_a_rule_that_changes_while_its_trials_train_again():
+    check(25, ["end_runs:25", "start_jobs:51", "end_runs:18", "purge:96", "change_rule:75"])
+
+
 def test_a_table_with_another_winner_is_a_fault(monkeypatch):
     read_table = tables.read_table
 
