@@ -117,8 +117,9 @@ class Revision:
         """Choose the winners that are known, and find the runs that a study's file no longer needs."""
         states = list(self._states.values())
         restarting = {state.id for state in states if _is_restarted(state)} | self._code.find_restarted(states)
-        variants = self._proposal.part.variants  # `--only` leaves the others as they are
-        restarting = {run for run in restarting if self._states[run].variant in variants}
+        # `--only` leaves the other variants as they are. A renamed climb's trials still have a name that the file lacks.
+        left_out = self._proposal.source.file.sweep.variants.keys() - self._proposal.part.variants
+        restarting = {run for run in restarting if self._states[run].variant not in left_out}
         self._study = plan_study(self._proposal.part, restarting, self._proposal.site.place, self._follow_rule)
         for sentence in self._study.describe():
             print_notice(sentence)
