@@ -117,7 +117,7 @@ class Revision:
         """Choose the winners that are known, and find the runs that a study's file no longer needs."""
         states = list(self._states.values())
         restarting = {state.id for state in states if _is_restarted(state)} | self._code.find_restarted(states)
-        # `--only` leaves the other variants as they are. A renamed climb's trials still have a name that the file lacks.
+        # `--only` leaves the other variants as they are. The trials of a renamed climb still have its old name.
         left_out = self._proposal.source.file.sweep.variants.keys() - self._proposal.part.variants
         restarting = {run for run in restarting if self._states[run].variant not in left_out}
         self._study = plan_study(self._proposal.part, restarting, self._proposal.site.place, self._follow_rule)
