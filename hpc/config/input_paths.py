@@ -34,13 +34,18 @@ def with_original_paths(config: Config) -> Config:
         return config
     restored: Config = replace_dotted_key(config, "original_paths", ())
     for key, path in input_paths(config).items():
-        original = originals.get(path, path)
-        if key == _CUSTOM_WEIGHTS:
-            options = {**getattr(config.model, "options", {}), "weights": original}
-            restored = replace_dotted_key(restored, "model.options", options)
-        else:
-            restored = replace_dotted_key(restored, key, original)
+        restored = replace_input_path(restored, key, originals.get(path, path))
     return restored
+
+
+def replace_input_path(config: Config, key: str, path: str) -> Config:
+    """Return the configuration with another path for one of the keys of :func:`input_paths`."""
+    if key == _CUSTOM_WEIGHTS:
+        options = {**getattr(config.model, "options", {}), "weights": path}
+        changed: Config = replace_dotted_key(config, "model.options", options)
+    else:
+        changed = replace_dotted_key(config, key, path)
+    return changed
 
 
 def input_checksum(path: str) -> str:

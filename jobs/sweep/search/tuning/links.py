@@ -1,11 +1,18 @@
 """What a cell takes from other variants: the values of a winner, and trained models."""
 
+import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import hash_identity
+from structlearn.hpc.config.input_paths import input_paths, replace_input_path
+from structlearn.hpc.config.loading import config_to_yaml
 from structlearn.hpc.config.moved_inputs import VARIANT_MODEL_PREFIX
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.combinations import Combination
 from structlearn.jobs.sweep.expansion import SweepSource
@@ -160,6 +167,20 @@ class LinkFinder:
             return value
         listed = (candidate.get(key) for search in self._source.searches.values() for candidate in search.candidates)
         return next((typed for typed in listed if stored_text(typed) == stored_text(value)), value)
+
+
+def redirect_model(run_dir: Path, origin: Path) -> None:
+    """Let a run find the model that it starts from in another folder. Its identity stays."""
+    with contextlib.suppress(ConfigError):  # the run's start reports a damaged folder
+        config = load_frozen_config(run_dir) if (run_dir / CONFIG_FILE).exists() else None
+        if config is None:
+            return
+        old = {path for path, name in config.original_paths if name.startswith(VARIANT_MODEL_PREFIX)}
+        for key, path in input_paths(config).items():
+            if path in old:
+                config = replace_input_path(config, key, str(origin))
+        pairs = tuple((str(origin) if path in old else path, name) for path, name in config.original_paths)
+        write_atomically(run_dir / CONFIG_FILE, config_to_yaml(replace(config, original_paths=pairs)))
 
 
 def setting_of(run: Run) -> str:

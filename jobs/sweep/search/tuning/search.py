@@ -8,6 +8,7 @@ from structlearn.jobs.sweep.backlog import Backlog
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.search.interface import Outstanding, Room, Search
 from structlearn.jobs.sweep.search.tuning.cell import Cell
+from structlearn.jobs.sweep.search.tuning.links import redirect_model
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.search.tuning.summary import summarize_study
 from structlearn.jobs.sweep.search.tuning.winners import decide_cells
@@ -85,8 +86,12 @@ class TuningSearch(Search):
         self._advance_cells_of(runs)
 
     def follow_move(self, new_directory: Callable[[str], str]) -> None:
-        """Let the stored files refer to the project's new place."""
+        """Let the stored files refer to the project's new place, and runs to the models that are here."""
         self._study.files = [file._replace(directory=new_directory(file.directory)) for file in self._study.files]
+        folder = self._study.folder
+        for cell in self._study.cells:
+            for run, origin in cell.sources.items():
+                redirect_model(folder.run_dir(run), folder.run_dir(origin))
         self._is_changed = True
 
     def similar_runs(self, run: str) -> list[str]:

@@ -9,6 +9,8 @@ import h5py
 import pytest
 
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.collect import collect_sweep
@@ -120,5 +122,7 @@ def test_a_copy_retries_its_runs_from_its_own_models(tmp_path, monkeypatch):
     chain.send()
     while len(chain.folder.runs()) == chain.seeds:
         chain.step()
+    before = {run: compute_run_id(load_frozen_config(chain.folder.run_dir(run))) for run in chain.folder.runs()}
     chain.move()
     chain.check()
+    assert {run: compute_run_id(load_frozen_config(chain.folder.run_dir(run))) for run in before} == before
