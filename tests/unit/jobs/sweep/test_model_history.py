@@ -104,7 +104,7 @@ def disturb(chain, draw):
         chain.send()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 24))])
+@pytest.mark.parametrize("seed", range(13))
 def test_each_run_starts_from_the_present_winner_with_its_seed_after_any_history(tmp_path, monkeypatch, seed):
     draw = random.Random(seed)
     chain = Chain(tmp_path, monkeypatch, [draw_rates(draw) for _ in range(draw.choice([2, 3]))])
