@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from rich.text import Text
 
+from structlearn.arguments.tuning_messages import advise_on_diverged_seeds
 from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.commands.status_table import printable
 from structlearn.jobs.sweep.run_labels import make_labels
@@ -88,7 +89,4 @@ def _describe_diverged_seeds(cell: Mapping[str, Any]) -> list[str]:
     if not cell["diverged"] or not (cell["tuned"] or cell["inherited"]):
         return []
     seeds = f"{len(cell['diverged']):,} of {format_count(cell['seeds'], 'seed')}"
-    if not cell["tuned"]:
-        return [f"{seeds} diverged with these values; let this variant tune them itself"]
-    remedy = "give the key a max below its value, or try each value with more sweep.tuning.seeds and for longer"
-    return [f"{seeds} diverged with the winner; {remedy}"]
+    return [f"{seeds} {advise_on_diverged_seeds(is_tuned=bool(cell['tuned']))}"]

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from structlearn.arguments.tuning_messages import ALL_AT_CHANCE, ENDED_AT_LIMIT
 from structlearn.jobs.sweep.climb.axis import STEP, Axis
 from structlearn.jobs.sweep.climb.rounds import Outcome, Point, RoundOpenError, Rounds, Score, TrialLimitError, Tried
 from structlearn.jobs.sweep.climb.strategy import SIDES, Climber
@@ -80,7 +81,7 @@ def plan_climb(
     if at_limit:
         which = f" for {at_limit} of {len(listed)} listed settings" if len(listed) > 1 else ""
         notes.append(
-            f"the search ended at its limit of {limit} trials{which}, so better values may exist; "
+            f"{ENDED_AT_LIMIT} of {limit} trials{which}, so better values may exist; "
             f"give the best values as its start, or a larger factor"
         )
     scored = [(trial.outcome, rounds, trial.point) for rounds, trial in tried if isinstance(trial.outcome, Score)]
@@ -88,7 +89,7 @@ def plan_climb(
         return Climb(trials, is_ended=True, notes=tuple(notes))
     _, rounds, point = min(scored, key=lambda entry: (entry[0].value, entry[0].tie_break))
     if all(score.at_chance for score, _, _ in scored):
-        notes.append("no trial did better than chance; check the other settings, or give another start")
+        notes.append(f"{ALL_AT_CHANCE}; check the other settings, or give another start")
     notes += _describe_bounds(rounds, point)
     return Climb(trials, is_ended=True, winner=rounds.values(point), notes=tuple(notes))
 
