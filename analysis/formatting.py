@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pandas as pd
 
+from structlearn.analysis.first_training import WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.grouping import column_title, is_missing, value_text
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 
@@ -120,12 +121,14 @@ _COLUMN_FORMATS = {
     "best_epoch": ColumnFormat("best epoch", format_count),
     "test_epoch": ColumnFormat("tested at epoch", format_count),
     "seconds": ColumnFormat("time", format_duration),
+    total_column("seconds"): ColumnFormat(f"time {WITH_FIRST_TRAINING}", format_duration),
     "samples_per_second": ColumnFormat("samples/s", format_count),
     "rank": ColumnFormat("rank", format_count),
     "sent": ColumnFormat("sent", format_count),
     "received": ColumnFormat("received", format_count),
     "skipped": ColumnFormat("skipped", format_count),
     "bytes_sent": ColumnFormat("data sent", format_bytes),
+    total_column("bytes_sent"): ColumnFormat(f"data sent {WITH_FIRST_TRAINING}", format_bytes),
     "mass": ColumnFormat("mass", format_number),
     "chosen_exchange": ColumnFormat("chosen exchange"),
     "exchange_reason": ColumnFormat("why"),

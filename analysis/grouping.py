@@ -25,6 +25,9 @@ ARRANGED_COLUMN = "arranged"
 NO_VARIANT = "no variant"
 TUNED = "tuned"
 """What stands for the value of a tuned key, which may be another on each data set."""
+WEIGHTS_COLUMN = "config.model.weights"
+VARIANT_MODEL = "another variant"
+"""What stands for the model of another variant's run. A record has `variant:HASH`, which differs between cells."""
 OUTCOMES = ("done", "paused", "running", "stopped", "failed", "diverged", "at chance")
 MODEL_AND_DATA_COLUMNS = ("config.model.name", "config.data.name")
 _METHOD_NAME = re.compile(r"config\.(pruning|sparsity|exchange|(regularizers|penalties)\.\d+)\.name")
@@ -122,13 +125,16 @@ def final_runs(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def hide_tuned_values(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the runs with `TUNED` for each value that tuning has chosen."""
+    """Return the runs with `TUNED` for each value that tuning has chosen, and `VARIANT_MODEL` for such a model."""
     if TUNED_KEYS not in runs or ARRANGED_COLUMN in runs:
         return runs
     hidden = runs.copy()
     for keys in runs[TUNED_KEYS].unique():
         columns = [f"config.{key}" for key in str(keys).splitlines() if f"config.{key}" in runs]
         hidden.loc[runs[TUNED_KEYS] == keys, columns] = TUNED
+    if WEIGHTS_COLUMN in runs:
+        is_variant_model = runs[WEIGHTS_COLUMN].astype(str).str.startswith("variant:", na=False)
+        hidden.loc[is_variant_model & hidden[WEIGHTS_COLUMN].isin([TUNED]), WEIGHTS_COLUMN] = VARIANT_MODEL
     return hidden
 
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
+from structlearn.analysis.compare.training_costs import first_training_costs
 from structlearn.analysis.logged_values import add_logged_values
 from structlearn.analysis.records.config_columns import config_columns
 from structlearn.analysis.records.discovery import (
@@ -102,7 +103,9 @@ class Records:
             With custom methods, `custom_methods` has their names and resolved options as JSON, and `method_series` a
             line for each column that their `metrics()` have added to `epochs`.
             If a sweep has `tune`, `stage` is `tuning` for a trial and `final` for any other run, and `tuned_keys` has a
-            line for each differing key that was tuned for the run, or follows from such a key.
+            line for each differing key that was tuned for the run, was taken from another variant, or follows from such
+            a key. If runs start from the models of other variants, `first_training_seconds` is what those models took,
+            and likewise for `samples`, `bytes_sent`, `steps` and `epochs`: 0 for other runs, NaN without the record.
             The run of a script has the last value of each name that it has logged, and in `logged` their directions.
             If its `monitor_answer` is `best`, the report shows its best epoch instead, which
             `structlearn.analysis.script_scores.select_best_scores(records)` puts into these columns.
@@ -220,10 +223,17 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
     missing = _missing_runs(root, found, problems, planned)
     for name in study.replaced:
         del found[name]
-    records = replace(_build_records(root, found, problems, study), missing=missing)
-    if study.cells:
-        records.runs[TUNED_KEYS] = find_tuned_keys(records.runs, study.cells)
-    return records
+    return _add_study_columns(replace(_build_records(root, found, problems, study), missing=missing))
+
+
+def _add_study_columns(records: Records) -> Records:
+    """Return the records with the columns of `Records.runs` that follow from the cells of their sweeps."""
+    columns: dict[str, Any] = {}
+    if records.study.cells:
+        columns[TUNED_KEYS] = find_tuned_keys(records.runs, records.study)
+    if any(cell.sources for cell in records.study.cells):
+        columns |= first_training_costs(records)
+    return replace(records, runs=records.runs.assign(**columns))
 
 
 def _read_study(root: Path, sweeps: Iterable[Path], found: dict[str, RunRecord]) -> Study:

@@ -11,7 +11,7 @@ from structlearn.analysis.paper.comparison import compare_records
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_figures import build_tuning_figures
-from structlearn.analysis.paper.tuning_notes import describe_tuning, select_cells
+from structlearn.analysis.paper.tuning_notes import advise_on_final_runs, describe_tuning, select_cells
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _TITLES: Final = {
     "tuned_values": "Validation score against the tuned values",
-    "expected_best": "Expected best validation score against the number of trials",
+    "expected_best": "Best validation score against the number of trials",
 }
 
 
@@ -29,7 +29,7 @@ def build_study_sections(loaded: Records, data: ReportData) -> tuple[dict[str, l
     """Return the sections by their kind, and notes for the top of the page. Raises OptionError."""
     options, runs, sections = data.options, data.records.runs, {}
     cells = select_cells(loaded, options.only)
-    notes = describe_tuning(loaded, cells, advise=True)
+    notes = [*describe_tuning(loaded, cells, advise=True), *advise_on_final_runs(loaded, cells)]
     if loaded.study.cells or loaded.study.published or options.reach or options.x:
         finished = runs[grouping.is_averaged(runs) & ~grouping.is_trial(runs)]
         if any(finished[task.tested].notna().any() for task in data.tasks):

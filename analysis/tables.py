@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS, add_total, has_first_training, total_column
 from structlearn.analysis.grouping import (
     SEED_COLUMN,
     column_title,
@@ -45,13 +46,13 @@ _RANKING = "ranking"
 
 def run_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: the settings that differ, how it ended, and its results."""
-    frame = group_all_runs(runs)
+    frame = add_total(group_all_runs(runs), "seconds")
     chosen = varied_columns(runs)
     first = ["run", *(name for name in chosen if name != "world_size"), "world_size", "seed"]
     first += [STAGE] if is_trial(runs).any() else []
     first += ["chosen_exchange"] if "chosen_exchange" in frame else []
     late = (frame["test_epoch"] < frame["epochs"]).any()
-    last = ["best_epoch", "seconds", "samples_per_second", *_size_columns(frame)]
+    last = ["best_epoch", *_time_columns(frame), "samples_per_second", *_size_columns(frame)]
     # The validation loss stands in where there is no accuracy; both would make the table too wide to read.
     valid = "valid_loss" if frame["valid_accuracy"].isna().all() else "valid_accuracy"
     results = ["test_accuracy", "test_loss", valid, *_further_columns(frame)]
@@ -76,11 +77,9 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     The trials of a sweep with `tune` are left out. If all runs are trials, it shows them, with a column `stage`.
     """
     runs = final_runs(runs)
-    frame = group_runs(runs)
-    chosen, means = (
-        varied_columns(runs),
-        dict.fromkeys((*score_columns(frame), *_further_columns(frame), *_size_columns(frame), "epochs", "seconds")),
-    )
+    frame = add_total(group_runs(runs), "seconds")
+    chosen = varied_columns(runs)
+    means = [*score_columns(frame), *_further_columns(frame), *_size_columns(frame), "epochs", *_time_columns(frame)]
     averaged, ended = is_averaged(frame).to_numpy(), run_outcomes(frame).to_numpy()
     names = {name: frame[name].to_numpy() for name in chosen or ["group"]}
     if is_trial(frame).any():
@@ -146,6 +145,10 @@ def _size_columns(runs: pd.DataFrame) -> list[str]:
     return ["parameters", "flops"] if "flops" in runs and runs["flops"].notna().any() else ["parameters"]
 
 
+def _time_columns(runs: pd.DataFrame) -> list[str]:
+    return [name for name in ("seconds", total_column("seconds")) if name in runs]
+
+
 def _series_keeping_none(values: list[Any]) -> pd.Series[Any]:
     return pd.Series(values, dtype=object if None in values else None)
 
@@ -209,6 +212,9 @@ def exchange_sums(exchange: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: the sums over its ranks, and the longest time that any rank was blocked."""
     sums = exchange.groupby("run")[["sent", "received", "skipped", "bytes_sent", "mass"]].sum()
     sums["seconds_blocked"] = exchange.groupby("run")["seconds_blocked"].max()
+    if has_first_training(runs):
+        first = runs.set_index("run")[FIRST_TRAINING_COLUMNS["bytes_sent"]]
+        sums.insert(list(sums).index("mass"), total_column("bytes_sent"), sums["bytes_sent"] + first)
     frame = group_all_runs(runs)[["run", "world_size"]]
     return frame.merge(sums, left_on="run", right_index=True).reset_index(drop=True)
 

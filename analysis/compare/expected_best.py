@@ -1,10 +1,11 @@
-"""The score that a search can expect from a number of trials (Dodge 2019)."""
+"""The score that a search can expect from a number of trials (Dodge 2019), and the one that a climb has reached."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pandas as pd
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
@@ -29,3 +30,17 @@ def expected_best(scores: ArrayLike, *, high: bool) -> tuple[np.ndarray, np.ndar
         means.append(sign * mean)
         deviations.append(np.sqrt(chances @ (gains - mean) ** 2))
     return np.array(means), np.array(deviations)
+
+
+def best_by_round(scores: ArrayLike, rounds: ArrayLike, *, high: bool) -> pd.DataFrame:
+    """Return for each `round` of a climb the `trials` that it has used by then, and their `best_so_far` score.
+
+    The trials of a round train side by side, so they have no order. A NaN is a trial that diverged.
+    """
+    values, numbers = np.asarray(scores, dtype="float64"), np.asarray(rounds)
+    best = np.fmax if high else np.fmin
+    rows = []
+    for number in np.unique(numbers):
+        so_far = values[numbers <= number]
+        rows.append((number, len(so_far), best.reduce(so_far)))
+    return pd.DataFrame(rows, columns=["round", "trials", "best_so_far"])

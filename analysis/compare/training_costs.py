@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 import pandas as pd
 
+from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
 from structlearn.analysis.logged_values import logged_column
 from structlearn.analysis.what_ran import list_names
 
@@ -53,6 +54,20 @@ def spent(records: Records, points: pd.DataFrame, cost: str) -> pd.Series[float]
     return points[recorded].fillna(values) if recorded in points else values
 
 
+def first_training_costs(records: Records) -> dict[str, list[float]]:
+    """Return the `FIRST_TRAINING_COLUMNS`. A model that itself began with another one counts with both trainings."""
+    costs = records.runs.set_index("run")[["seconds", "steps", "epochs"]].astype("float64")
+    costs["samples"] = spent(records, records.epochs, "samples").groupby(records.epochs["run"]).max()
+    costs["bytes_sent"] = total_bytes_sent(records)
+    chains, columns = records.study.first_trainings(), {}
+    for cost, column in FIRST_TRAINING_COLUMNS.items():
+        cost_of = costs[cost].to_dict()
+        columns[column] = [
+            sum((cost_of.get(first, np.nan) for first in chains.get(run, ())), 0.0) for run in costs.index
+        ]
+    return columns
+
+
 def describe_estimate(records: Records, cost: str) -> list[str]:
     """Return a sentence on how `spent` estimates a cost, if it does."""
     if cost != "bytes_sent" or not records.exchange["bytes_sent"].any():
@@ -66,15 +81,18 @@ def describe_estimate(records: Records, cost: str) -> list[str]:
 
 
 def against_cost(
-    records: Records, runs: pd.DataFrame, points: pd.DataFrame, cost: str
+    records: Records, runs: pd.DataFrame, points: pd.DataFrame, cost: str, *, with_first_training: bool = False
 ) -> tuple[pd.DataFrame, list[str]]:
     """Return the points of runs from `group_runs` with a cost as their `epoch`, and sentences for the caption."""
     values = spent(records, points, cost)
+    if with_first_training:
+        values = values + points["run"].map(runs.set_index("run")[FIRST_TRAINING_COLUMNS[cost]]).astype("float64")
     totals = values.groupby(points["run"]).max()
     notes = describe_estimate(records, cost)
     reasons = {f"whose {cost} are unknown": totals.isna(), f"with 0 {cost}": totals == 0}
+    which = " with the first training" if with_first_training else ""
     for reason, applies in reasons.items():
         groups = runs.loc[runs["run"].isin(totals.index[applies]), "group"].tolist()
         if groups:
-            notes.append(f"Runs {reason.replace('_', ' ')} have no curve: {len(groups)} ({list_names(groups)}).")
+            notes.append(f"Runs {reason.replace('_', ' ')} have no curve{which}: {len(groups)} ({list_names(groups)}).")
     return points.assign(epoch=values)[values.notna() & points["run"].isin(totals.index[totals > 0])], notes

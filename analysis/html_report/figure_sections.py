@@ -15,6 +15,7 @@ from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.compare.rung_scores import format_rung_table, rung_table
 from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
 from structlearn.analysis.compare.training_costs import COST_NEEDS, COST_TITLES, against_cost
+from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
 from structlearn.analysis.html_report.page_content import describe_unranked
 from structlearn.analysis.html_report.report_options import FIGURE_NAMES, OptionError, unknown_value_error
 from structlearn.analysis.html_report.run_selection import match_conditions
@@ -286,6 +287,14 @@ def _latency_sections(study: ReportData, task: ComparableRuns, cost: str) -> Ite
 
 
 def _curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the learning curves. Against a cost, they come without and with the first training, if there was one."""
+    yield from _draw_curves(study, task, with_first_training=False)
+    if study.options.x and has_first_training(task.runs):
+        for section in _draw_curves(study, task, with_first_training=True):
+            yield replace(section, caption=f"{section.caption} {FIRST_TRAINING_NOTE}")
+
+
+def _draw_curves(study: ReportData, task: ComparableRuns, *, with_first_training: bool) -> Iterator[Section]:
     """Yield the curves by epoch, and those that scripts have logged by step."""
     asked, surplus = study.options.panel, metric_columns(task.runs)[_MAX_METRIC_PANELS:]
     surplus += series_columns(task.runs)[_MAX_METRIC_PANELS:]
@@ -297,11 +306,15 @@ def _curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section
         known = measured(rows, task.runs)
         if panels := [name for name in asked or known if name in known and (asked or name not in surplus)]:
             title, ranked = f"{task.name}: learning curves{suffix}", list(task.ranked.index)
+            if with_first_training:
+                title += f", {WITH_FIRST_TRAINING}"
             names = _labels_in_color_order(study, task)
             points = rows if unit == "epoch" else rows.rename(columns={"step": "epoch"})
             draw, runs, notes = partial(plot, rows, task.runs), task.runs, list[str]()
             if study.options.x:
-                points, notes = against_cost(study.records, runs, rows, study.options.x)
+                points, notes = against_cost(
+                    study.records, runs, rows, study.options.x, with_first_training=with_first_training
+                )
                 if points.empty:
                     yield Section(title, " ".join(notes))
                     continue
@@ -414,6 +427,8 @@ def _profile_sections(study: ReportData, task: ComparableRuns) -> Iterator[Secti
         caption = "Time in each phase on rank 0, over all epochs."
         if folds(task.runs[task.runs["run"].isin(profile["run"])]):
             caption += " Each bar is the mean over the finished runs of a setting."
+        if has_first_training(task.runs):
+            caption += " The training of a model from which a run starts is not included; the list of runs adds it."
         title = f"{task.name}: where the time went"
         yield Section(title, caption, partial(time_profile, profile, task.runs, title=title, width=study.width))
 

@@ -14,7 +14,7 @@ from structlearn.analysis.html_report.report_options import OptionError, read_op
 from structlearn.analysis.html_report.run_selection import arrange_records, label_runs, resolve_column
 from structlearn.analysis.load import Records, load
 from structlearn.analysis.mixed_runs import MIXED_RULES_ADVICE, find_mixed_rules
-from structlearn.analysis.paper.tuning_notes import describe_tuning, select_cells
+from structlearn.analysis.paper.tuning_notes import advise_on_final_runs, describe_tuning, select_cells
 from structlearn.analysis.paper.unit_counts import add_unit_counts
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import VARIANT
@@ -57,7 +57,7 @@ class Comparison:
         loaded: All records, with the trials.
         options: The options that have selected and labeled the runs.
         column_key: The key of `--columns`, if any.
-        cells: The selected cells of a sweep with `tune`.
+        cells: The selected cells of a sweep whose variants have `tune` or build on others.
     """
 
     records: Records
@@ -137,7 +137,7 @@ def compare_records(
 ) -> Comparison:
     """Put the result of `arrange_records` into rows and columns. Raises OptionError."""
     cells = select_cells(loaded, options.only)
-    tuning = describe_tuning(loaded, cells)
+    tuning, remedies = describe_tuning(loaded, cells), advise_on_final_runs(loaded, cells)
     if grouping.is_trial(records.runs).all():
         remedy = "select final runs with --only" if options.only else "structlearn status says what the sweep waits for"
         problem = (
@@ -146,10 +146,11 @@ def compare_records(
         )
         raise OptionError(" ".join([problem, *tuning]))
     if not grouping.is_averaged(records.runs).any():
-        raise OptionError(
+        problem = (
             f"no {'final run' if cells else 'run'} has finished and learned ({_count_outcomes(records.runs)}); wait "
             f"for the runs, or give --with-failed for those that are done"
         )
+        raise OptionError(". ".join([problem, " ".join(remedies)]) if remedies else problem)
     runs, tasks = assign_columns(records.runs, names, columns, loaded.runs)
     runs["bytes_sent"] = runs["run"].map(total_bytes_sent(records))
     runs = add_unit_counts(runs, records.structure)
@@ -163,7 +164,7 @@ def compare_records(
     if count := _count_deselected(loaded.runs[~grouping.is_trial(loaded.runs)], shown):
         notes.append(f"Runs of these settings left out by the selection {' and '.join(options.only)}: {count}.")
     notes += describe_irregular_runs(records, shown)
-    warnings = [*notes, *describe_tuning(loaded, cells, advise=True), *map(str, records.problems)]
+    warnings = [*notes, *describe_tuning(loaded, cells, advise=True), *remedies, *map(str, records.problems)]
     if find_mixed_rules(shown):
         warnings.append(MIXED_RULES_ADVICE)
     warnings += [*describe_warnings(shown), *describe_notes(shown)]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import pandas as pd
 
 from structlearn.analysis.compare.training_costs import COST_NEEDS, COST_TITLES, against_cost
+from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
 from structlearn.analysis.formatting import describe_spread
 from structlearn.analysis.html_report.report_options import OptionError, read_options, unknown_value_error
 from structlearn.analysis.paper.comparison import COLUMN, ROW, cell_name
@@ -81,6 +82,13 @@ class _Panel:
     points: pd.DataFrame
     score: str
     unit: str
+    with_first_training: bool = False
+
+    @property
+    def title(self) -> str:
+        if not self.with_first_training:
+            return self.label
+        return f"{self.label}, {WITH_FIRST_TRAINING}" if self.label else WITH_FIRST_TRAINING
 
     @property
     def drawn_rows(self) -> list[str]:
@@ -132,6 +140,8 @@ def build_figure(comparison: Comparison, score: str, width_cm: float | None) -> 
         sentences.append("On a logarithmic axis, bands span the seeds instead.")
     if any(panel.score in drawing.LOSS_TITLES for panel in panels):
         sentences.append(describe_loss(comparison.finished))
+    if any(panel.with_first_training for panel in panels):
+        sentences.append(FIRST_TRAINING_NOTE)
     caption = " ".join(filter(None, [*sentences, *comparison.notes, *notes]))
     if len(styles) > max(MAX_DISTINCT_STYLES, len({style.colour for style in styles.values()})):
         notes.append(f"the figure's {len(styles)} lines share colors; choose fewer with --rows, --columns or --only")
@@ -147,7 +157,7 @@ def curve_frame(comparison: Comparison, score: str) -> tuple[pd.DataFrame, list[
             for curve in curves:
                 spread = curve.high - curve.middle if curve.runs > 1 else float("nan")
                 points = {panel.unit: curve.epoch, "mean": curve.middle, "std": spread, "seeds": curve.runs}
-                parts.append(pd.DataFrame({"setting": row, "panel": panel.label, **points}))
+                parts.append(pd.DataFrame({"setting": row, "panel": panel.title, **points}))
     return pd.concat(parts, ignore_index=True), notes
 
 
@@ -166,16 +176,19 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
             notes.append(f"There is no curve for {label}.")
             continue
         named = runs.assign(group=[cell_name(row, label) for row in runs[ROW]])
-        if cost:
-            points, left_out = against_cost(comparison.records, named, panel.points, cost)
+        if not cost:
+            panels.append(panel)
+            notes += curve_notes(panel.points, named, [panel.score])
+            continue
+        for is_total in (False, True) if has_first_training(runs) else (False,):
+            points, left_out = against_cost(comparison.records, named, panel.points, cost, with_first_training=is_total)
             notes += left_out
             if points[panel.score].isna().all():
                 lacks_cost = True
                 continue
             has_cost = runs["run"].isin(points["run"])
-            panel, named = replace(panel, runs=panel.runs[has_cost], points=points, unit=cost), named[has_cost]
-        panels.append(panel)
-        notes += curve_notes(panel.points, named, [panel.score])
+            panels.append(_Panel(label, panel.runs[has_cost], points, panel.score, cost, is_total))
+            notes += curve_notes(points, named[has_cost], [panel.score])
     if lacks_cost and not panels:
         raise OptionError(f"--x {cost}: nothing to draw; it needs {COST_NEEDS[cost]}")
     if score and not panels:
@@ -210,7 +223,7 @@ def _draw_panel(axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None
     if panel.unit in COST_TITLES:
         format_spent_axis(axes, panel.points, COST_TITLES[panel.unit])
     axes.set_ylabel(drawing.escape_math(drawing.metric_title(panel.score)))
-    set_panel_title(axes, panel.label)
+    set_panel_title(axes, panel.title)
 
 
 def _use_one_scale(cells: Sequence[Axes]) -> None:

@@ -13,6 +13,12 @@ import pandas as pd
 
 from structlearn.analysis import formatting, grouping
 from structlearn.analysis.compare.training_costs import describe_estimate
+from structlearn.analysis.first_training import (
+    FIRST_TRAINING_COLUMNS,
+    FIRST_TRAINING_NOTE,
+    has_first_training,
+    total_column,
+)
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
 from structlearn.analysis.paper.comparison import COLUMN, ROW, cell_name, split_words
@@ -29,7 +35,7 @@ from structlearn.analysis.what_ran import OPTIMIZER_COLUMN, describe_loss, list_
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.records.sweep_files import PublishedRow
@@ -72,19 +78,22 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
                 columns.append(TableColumn(block, name, _published_cells(beside, score, rows, factor, marks)))
                 summary = summary.merge(published, on="setting", how="left")
             numbers.append(summary)
-            for row, count in runs.loc[runs[score].isna(), ROW].value_counts(sort=False).items():
-                gaps.append(f"Runs of {cell_name(str(row), block)} without {metric_name(score)}: {count}.")
+            gaps += _describe_gaps(runs, block, score)
         if goals:
             column, summary, unreached = _goal_column(comparison, block, goals[block], rows)
             columns.append(column)
             numbers.append(summary)
             notes += unreached
+        if has_first_training(comparison.finished):
+            for column, summary in _total_columns(comparison, block, block_scores, goals, rows):
+                columns.append(column)
+                numbers.append(summary)
     title = "Results"
     if len(comparison.tasks) > 1 and len({column.heading for column in columns}) == 1:
         title = columns[0].heading  # said once in the caption, not above each column
         columns = [replace(column, block="", heading=column.block) for column in columns]
     sentences = [f"{title}{comparison.subject}: {formatting.describe_spread(comparison.seeds)}."]
-    if comparison.cells:
+    if any(cell.space or cell.inherited for cell in comparison.cells):
         sentences.append("Tuned values were chosen by validation, with other seeds than these.")
     if any(column.bold for column in columns):
         sentences.append(f"{'Our' if placed else 'The'} best mean of a column is bold.")
@@ -113,6 +122,12 @@ def _describe_columns(
         sentences.append(describe_loss(comparison.finished))
     if "bytes_sent" in scores:
         sentences.append("The data sent are those of all ranks.")
+    if has_first_training(comparison.finished) and (goals or scores & FIRST_TRAINING_COLUMNS.keys()):
+        sentences.append(f"{FIRST_TRAINING_NOTE} A total includes it.")
+        unknown = comparison.finished[comparison.finished[FIRST_TRAINING_COLUMNS["seconds"]].isna()]
+        if len(unknown):
+            names = list_names(list(map(cell_name, unknown[ROW], unknown[COLUMN])))
+            sentences.append(f"Runs in no total, because their first training has no record: {len(unknown)} ({names}).")
     return sentences
 
 
@@ -129,6 +144,11 @@ def _table_rows(comparison: Comparison, placed: Sequence[PlacedValues]) -> list[
 
 def _summarize_rows(values: pd.Series[float], runs: pd.DataFrame, rows: list[str]) -> pd.DataFrame:
     return summarize_by_setting(values, runs[ROW]).reindex(rows).assign(setting=rows)
+
+
+def _describe_gaps(runs: pd.DataFrame, block: str, score: str) -> list[str]:
+    counts = runs.loc[runs[score].isna(), ROW].value_counts(sort=False).items()
+    return [f"Runs of {cell_name(str(row), block)} without {metric_name(score)}: {count}." for row, count in counts]
 
 
 def _describe_unshown_scores(placed: Sequence[PlacedValues], scores_of: dict[str, list[str]]) -> list[str]:
@@ -168,17 +188,39 @@ def _format_published(published: PublishedRow, score: str, factor: float) -> str
     return " ± ".join(texts).replace("-", "−")
 
 
+def _total_columns(
+    comparison: Comparison, block: str, scores: Sequence[str], goals: dict[str, Goal], rows: list[str]
+) -> Iterator[tuple[TableColumn, pd.DataFrame]]:
+    """Yield each cost of a block once more, including the first training, with its numbers."""
+    runs = comparison.finished[comparison.finished[COLUMN] == block]
+    for cost in filter(FIRST_TRAINING_COLUMNS.__contains__, scores):
+        totals = comparison.finished[cost] + comparison.finished[FIRST_TRAINING_COLUMNS[cost]]
+        summary = _summarize_rows(totals[runs.index], runs, rows).assign(column=block, score=total_column(cost))
+        heading, factor = _heading_and_factor(comparison, block, cost, totals)
+        cells, bold = _format_means(summary, factor, _direction(runs, cost), is_count=cost in _COUNTS)
+        yield TableColumn(block, f"Total {heading}", cells, bold, is_score=True), summary
+    if goals:
+        column, summary, _ = _goal_column(comparison, block, goals[block], rows, is_total=True)
+        yield column, summary
+
+
 def _goal_column(
-    comparison: Comparison, block: str, goal: Goal, rows: list[str]
+    comparison: Comparison, block: str, goal: Goal, rows: list[str], *, is_total: bool = False
 ) -> tuple[TableColumn, pd.DataFrame, list[str]]:
-    """Return the column of `--reach`, its numbers, and sentences on the runs that are not in its means."""
+    """Return the column of `--reach`, its numbers, and sentences on the runs that are not in its means.
+
+    With `is_total`, the costs include the first training.
+    """
     runs = comparison.runs[(comparison.runs[COLUMN] == block) & (comparison.runs["state"] == "done")]
     cost = comparison.options.x or "seconds"
     direction = "min" if goal.score in _LOSSES else _direction(runs, goal.score)
     # A run that failed to learn has not reached the goal, whatever it touched on its way.
     costs = spent_until(comparison, block, goal, cost, direction).reindex(runs.index, fill_value=math.inf)
+    if is_total:
+        costs = costs.mask(np.isfinite(costs), costs + runs[FIRST_TRAINING_COLUMNS[cost]])
     finite = costs.where(np.isfinite(costs))
-    summary = _summarize_rows(finite, runs, rows).assign(column=block, score=f"{cost} to {goal.score}={goal.value:g}")
+    score = f"{total_column(cost) if is_total else cost} to {goal.score}={goal.value:g}"
+    summary = _summarize_rows(finite, runs, rows).assign(column=block, score=score)
     summary["never"] = (costs == math.inf).groupby(runs[ROW]).sum().reindex(rows, fill_value=0)
     heading, factor = _heading_and_factor(comparison, block, cost, finite)
     cells, bold = _format_means(summary, factor, "min", is_count=cost in _COUNTS, rivals=summary["never"] == 0)
@@ -191,7 +233,8 @@ def _goal_column(
         names = [cell_name(row, block) for row in runs.loc[applies, ROW]]
         if names:
             notes.append(f"Runs {reason}, and are in no mean of its cost: {len(names)} ({list_names(names)}).")
-    return TableColumn(block, f"{capitalize_first(heading)} to {goal.text}", cells, bold), summary, notes
+    heading = f"Total {heading}" if is_total else capitalize_first(heading)
+    return TableColumn(block, f"{heading} to {goal.text}", cells, bold), summary, notes
 
 
 def _check_scores(comparison: Comparison, scores: list[str]) -> list[str]:
@@ -213,6 +256,8 @@ def _default_scores(comparison: Comparison, block: str, placed: Sequence[PlacedV
         scores = ["test_rmse"]
     if len(comparison.tasks) == 1 and grouping.differs(comparison.finished["parameters"]):
         scores.append("parameters")
+    if len(comparison.tasks) == 1 and has_first_training(comparison.finished):
+        scores.append("seconds")
     if comparison.options.x == "bytes_sent" or (comparison.cells and comparison.finished["bytes_sent"].any()):
         scores.append("bytes_sent")
     known = _known_scores(comparison)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+
+import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.html_report.run_selection import arrange_runs, label_runs, select_records
@@ -13,21 +15,25 @@ from structlearn.analysis.logged_values import logged_column
 from structlearn.analysis.paper.comparison import COLUMN, ROW, assign_columns, find_row_keys
 from structlearn.analysis.paper.tuning_notes import select_cells
 from structlearn.analysis.records.config_columns import column_of_key
+from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import FINAL, STAGE
 from structlearn.analysis.script_scores import select_best_scores
 
 if TYPE_CHECKING:
-    import pandas as pd
+    from collections.abc import Sequence
 
     from structlearn.analysis.html_report.report_options import ReportOptions
     from structlearn.analysis.load import Records
     from structlearn.analysis.records.sweep_files import TunedCell
     from structlearn.analysis.setting_labels import SettingLabels
 
+_CELL: Final = "config:cell"
+"""A column with the position of the cell that a run stands for; -1 if it stands for none."""
+
 
 @dataclass(frozen=True)
 class Method:
-    """A row in one column: a tuned `cell`, or else an untuned setting with its mean of each objective in `scores`."""
+    """A row in one column: a `cell`, or else an untuned setting with its mean of each objective in `scores`."""
 
     row: str
     column: str
@@ -46,7 +52,7 @@ class TunedMethods:
 
     @property
     def cells(self) -> list[TunedCell]:
-        """The cells of the tuned methods."""
+        """The cells of the methods that are tuned, or build on others."""
         return [method.cell for method in self.methods if method.cell]
 
     def key_label(self, key: str) -> str:
@@ -69,20 +75,35 @@ def arrange_methods(loaded: Records, options: ReportOptions, columns: str = "") 
     begun = set(selected["run"])
     # One run gives a cell its labels. Without its tuned values, a trial does that as well as a final run.
     examples = [next((run for run in (*cell.final, *cell.trial_runs) if run in begun), "") for cell in cells]
-    runs = selected[~grouping.is_trial(selected) | selected["run"].isin(examples)]
+    # Cells with a proxy may share their example, so each gets its own copy.
+    positions = pd.DataFrame({"run": examples, _CELL: range(len(cells))})
+    runs = selected[~grouping.is_trial(selected) | selected["run"].isin(examples)].merge(positions, how="left")
     if runs.empty:
         return None
+    runs[_CELL] = runs[_CELL].fillna(-1).astype(int)
     runs, names = arrange_runs(grouping.hide_tuned_values(runs).assign(**{STAGE: FINAL}), loaded.runs, options)
     runs, _ = assign_columns(runs, names, columns, loaded.runs)
-    runs[ROW] = label_runs(runs, names, find_row_keys(runs, names, ()))
-    cell_of = dict(zip(examples, cells, strict=True))
+    runs[ROW] = _label_rows(runs, names, cells)
     objectives = {cell.objective: logged_column(runs.columns, cell.objective) for cell in cells}
     finished = runs[grouping.is_averaged(runs)].groupby([ROW, COLUMN])
     means = {objective: finished[column].mean() for objective, column in objectives.items() if column in runs}
     methods = []
-    for (row, column), members in runs.groupby([ROW, COLUMN], sort=False)["run"]:
-        tuned = [Method(str(row), str(column), cell_of[run], {}) for run in members if run in cell_of]
+    for (row, column), members in runs.groupby([ROW, COLUMN], sort=False)[_CELL]:
+        tuned = [Method(str(row), str(column), cells[position], {}) for position in members if position >= 0]
         scores = {objective: float(mean.get((row, column), math.nan)) for objective, mean in means.items()}
         methods += tuned or [Method(str(row), str(column), None, scores)]
     methods += [Method(cell.label, "", cell, {}) for cell, run in zip(cells, examples, strict=True) if not run]
     return TunedMethods(loaded, names, runs, methods)
+
+
+def _label_rows(runs: pd.DataFrame, names: SettingLabels, cells: Sequence[TunedCell]) -> pd.Series[str]:
+    """Return each run's row. A trial on a proxy lacks the values of its cell, so they cannot label it."""
+    on_proxy = runs["run"].isin([run for cell in cells if cell.proxy for run in cell.trial_runs])
+    labels = pd.Series("", index=runs.index, dtype=object)
+    if not on_proxy.all():
+        labels[~on_proxy] = label_runs(runs[~on_proxy], names, find_row_keys(runs[~on_proxy], names, ()))
+    for index, run in runs[on_proxy].iterrows():
+        cell = cells[run[_CELL]]
+        alike = (runs[_CELL] >= 0) & (runs[VARIANT] == run[VARIANT]) & (runs[COLUMN] == run[COLUMN])
+        labels[index] = cell.label if alike.sum() > 1 else names.value(VARIANT, cell.variant)
+    return labels

@@ -1,4 +1,4 @@
-"""The figures of a study's tuning: the score against each tuned value, and the expected best against the trials."""
+"""The figures of a study's tuning: the score against each tuned value, and the best score against the trials."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 import pandas as pd
-from matplotlib.ticker import MaxNLocator, NullFormatter
+from matplotlib.ticker import MaxNLocator, NullFormatter, NullLocator
 
-from structlearn.analysis.compare.expected_best import expected_best
+from structlearn.analysis.compare.expected_best import best_by_round, expected_best
 from structlearn.analysis.grouping import is_number
 from structlearn.analysis.logged_values import logged_column
 from structlearn.analysis.metric_columns import ACCURACIES
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from structlearn.analysis.paper.tuned_methods import TunedMethods
-    from structlearn.analysis.records.sweep_files import Trial, TunedCell
+    from structlearn.analysis.records.sweep_files import TunedCell
     from structlearn.analysis.style import LineStyle
 
 _MAX_PANELS: Final = 12  # of a figure; further panels make further figures
@@ -87,11 +87,13 @@ def _find_panels(study: TunedMethods) -> list[_Panel]:
     found: dict[tuple[str, str, bool], list[tuple[str, TunedCell]]] = {}
     for method in study.methods:
         cell = method.cell
-        if cell and cell.objective and _ended_trials(cell):
+        if cell and cell.objective and cell.ended_trials:
             found.setdefault((method.column, cell.objective, cell.high), []).append((method.row, cell))
     panels = []
     for (column, objective, high), cells in found.items():
         others = [method for method in study.methods if method.column == column and not method.cell]
+        if any(cell.proxy for _, cell in cells):  # scores of whole trainings cannot be compared with these trials
+            others = []
         untuned = {method.row: method.scores.get(objective, math.nan) for method in others}
         panels.append(_Panel(column, logged_column(study.loaded.runs.columns, objective), high, cells, untuned))
     return panels
@@ -99,10 +101,6 @@ def _find_panels(study: TunedMethods) -> list[_Panel]:
 
 def _split_panels(panels: list[_Panel]) -> list[list[_Panel]]:
     return [panels[start : start + _MAX_PANELS] for start in range(0, len(panels), _MAX_PANELS)]
-
-
-def _ended_trials(cell: TunedCell) -> list[Trial]:
-    return [trial for trial in cell.trials if trial.state in {"done", "diverged"}]
 
 
 def _value_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
@@ -115,7 +113,7 @@ def _value_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
                     {"setting": row, "column": panel.column, "trial": number, "key": panel.key}
                     | {"value": value if isinstance(value, str) else json.dumps(value), "state": trial.state}
                     | {"objective": panel.score, "score": trial.score, "winner": trial is cell.winner}
-                    | {"runs": " ".join(trial.runs)}
+                    | {"runs": " ".join(trial.runs), "round": trial.round}
                 )
     cells = [cell for panel in panels for _, cell in panel.cells]
     sentences = [f"{capitalize_first(_name_scores(panels))} of each trial against the tuned values."]
@@ -124,8 +122,11 @@ def _value_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
         sentences.append("A cross on the border marks a trial that diverged.")
     if any(_limits_without_outliers(panel) for panel in panels):
         sentences.append("A hollow triangle on the border marks a trial that is far worse than the others.")
-    if any(len(cell.space) > 1 for cell in cells):
+    of_several = [(panel.key, cell) for panel in panels for _, cell in panel.cells if len(cell.space) > 1]
+    if any(key not in cell.climbed_keys for key, cell in of_several):
         sentences.append("Where several keys were tuned, a line follows the best trial at each listed value.")
+    if any(key in cell.climbed_keys for key, cell in of_several):
+        sentences.append("In a climb of several keys, a line joins the trials that have the best one's other values.")
     caption = " ".join([*sentences, *_describe_panels(study, panels)])
     draw = partial(_draw_panels, study, panels, partial(_draw_values, study))
     return TuningFigure(draw, caption, pd.DataFrame(rows), len(panels))
@@ -134,28 +135,42 @@ def _value_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
 def _expected_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
     rows = []
     for panel in panels:
+        place = {"column": panel.column, "objective": panel.score}
         for row, cell in panel.cells:
-            for trials, (mean, deviation) in enumerate(zip(*_expected_scores(cell), strict=True), 1):
-                rows.append((row, panel.column, panel.score, trials, mean, deviation))
-        rows += [(row, panel.column, panel.score, 0, score, math.nan) for row, score in panel.untuned.items()]
-    numbers = pd.DataFrame(rows, columns=["setting", "column", "objective", "trials", "expected", "std"])
-    cells = [cell for panel in panels for _, cell in panel.cells]
-    sentences = [
-        (
+            rows += [{"setting": row, **place} | point for point in _best_scores(cell).to_dict("records")]
+        rows += [{"setting": row, **place, "trials": 0, "expected": score} for row, score in panel.untuned.items()]
+    columns = ["setting", "column", "objective", "trials", "expected", "std"]
+    climbs = [row for panel in panels for row, cell in panel.cells if cell.climbed_keys]
+    drawn = [cell for panel in panels for _, cell in panel.cells if not cell.climbed_keys]
+    sentences = []
+    if drawn:
+        sentences.append(
             f"Expected best {_name_scores(panels)} after a number of trials, which are drawn with replacement from "
             f"those that were run (Dodge et al. 2019)."
         )
-    ]
-    if any(cell.count("diverged") for cell in cells):
+    if any(cell.count("diverged") for cell in drawn):
         sentences.append(
             "A trial that diverged uses up a draw, and counts as its method's worst score, which flatters that method."
         )
+    if climbs:
+        columns += ["round", "best_so_far"]
+        subject = f"For {list_names(climbs)}, steps show the best" if drawn else "Best"
+        sentences.append(
+            f"{subject} {_name_scores(panels)} so far, after each round of a climb. Its trials are no random draws, so "
+            f"this is one search, and no expected value."
+        )
     caption = " ".join([*sentences, *_describe_panels(study, panels)])
+    numbers = pd.DataFrame(rows, columns=columns)
     return TuningFigure(partial(_draw_panels, study, panels, _draw_expected), caption, numbers, len(panels))
 
 
-def _expected_scores(cell: TunedCell) -> tuple[np.ndarray, np.ndarray]:
-    return expected_best([trial.score for trial in _ended_trials(cell)], high=cell.high)
+def _best_scores(cell: TunedCell) -> pd.DataFrame:
+    """Return the points of a cell's curve: `expected` and `std`, or for a climb `best_so_far` after each `round`."""
+    scores = [trial.score for trial in cell.ended_trials]
+    if cell.climbed_keys:
+        return best_by_round(scores, [trial.round for trial in cell.ended_trials], high=cell.high)
+    means, deviations = expected_best(scores, high=cell.high)
+    return pd.DataFrame({"trials": np.arange(1, len(scores) + 1), "expected": means, "std": deviations})
 
 
 def _name_scores(panels: Sequence[_Panel]) -> str:
@@ -169,9 +184,12 @@ def _describe_panels(study: TunedMethods, panels: Sequence[_Panel]) -> list[str]
     sentences = []
     if len(lacking) < len(untuned):
         sentences.append("Horizontal lines are the untuned methods, with the mean of their finished seeds.")
+    has_untuned = any(method.cell is None for method in study.methods)
+    if any(cell.proxy for panel in panels for _, cell in panel.cells) and has_untuned:
+        sentences.append("Untuned methods are not drawn beside trials on a proxy.")
     if lacking:
         sentences.append(f"Untuned methods without such a score: {list_names(lacking)}.")
-    if any(len(_ended_trials(cell)) < len(cell.trials) for cell in study.cells):
+    if any(len(cell.ended_trials) < len(cell.trials) for cell in study.cells):
         sentences.append("Trials that are open, have failed or were cancelled are left out.")
     if any(panel.score in drawing.LOSS_TITLES for panel in panels):
         sentences.append(describe_loss(study.runs))
@@ -229,11 +247,14 @@ def _legend_labels_and_styles(study: TunedMethods) -> tuple[dict[str, str], dict
 def _draw_expected(axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None:
     most, scores = 1, list(panel.untuned.values())
     for row, cell in panel.cells:
-        means, style = _expected_scores(cell)[0], styles[row]
-        (line,) = axes.plot(np.arange(1, len(means) + 1), panel.scale * means, color=style.colour, label=row)
-        line.set(linestyle=style.dash, marker=style.marker, markevery=max(1, len(means) // 8))
-        most = max(most, len(means))
-        scores += means.tolist()
+        curve, style = _best_scores(cell), styles[row]
+        best = curve["best_so_far" if cell.climbed_keys else "expected"]
+        (line,) = axes.plot(curve["trials"], panel.scale * best, color=style.colour, label=row)
+        line.set(linestyle=style.dash, marker=style.marker, markevery=max(1, len(best) // 8))
+        if cell.climbed_keys:
+            line.set(drawstyle="steps-post", marker=style.marker or "o", markevery=1)
+        most = max(most, len(cell.ended_trials))
+        scores += best.dropna().tolist()
     if drawing.needs_log_scale(pd.DataFrame({panel.score: scores})):
         axes.set_yscale("log")
     if most > 100:
@@ -247,12 +268,13 @@ def _draw_values(study: TunedMethods, axes: Axes, panel: _Panel, styles: dict[st
     position_of, is_numeric = _format_value_axis(study, axes, panel)
     limits = _limits_without_outliers(panel)
     for row, cell in panel.cells:
-        style, trials = styles[row], _ended_trials(cell)
+        style, trials = styles[row], cell.ended_trials
         x = np.array([position_of(trial.setting[panel.key]) for trial in trials])
         y = panel.scale * np.array([trial.score for trial in trials])
         axes.plot(x, y, color=style.colour, marker=style.marker, linestyle="none", label=row, zorder=3)
-        if is_numeric and (len(cell.space) == 1 or isinstance(cell.space[panel.key], list)):
-            best = pd.Series(y).groupby(x).agg("max" if panel.high else "min")
+        joined = _joined_trials(cell, panel.key)
+        if is_numeric and joined.any():
+            best = pd.Series(y[joined]).groupby(x[joined]).agg("max" if panel.high else "min")
             if limits:
                 best = best.clip(*limits)
             axes.plot(best.index, best.to_numpy(), color=style.colour, linestyle=style.dash, linewidth=1)
@@ -272,9 +294,20 @@ def _draw_values(study: TunedMethods, axes: Axes, panel: _Panel, styles: dict[st
         axes.set_ylim(*limits)
 
 
+def _joined_trials(cell: TunedCell, key: str) -> np.ndarray:
+    """Return a mask of the ended trials whose best scores a line joins."""
+    trials = cell.ended_trials
+    if key not in cell.climbed_keys or not cell.count("done"):
+        return np.full(len(trials), len(cell.space) == 1 or isinstance(cell.space[key], list))
+    # A climb tries each value with different others, so the best score at each value would zigzag.
+    scores = [trial.score for trial in trials]
+    best = cell.winner or trials[np.nanargmax(scores) if cell.high else np.nanargmin(scores)]
+    return np.array([trial.setting | {key: None} == best.setting | {key: None} for trial in trials])
+
+
 def _format_value_axis(study: TunedMethods, axes: Axes, panel: _Panel) -> tuple[Callable[[Any], float], bool]:
     """Format the x axis; return the function from a value to its position, and whether all values are numbers."""
-    values = [trial.setting[panel.key] for _, cell in panel.cells for trial in _ended_trials(cell)]
+    values = [trial.setting[panel.key] for _, cell in panel.cells for trial in cell.ended_trials]
     spaces = [cell.space[panel.key] for _, cell in panel.cells]
     axes.set_xlabel(drawing.escape_math(drawing.wrap_label(study.key_label(panel.key), 36)))
     if not all(map(is_number, values)):
@@ -285,7 +318,13 @@ def _format_value_axis(study: TunedMethods, axes: Axes, panel: _Panel) -> tuple[
         axes.set_xlim(-0.5, len(texts) - 0.5)
         return lambda value: texts.index(study.value_label(panel.key, value)), False
     distinct = np.unique(values)
-    if _is_logarithmic(distinct, spaces):
+    is_climbed = any(panel.key in cell.climbed_keys for _, cell in panel.cells)
+    if is_climbed and _approaches_one(distinct):
+        axes.set_xscale("logit")
+        ticks = distinct[np.unique(np.linspace(0, len(distinct) - 1, 3).round().astype(int))].tolist()
+        axes.set_xticks(ticks, [f"{value:g}" for value in ticks])
+        axes.xaxis.set_minor_locator(NullLocator())
+    elif _is_logarithmic(distinct, spaces):
         if distinct[0] > 0:
             axes.set_xscale("log")
         else:  # such as weight decays from 0
@@ -301,14 +340,20 @@ def _format_value_axis(study: TunedMethods, axes: Axes, panel: _Panel) -> tuple[
     return float, True
 
 
+def _approaches_one(distinct: np.ndarray) -> bool:
+    """Return whether sorted numbers differ by larger factors in their distance from 1 than from 0, as momentums do."""
+    low, high = distinct[0], distinct[-1]
+    return bool(0 < low < high < 1 and (1 - low) / (1 - high) > high / low)
+
+
 def _is_logarithmic(distinct: np.ndarray, spaces: Sequence[Any]) -> bool:
-    """Return whether sorted numbers were drawn on a log scale, span decades, or are spaced more evenly on one."""
+    """Return whether sorted numbers were chosen on a log scale, span decades, or are spaced more evenly on one."""
     positive = distinct[distinct > 0]
     if distinct[0] < 0 or len(positive) < 2 or positive[-1] < 4 * positive[0]:
         return False
     distributions = [name for space in spaces if isinstance(space, dict) for name in space]
     if distributions:
-        return any("log" in name for name in distributions)
+        return any("log" in name or name == "climb" for name in distributions)
     if positive[-1] >= 100 * positive[0]:
         return True
     logs = np.log(positive)

@@ -8,15 +8,19 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
+from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.formatting import MISSING
-from structlearn.analysis.grouping import is_trial
+from structlearn.analysis.grouping import is_number, is_trial
 from structlearn.analysis.paper.comparison import ROW
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
 from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import TRIAL_STATES
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from structlearn.analysis.load import Records
     from structlearn.analysis.paper.tuned_methods import Method, TunedMethods
     from structlearn.analysis.records.sweep_files import TunedCell
@@ -38,13 +42,19 @@ def build_tuning_table(study: TunedMethods) -> ScoreTable:
         TableColumn("", "Trials", [f"{count} of {total}" if count < total else str(total) for count, total in ended]),
         TableColumn("", "Hours", [_format_hours(value) for value in numbers["hours"]]),
     ]
-    objectives = dict.fromkeys(metric_name(cell.objective) for cell in study.cells if cell.objective)
-    sentences = [
-        f"Tuning of each method, by {' or '.join(objectives) or 'validation'}.",
-        "Hours add up the training time of the trials, with all their seeds, and without the final runs.",
-        *_describe_uncounted(study, hours),
-        *describe_tuning(study.loaded, study.cells, advise=True),
-    ]
+    sentences = ["No method is tuned; some start from the models of others."]
+    if any(cell.space or cell.extends for cell in study.cells):
+        objectives = dict.fromkeys(metric_name(cell.objective) for cell in study.cells if cell.objective)
+        sentences = [
+            f"Tuning of each method, by {' or '.join(objectives) or 'validation'}.",
+            "Hours add up the training time of the trials, with all their seeds, and without the final runs.",
+        ]
+    if any(run in cell.sources for cell in study.cells for run in cell.trial_runs):
+        totals = numbers[total_column("hours")] = numbers["hours"] + _first_training_hours(study, hours)
+        columns.append(TableColumn("", WITH_FIRST_TRAINING.capitalize(), [_format_hours(value) for value in totals]))
+        sentences.append(FIRST_TRAINING_NOTE)
+    sentences += [*_describe_shared_trials(study.cells, hours), *_describe_uncounted(study, hours)]
+    sentences += describe_tuning(study.loaded, study.cells, advise=True)
     return ScoreTable(columns, numbers, " ".join(sentences))
 
 
@@ -56,16 +66,31 @@ def _hours_by_run(records: Records) -> dict[str, float]:
     return {str(run): value / 3600 for run, value in seconds.dropna().items()}
 
 
+def _first_training_hours(study: TunedMethods, hours: dict[str, float]) -> list[float]:
+    """Return for each method the time of the models from which its trials start. Each model counts once."""
+    chains, totals = study.loaded.study.first_trainings(), []
+    for method in study.methods:
+        trial_runs = method.cell.trial_runs if method.cell else []
+        firsts = dict.fromkeys(first for run in trial_runs for first in chains.get(run, ()))
+        totals.append(sum(hours.get(first, np.nan) for first in firsts))
+    return totals
+
+
 def _numbers_of(method: Method, hours: dict[str, float]) -> dict[str, Any]:
     """Return a method's row of the CSV file."""
     cell = method.cell
     row: dict[str, Any] = {"setting": method.row, "column": method.column, "chosen": "", "trials": 0, "hours": 0.0}
     row |= dict.fromkeys(TRIAL_STATES, 0) | {"decided": True, "objective": "", "score": np.nan, "edges": ""}
+    row |= dict.fromkeys(("tried", "proxy", "inherited", "extends", "starts_from"), "")
     if cell is None:
         return row
     row |= {"trials": len(cell.trials), "hours": sum(hours.get(run, 0.0) for run in cell.trial_runs)}
     row |= {state: cell.count(state) for state in TRIAL_STATES}
     row |= {"decided": cell.decided, "objective": cell.objective, "edges": ". ".join(cell.edges)}
+    row |= {"extends": cell.extends, "starts_from": cell.starts_from}
+    for name, values in (("tried", _tried_ranges(cell)), ("proxy", cell.proxy), ("inherited", cell.inherited)):
+        if values:
+            row[name] = json.dumps(values, ensure_ascii=False)
     if cell.count("done") and hours.keys().isdisjoint(cell.trial_runs):
         row["hours"] = np.nan
     if cell.winner:
@@ -73,19 +98,61 @@ def _numbers_of(method: Method, hours: dict[str, float]) -> dict[str, Any]:
     return row
 
 
+def _tried_ranges(cell: TunedCell) -> dict[str, tuple[float, float]]:
+    """Return the smallest and the largest value that a climb has trained with, for each of its keys."""
+    ranges = {}
+    for key in cell.climbed_keys:
+        values = [trial.setting[key] for trial in cell.ended_trials if is_number(trial.setting[key])]
+        if values:
+            ranges[key] = (min(values), max(values))
+    return ranges
+
+
 def _describe_choice(study: TunedMethods, cell: TunedCell | None) -> str:
     if cell is None:
         return "not tuned"
+    if cell.is_waiting:
+        return f"missing; builds on {' and '.join(cell.builds_on)}"
+    parts = [_describe_winner(study, cell)] if cell.space else []
+    if cell.inherited:
+        spaces = {key: space for other in study.loaded.study.extended_cells(cell) for key, space in other.space.items()}
+        values = [_describe_value(study, key, value, spaces.get(key)) for key, value in cell.inherited.items()]
+        parts.append(f"from {study.names.value(VARIANT, cell.extends)}: {', '.join(values)}")
+    if cell.starts_from:
+        parts.append(f"starts from the model of {study.names.value(VARIANT, cell.starts_from)}")
+    return "; ".join(parts) or MISSING
+
+
+def _describe_winner(study: TunedMethods, cell: TunedCell) -> str:
     if cell.winner is None:
         return "no winner" if cell.decided else "undecided"
-    parts = []
+    ranges, parts = _tried_ranges(cell), []
     for key, value in cell.winner.setting.items():
-        digits = 6 if isinstance(cell.space[key], list) else 3  # the further digits of a drawn number mean nothing
-        parts.append(f"{study.key_label(key)} = {study.value_label(key, value, digits)}")
+        remarks = []
+        if any(edge.startswith((f"{key}=", f"{key}.", f"{key} ")) for edge in cell.value_edges):
+            remarks.append("edge")
+        if key in ranges:
+            remarks.append(f"tried {' to '.join(study.value_label(key, end) for end in ranges[key])}")
+        text = _describe_value(study, key, value, cell.space[key])
+        parts.append(f"{text} ({'; '.join(remarks)})" if remarks else text)
     text = ", ".join(parts)
-    if cell.edges:
-        text += " (edge)"
+    if cell.ended_at_limit:
+        text += "; ended at the limit of trials"
     return text if cell.decided else f"{text} (undecided)"
+
+
+def _describe_value(study: TunedMethods, key: str, value: Any, space: Any) -> str:
+    is_drawn = isinstance(space, dict) and "climb" not in space  # the further digits of a drawn number mean nothing
+    return f"{study.key_label(key)} = {study.value_label(key, value, 3 if is_drawn else 6)}"
+
+
+def _describe_shared_trials(cells: Sequence[TunedCell], hours: dict[str, float]) -> list[str]:
+    """Return a sentence with the totals, if the sums of the table's columns would count trials twice."""
+    trials = [tuple(trial.runs) for cell in cells for trial in cell.ended_trials]
+    if len(set(trials)) == len(trials):
+        return []
+    total = sum(hours.get(run, 0.0) for run in dict.fromkeys(run for cell in cells for run in cell.trial_runs))
+    return [f"Some rows share their trials; in all, {len(set(trials))} trials took {_format_hours(total)} hours."]
 
 
 def _format_hours(hours: float) -> str:

@@ -7,6 +7,8 @@ import math
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from structlearn.arguments.tuning_messages import ALL_AT_CHANCE, ENDED_AT_LIMIT
+
 TUNING_FILE: Final = "tuning.json"
 PUBLISHED_FILE: Final = "published.json"
 STAGE: Final = "stage"
@@ -21,30 +23,41 @@ TRIAL_STATES: Final = ("done", "diverged", "failed", "cancelled", "open")
 
 @dataclass(frozen=True)
 class Trial:
-    """Values that were tried, with a run for each tuning seed. The validation `score` is NaN unless it is done."""
+    """Values that were tried, with a run for each tuning seed.
+
+    The validation `score` is NaN unless it is done. The `round` of a climb's trial is from 1, and that of others 0.
+    """
 
     setting: dict[str, Any]
     runs: list[str]
     state: str
     score: float
+    round: int = 0
 
 
 @dataclass(frozen=True)
 class TunedCell:
-    """A variant with `tune`, at one point of the sweep's grids.
+    """A variant that has `tune` or builds on another variant's results, at one point of the sweep's grids.
 
     Attributes:
         variant: The variant's name.
         label: The cell's name in `status`.
         point: The values that tell the variant's cells apart, by dotted key.
-        space: The list or distribution of each tuned key.
+        space: The list, the distribution or the options of the climb, for each tuned key. It may be empty.
         objective: The validation score that chooses.
         high: Whether higher scores are better.
-        trials: The trials that the sweep's file lists.
+        trials: The trials that the sweep's file lists, or that its climb has chosen. Cells with a proxy may share them.
         winner: The chosen trial. While the cell is not `decided`, it is an earlier choice, if any.
         decided: Whether no trial is open or has failed.
         final: The runs of the winner's fresh seeds.
-        edges: A sentence for each of the winner's values that lies at the edge of its range.
+        edges: A sentence for each of the winner's values that lies at the edge of its range, and on how a climb
+            has ended.
+        proxy: What its trials set beyond their values.
+        extends: The variant from whose winner it takes values; empty if there is none.
+        inherited: Those values, without the ones that it tunes again.
+        starts_from: The variant from whose models its runs start; empty if there is none.
+        sources: For each of its runs, the run whose model it starts from.
+        prefix: What the names of its sweep's runs begin with.
     """
 
     variant: str
@@ -58,11 +71,54 @@ class TunedCell:
     decided: bool
     final: list[str]
     edges: list[str]
+    proxy: dict[str, Any] = field(default_factory=dict)
+    extends: str = ""
+    inherited: dict[str, Any] = field(default_factory=dict)
+    starts_from: str = ""
+    sources: dict[str, str] = field(default_factory=dict)
+    prefix: str = ""
 
     @property
     def trial_runs(self) -> list[str]:
         """The runs of all trials."""
         return list(dict.fromkeys(run for trial in self.trials for run in trial.runs))
+
+    @property
+    def ended_trials(self) -> list[Trial]:
+        """The trials that are done or have diverged."""
+        return [trial for trial in self.trials if trial.state in {"done", "diverged"}]
+
+    @property
+    def climbed_keys(self) -> list[str]:
+        """The tuned keys that have no range."""
+        if not any(trial.round for trial in self.trials):
+            return []
+        return [key for key, space in self.space.items() if isinstance(space, dict) and "climb" in space]
+
+    @property
+    def builds_on(self) -> list[str]:
+        """The variants from which it takes values or models."""
+        return list(dict.fromkeys(filter(None, (self.extends, self.starts_from))))
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it has no runs, because it lacks those values or models."""
+        return bool(self.builds_on) and not (self.decided or self.trials or self.final)
+
+    @property
+    def value_edges(self) -> list[str]:
+        """Those of the `edges` that are about a value of the winner."""
+        return [edge for edge in self.edges if not edge.startswith((ENDED_AT_LIMIT, ALL_AT_CHANCE))]
+
+    @property
+    def ended_at_limit(self) -> bool:
+        """Whether its climb has used all the trials that it may have."""
+        return any(edge.startswith(ENDED_AT_LIMIT) for edge in self.edges)
+
+    @property
+    def is_at_chance(self) -> bool:
+        """Whether no trial of its climb did better than chance."""
+        return any(edge.startswith(ALL_AT_CHANCE) for edge in self.edges)
 
     def count(self, state: str) -> int:
         """Return the number of trials in one of `TRIAL_STATES`."""
@@ -90,6 +146,26 @@ class Study:
     published: list[PublishedRow] = field(default_factory=list)
     replaced: list[str] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
+
+    def extended_cells(self, cell: TunedCell) -> list[TunedCell]:
+        """Return the cells of the variant that a cell extends, and of those that this one extends in turn."""
+        found: dict[str, list[TunedCell]] = {}
+        variant = cell.extends
+        while variant and variant not in found:
+            found[variant] = [other for other in self.cells if (other.prefix, other.variant) == (cell.prefix, variant)]
+            variant = found[variant][0].extends if found[variant] else ""
+        return [other for cells in found.values() for other in cells]
+
+    def first_trainings(self) -> dict[str, list[str]]:
+        """Return for each run that starts from a model the run that trained it, the one before that, and so on."""
+        sources = {run: source for cell in self.cells for run, source in cell.sources.items()}
+        chains = {}
+        for run, source in sources.items():
+            chain = [source]
+            while chain[-1] in sources and sources[chain[-1]] not in chain:
+                chain.append(sources[chain[-1]])
+            chains[run] = chain
+        return chains
 
 
 def parse_study(sweeps: dict[str, dict[str, bytes]], replaced: list[str]) -> Study:
@@ -119,6 +195,7 @@ def _parse_cell(cell: dict[str, Any], prefix: str) -> TunedCell:
             runs=[prefix + run for run in trial["runs"]],
             state=one_line(trial["state"]),
             score=math.nan if trial["score"] is None else float(trial["score"]),
+            round=int(trial.get("round", 0)),
         )
         for trial in cell["trials"]
     ]
@@ -134,6 +211,12 @@ def _parse_cell(cell: dict[str, Any], prefix: str) -> TunedCell:
         decided=bool(cell["decided"]),
         final=[prefix + run for run in cell["final"]],
         edges=[one_line(edge) for edge in cell["edges"]],
+        proxy=dict(cell.get("proxy", {})),
+        extends=one_line(cell.get("extends", "")),
+        inherited={key: value for key, value in cell.get("inherited", {}).items() if key not in cell["space"]},
+        starts_from=one_line(cell.get("starts_from", "")),
+        sources={prefix + run: prefix + source for run, source in cell.get("sources", {}).items()},
+        prefix=prefix,
     )
 
 
