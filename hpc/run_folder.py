@@ -24,7 +24,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `tensorboard/`, `wandb/` | the files of `loggers`, with the [names of the exports](#exports) |
 | `variant.json` | in a sweep with `variants`: the `name` of the run's variant, and its `position` among them |
 | `code.json` | the checksums of your files that have trained it, the git commit, and its snapshot in a sweep |
-| `rule.json` | in a sweep whose `answer`, or script's `monitor`, has changed: the rule that is to select the result |
+| `rule.json` | in a sweep whose `answer` or `monitor` has changed: the rule that is to select the result |
 | `warnings.json` | the warnings about the whole `run` and its last `attempt`, and the `notes` on its data and model |
 | `attempts.jsonl` | in a sweep: [each launch of the run](#attempts) |
 | `logs/output.log` | what the run has printed; each logger also has a file in `logs/` |

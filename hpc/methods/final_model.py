@@ -154,9 +154,9 @@ def load_finished_run(
                 shared = last
             except ModelNotStoredError as reason:
                 print_notice(
-                    f"{run_dir}: this is the model of epoch {stored_epoch}, but since `answer` has changed, the run's "
-                    f"scores are those of epoch {reported_epoch}. That model was not kept: {reason}. To get it, train "
-                    f"the run again in another run_dir"
+                    f"{run_dir}: this is the model of epoch {stored_epoch}, but since `answer` or `monitor` has "
+                    f"changed, the run's scores are those of epoch {reported_epoch}. That model was not kept: "
+                    f"{reason}. To get it, train the run again in another run_dir"
                 )
                 training, call = restore(shared)
     if like is not None:

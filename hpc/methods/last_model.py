@@ -1,6 +1,6 @@
-"""The model of a run whose `answer` has changed since it trained.
+"""The model of a run whose `answer` or `monitor` has changed since it trained.
 
-Its checkpoint stores the model that the earlier answer has selected. The model of the last epoch can often be rebuilt
+Its checkpoint stores the model that the earlier rule has selected. The model of the last epoch can often be rebuilt
 from the training state beside it. That of any other epoch is gone.
 """
 

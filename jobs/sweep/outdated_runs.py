@@ -64,6 +64,11 @@ class CodeReview:
         self._with_jobs = {state.id for state in states if _has_job(state)}
         return {state.id for state in states if edits.get(state.code_checksum) and not _has_job(state)}
 
+    def is_outdated(self, run: str) -> bool:
+        """Return whether ``--outdated`` is given, and a run has trained with other code."""
+        code = RunCode.read(self._folder.run_dir(run)) if self._retrain else None
+        return code is not None and bool(self._changed_files(code.root, code.files))
+
     def review(self, runs: Sequence[Run], states: Sequence[RunStatus], variants: Iterable[str]) -> list[RunStatus]:
         """Say which runs have other code, and return their states, in which those that start over are new.
 
@@ -127,10 +132,9 @@ class CodeReview:
         for run in self._folder.runs().values():
             if run.id in self._with_jobs:
                 continue
-            if run.obsolete and run.variant and run.variant.stage and run.variant.name in self._variants:
-                code = RunCode.read(self._folder.run_dir(run.id))
-                if code and self._changed_files(code.root, code.files):
-                    yield run.id
+            is_searched = run.variant and run.variant.stage and run.variant.name in self._variants
+            if run.obsolete and is_searched and self.is_outdated(run.id):
+                yield run.id
 
     def _report(self, trained: dict[str, set[str]], active: dict[str, set[str]]) -> None:
         if trained:

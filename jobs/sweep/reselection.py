@@ -14,7 +14,7 @@ from structlearn.hpc.files.record_file import RecordContents
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.live_scores import finite_or_none, live_scores
-from structlearn.hpc.run_folder import complete_checkpoints
+from structlearn.hpc.run_folder import complete_checkpoints, last_saved_epoch
 from structlearn.hpc.script.script_record import dataset_name, has_diverged
 
 _COUNTS: Final = ("parameters", "flops")
@@ -117,6 +117,15 @@ def _read_constant_scores(run_dir: Path) -> dict[str, Any] | None:
         except (OSError, ValueError, LookupError, TypeError, RuntimeError):
             continue
     return None
+
+
+def read_stored_epoch(run_dir: Path) -> int:
+    """Return the epoch of the selected model in a run's last checkpoint; 0 if that cannot be read."""
+    try:
+        with open_unlocked(max(complete_checkpoints(run_dir)) / "shared.h5") as file:
+            return int(file["tensors/record/answer/epoch"][()]) or last_saved_epoch(run_dir)
+    except (OSError, ValueError, LookupError, TypeError, RuntimeError):
+        return 0
 
 
 def _plain_value(skeleton: Mapping[str, Any]) -> Any:

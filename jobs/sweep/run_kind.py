@@ -18,11 +18,11 @@ class Variant(NamedTuple):
     name: str
     position: int
     stage: Literal["", "tuning", "final", "replaced"] = ""
-    """`tuning` for a trial, `final` for a run that tables show, and `replaced` for one of an earlier winner."""
+    """`tuning` for a trial, `final` for a run that tables show, and `replaced` for one that has left them."""
 
     def to_dict(self) -> dict[str, Any]:
         """Return what the sweep's files store."""
-        return {key: value for key, value in self._asdict().items() if value != ""}
+        return {key: value for key, value in self._asdict().items() if value != "" or key == "name"}
 
 
 class Run(Protocol):

@@ -8,7 +8,7 @@ written its status, so one of the two sees both.
 The request stays. `status.json` is written last, and names the rule that was applied under `rule`. So after a kill, or
 after a run has written its files anew, the next call applies the rule again.
 
-The `monitor` of a configured run is part of its identity, because early stopping, plateaus and pruning follow it.
+The `monitor` of a configured run is part of its identity, so ``monitor_change.py`` copies the run instead.
 """
 
 import json
@@ -46,7 +46,7 @@ _LOCK_PATIENCE_S: Final = 10.0
 """Seconds to wait for the lock of a run that has ended. Its ranks may still be exiting."""
 _WARNING_START: Final = "it keeps its earlier rule"
 _ANSWER_LINE: Final = re.compile(r"^answer: (best|last)$", re.MULTILINE)
-_FILE_ERRORS: Final = (OSError, ValueError, LookupError, TypeError, RuntimeError, ConfigError, RunError)
+FILE_ERRORS: Final = (OSError, ValueError, LookupError, TypeError, RuntimeError, ConfigError, RunError)
 """What a damaged or unwritable folder raises. One such run must not hold up a sweep."""
 
 
@@ -84,11 +84,11 @@ def request_rule(run: Run, run_dir: Path) -> bool:
     try:
         if rule != requested:
             write_atomically(run_dir / RULE_FILE, json.dumps(asdict(rule)) + "\n")
-        if not _has_result(read_status(run_dir)):
+        if not has_result(read_status(run_dir)):
             if not process_state(run_dir):  # a queued run then keeps the right model, too
                 _store_rule(run_dir, rule)
             return False
-    except _FILE_ERRORS as error:
+    except FILE_ERRORS as error:
         print_notice(f"{run_dir}: {_file_problem(rule, error)}")
         return False
     return apply_requested_rule(run_dir)
@@ -110,7 +110,7 @@ def apply_requested_rule(run_dir: Path) -> bool:
                 return False  # its job calls this function when the ranks have left
             rule = _read_request(run_dir)  # again: another process may have come first
             return rule is not None and _is_due(rule, run_dir) and _apply(rule, run_dir)
-    except _FILE_ERRORS as error:
+    except FILE_ERRORS as error:
         warning = f"{_WARNING_START}: {_file_problem(_read_request(run_dir), error)}"
         replace_warning(run_dir, _WARNING_START, warning)
         print_notice(f"{run_dir}: {warning}")
@@ -174,7 +174,7 @@ def _stored_rule(run_dir: Path) -> SelectionRule | None:
             if line:
                 return SelectionRule(line[1])
         config = load_frozen_config(run_dir)
-    except _FILE_ERRORS:
+    except FILE_ERRORS:
         return None
     return None if config is None else SelectionRule(config.answer)
 
@@ -203,7 +203,8 @@ def _read_request(run_dir: Path) -> SelectionRule | None:
         return None
 
 
-def _has_result(status: Mapping[str, Any]) -> bool:
+def has_result(status: Mapping[str, Any]) -> bool:
+    """Return whether a run has ended, or is paused at a rung."""
     return status.get("state") == "done" or (status.get("state") == "stopped" and paused_epoch(status) > 0)
 
 
@@ -212,7 +213,7 @@ def _is_due(rule: SelectionRule | None, run_dir: Path) -> bool:
     if rule is None:
         return False
     status = read_status(run_dir)
-    return _has_result(status) and status.get("rule") != asdict(rule)
+    return has_result(status) and status.get("rule") != asdict(rule)
 
 
 def _find_obstacle(rule: SelectionRule, status: Mapping[str, Any]) -> str:

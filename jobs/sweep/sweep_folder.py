@@ -9,8 +9,9 @@
 | `sweep/submissions.jsonl` | a line for each submission |
 | `sweep/defaults.json` | the `defaults_version` that the sweep began with |
 | `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
-| `sweep/outdated/TIME/ID/` | the folder of a run that `submit --outdated` has started over |
+| `sweep/outdated/TIME/ID/` | the folder of a run that `submit --outdated` or a changed `monitor` has started over |
 | `sweep/code.json` | from versions up to 0.2: a checksum of each custom module or script |
+| `sweep/monitors.json` | each `monitor` that its configured runs have had |
 | `sweep/halving.json` | the halving rule, and the runs' scores at its rungs |
 | `sweep/search.json` | with `sampler: tpe`, the settings so far and their results |
 | `sweep/tuning.json` | with `tune`, the [trials and the winner](#tuning) of each cell |
@@ -101,6 +102,7 @@ class SweepFolder:
         self.halving_file, self.halted_file = self.metadata / "halving.json", self.metadata / "halted"
         self.search_file = self.metadata / "search.json"
         self.tuning_file = self.metadata / "tuning.json"
+        self.monitors_file = self.metadata / "monitors.json"
         self.waiting_file = self.metadata / "waiting.json"
 
     @classmethod
@@ -194,16 +196,17 @@ class SweepFolder:
             known[identifier] = replace(known[identifier], obsolete=True)
         for identifier in known.keys() & replaced:
             run = known[identifier]
-            variant = run.variant and run.variant._replace(stage="replaced")
-            known[identifier] = replace(run, variant=variant, obsolete=True)
+            known[identifier] = replace(run, variant=mark_replaced(run.variant), obsolete=True)
         self.logs.mkdir(parents=True, exist_ok=True)
         for run in known.values():
-            if run.variant and run.id in added:
-                self.run_dir(run.id).mkdir(exist_ok=True)
-                self._save_variant(run)
-            elif run.variant != earlier.get(run.id, run).variant and self.run_dir(run.id).is_dir():
+            if run.id not in added and run.variant != earlier[run.id].variant and self.run_dir(run.id).is_dir():
                 self._save_variant(run)
         self._save_runs(known.values())
+        # These come last: a copied run must not enter the tables unless it is listed, or nothing could replace it.
+        for identifier in added:
+            if known[identifier].variant:
+                self.run_dir(identifier).mkdir(exist_ok=True)
+            self._save_variant(known[identifier])
 
     def remove_runs(self, identifiers: Collection[str]) -> None:
         """Take runs off the list. Their folders stay."""
@@ -247,6 +250,11 @@ class SweepFolder:
         """Append a submission to the log, and sync it to disk."""
         placed = replace(submission, sweep_dir=str(self.path.absolute()))
         append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(asdict(placed)))
+
+
+def mark_replaced(variant: Variant | None) -> Variant:
+    """Return the variant of a run that tables leave out. In a sweep without variants, it has no name."""
+    return (variant or Variant("", 0))._replace(stage="replaced")
 
 
 def _read_entry(identifier: str, entry: dict[str, Any]) -> PlannedRun:
