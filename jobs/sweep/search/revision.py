@@ -13,6 +13,7 @@ from structlearn.jobs.sweep.attempts import allow_restart
 from structlearn.jobs.sweep.backlog import Backlog
 from structlearn.jobs.sweep.defaults import save_defaults_version
 from structlearn.jobs.sweep.expansion import ExpandedSweep
+from structlearn.jobs.sweep.monitor_change import MonitorChanges, read_monitors
 from structlearn.jobs.sweep.outdated_runs import CodeReview
 from structlearn.jobs.sweep.restarts import prepare_restart, stop_obsolete_runs
 from structlearn.jobs.sweep.run_kind import Run
@@ -38,7 +39,7 @@ class Revision:
         code: the user's code as it is now.
         scheduled: the states of the sweep's jobs.
         unreachable: the jobs whose cluster did not respond.
-        dry_run: whether to leave the results as they are, if the file selects them by another `answer`.
+        dry_run: whether to leave the results as they are, if the file selects them by another rule.
 
     Attributes:
         expanded: the wanted runs that exist by now, with TPE's settings and the seeds of known winners.
@@ -65,6 +66,13 @@ class Revision:
         self._study: StudyRevision | None = None
         self._obsolete: list[str] = []
         self.stopped: list[str] = []
+        self._states: dict[str, RunStatus] = {}
+        self._restarting: set[str] = set()
+        self._replaced: set[str] = set()
+        monitors = read_monitors(self._folder, may_scan=True)
+        self._monitors = MonitorChanges(
+            self._folder, proposal.source, monitors, is_outdated=code.is_outdated, dry_run=dry_run
+        )
         competing = self._earlier_competitors()
         self.expanded = replace(proposal.whole, runs=tuple(proposal.part.runs))
         if proposal.tpe:
@@ -75,13 +83,15 @@ class Revision:
             self._follow_rule(run)
         listed = self._folder.runs_with(self.expanded.runs)
         self._states = self._read_states(listed.values())
-        if proposal.part.cells or any(run.variant and run.variant.stage for run in listed.values()):
+        if proposal.part.cells or any(state.stage in {"tuning", "final"} for state in self._states.values()):
             self._revise_study()
-        elif proposal.tpe or self.expanded.halving:
-            self._drop_competitors([run for run in competing if run in listed and not proposal.part.is_partial])
         else:
-            self._describe_earlier_runs(listed.values())
-        for sentence in self._rule_changes.describe():
+            self._replace_twins(listed)
+            if proposal.tpe or self.expanded.halving:
+                self._drop_competitors([run for run in competing if run in listed and not proposal.part.is_partial])
+            else:
+                self._describe_earlier_runs(run for run in listed.values() if not self._is_replaced(run.id))
+        for sentence in [*self._monitors.describe(), *self._rule_changes.describe()]:
             print_notice(sentence)
         self.states = code.review(
             self.expanded.runs, [self._states[run.id] for run in self.expanded.runs], proposal.part.variants
@@ -96,6 +106,9 @@ class Revision:
             )
 
     def _follow_rule(self, run: Run) -> None:
+        if self._monitors.follow(run):  # what has been read of it is out of date
+            self._states.pop(run.id, None)
+            self._restarting.discard(run.id)
         self._rule_changes.note(run, self._folder.run_dir(run.id))
         if not self._dry_run and request_rule(run, self._folder.run_dir(run.id)):
             self._reselected.add(run.id)
@@ -105,10 +118,23 @@ class Revision:
         states = read_run_states(self._folder, self._scheduled, unreachable=self._unreachable, only=runs)
         if halving:
             states = halving.adjust_states(states, live=bool(self._scheduled or self._unreachable))
-        return {state.id: state for state in states}
+        pretended = self._monitors.copied if self._dry_run else ()
+        return {state.id: replace(state, kind="done") if state.id in pretended else state for state in states}
+
+    def _replace_twins(self, listed: Mapping[str, PlannedRun]) -> None:
+        wanted = {*self.expanded.run_ids, *self._proposal.whole.run_ids}
+        self._replaced = self._monitors.find_replaced(self.expanded.runs, listed, wanted)
+        if self._replaced:
+            print_notice(
+                f"this file replaces {format_count(len(self._replaced), 'run')} with another monitor in the tables. "
+                f"Their folders stay, and a file that lists them too shows them again"
+            )
+
+    def _is_replaced(self, run: str) -> bool:
+        return run in self._replaced or self._states[run].stage == "replaced"
 
     def _draw_first_settings(self, tpe: SearchState) -> ExpandedSweep:
-        expanded, dropped = plan_search(tpe)
+        expanded, dropped = plan_search(tpe, self._monitors.follow)
         if dropped:
             print_notice(f"the search ignores what does not fit this file: {format_count(dropped, 'earlier setting')}")
         return expanded
@@ -118,8 +144,8 @@ class Revision:
         states = list(self._states.values())
         restarting = {state.id for state in states if _is_restarted(state)} | self._code.find_restarted(states)
         variants = self._proposal.part.variants  # `--only` leaves the others as they are
-        restarting = {run for run in restarting if self._states[run].variant in variants}
-        self._study = plan_study(self._proposal.part, restarting, self._proposal.site.place, self._follow_rule)
+        self._restarting = {run for run in restarting if self._states[run].variant in variants}
+        self._study = plan_study(self._proposal.part, self._restarting, self._proposal.site.place, self._follow_rule)
         for sentence in self._study.describe():
             print_notice(sentence)
         self._obsolete, self.stopped = [run.id for run in self._study.dropped], self._study.stopped
@@ -165,6 +191,8 @@ class Revision:
         is_partial, stale = self._proposal.part.is_partial, restarted | self._reselected
         if tpe:
             tpe.results = {run: result for run, result in tpe.results.items() if run not in stale}
+            for run in self._reselected - restarted:
+                tpe.results[run] = tpe.objective.read_result(self._folder.run_dir(run))
         return plan_halving(
             self._folder,
             expanded.halving,
@@ -227,7 +255,8 @@ class Revision:
         """
         folder = self._folder
         # The list comes first, because the searches' states and the code's index refer to its runs.
-        replaced = [run.id for run in self._study.replaced] if self._study else []
+        replaced = [run.id for run in self._study.replaced] if self._study else sorted(self._replaced)
+        self._monitors.save(self._proposal.whole.runs)
         folder.add_runs(self.expanded.runs, obsolete=self._obsolete, replaced=replaced)
         stop_obsolete_runs(folder, self.stopped)
         backlog = Backlog.read(folder)

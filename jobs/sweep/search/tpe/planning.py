@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from structlearn.jobs.sweep.expansion import (
 )
 from structlearn.jobs.sweep.random_search import iter_draws, sample_settings
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.results import Objective, Result, choose_objective
 from structlearn.jobs.sweep.search.tpe.drawing import draw_setting, expand_settings
@@ -89,8 +90,10 @@ def _check_random_settings(search: SearchState) -> tuple[ExpandedSweep, int, lis
     return sample, max(sizes), [f"{skipped}; the first: {problem}" for problem in problems[:1]]
 
 
-def plan_search(search: SearchState) -> tuple[ExpandedSweep, int]:
+def plan_search(search: SearchState, adopt: Callable[[Run], object]) -> tuple[ExpandedSweep, int]:
     """Give a new search the folder's settings and its first own ones, in memory.
+
+    `adopt` is called with each run of the folder's settings, before its result is read.
 
     Returns:
         The runs of all its settings, and the number of earlier settings that have ceased to fit the sweep file.
@@ -103,6 +106,9 @@ def plan_search(search: SearchState) -> tuple[ExpandedSweep, int]:
     parts = list(_carry_over(search, before))
     dropped = sum(bool(old.runs) and not new.runs for old, new in zip(before, search.settings, strict=True))
     parts += _adopt_random_settings(search)
+    for part in parts:
+        for run in part.runs:
+            adopt(run)
     search.refresh_results({})
     halving = HalvingState.read(search.folder) if search.halved else None
     promoted = halving.decide().due if halving else {}

@@ -11,6 +11,7 @@ from dataclasses import replace
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.sweep.backlog import Backlog
+from structlearn.jobs.sweep.monitor_change import MonitorChanges, read_monitors
 from structlearn.jobs.sweep.restarts import prepare_restart, stop_obsolete_runs
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.search.tuning.cell import Cell
@@ -92,13 +93,16 @@ class _RunCreator:
         def adopt(run: Run) -> None:
             """Take a run into the study. An earlier file or winner may have left it finished, stopped or failed."""
             if run.id not in known:
+                monitors.follow(run)
                 request_rule(run, folder.run_dir(run.id))
                 if read_status(folder.run_dir(run.id)).get("state") != "done":
                     self._restarting.add(run.id)
 
         if file not in self._planners:
+            source = stored.parse(folder.path)
+            monitors = MonitorChanges(folder, source, read_monitors(folder, may_scan=False))
             around = Surroundings(
                 self.listed, self._owners, self._restarting, lambda needs: replace(needs, site=stored.site), adopt
             )
-            self._planners[file] = CellPlanner(self._study, stored.parse(folder.path), around)
+            self._planners[file] = CellPlanner(self._study, source, around)
         return self._planners[file]
