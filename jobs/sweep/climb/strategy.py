@@ -1,10 +1,15 @@
 """Choose the trials of a climb: a pattern search (Hooke and Jeeves 1961) on the logarithms of the values.
 
-1. Try the start and its neighbors. If none has learned, scout further and further away.
-2. Ascend: move to the best neighbor until none is better. Moves in one direction get longer.
+1. Try the start and its neighbors. If they diverge or the start stays at chance, scout further and further away.
+2. Ascend: move to the best neighbor until none is better. Moves in one direction get longer. A key that has next
+   to no effect, such as a small weight decay, is idle: it stays where it is.
 3. Refine: try half a step toward each key's better neighbor, alone and in pairs. The pairs show whether two keys
    form a diagonal valley, along which the climb then continues.
 4. Look out: where no trial on one side of the best is clearly worse, that may be a plateau. Try values far along it.
+
+A move changes one key. Two keys often help for the same reason, as a higher rate and a higher momentum both lengthen
+the steps. Moving both then leads onto a ridge, whose slope is lost in the noise: on the digits, such a climb from a
+rate 1,000 times too low ends near a momentum of 0.999, and two points of accuracy behind.
 
 A change to these choices gives a sweep that has begun other trials.
 """
@@ -29,6 +34,8 @@ _LOOKOUT_HOPS: Final = ((1,), (2, 3))
 """The distances of the probes in each round."""
 _CLEAR_MARGIN: Final = 3
 """Two scores differ clearly at this multiple of the typical difference between the best trial and the nearest ones."""
+_IDLE_SHARE: Final = 0.05
+"""A key is idle if its steps change the score by less than this share of what those of another key do."""
 
 
 class Climber:
@@ -46,22 +53,25 @@ class Climber:
         self._scout()
         if self._score(self._best()) is None:
             return
-        self._settle()
         while True:
-            center = self._best()
-            is_clearly_better = self._look_out(center)
-            if self._best() != center:
-                self._settle()
-            if not is_clearly_better:  # a gain that may be noise must not start a walk across the plateau
-                return
+            center, negligible = self._settle()
+            best_before = self._value(self._best())
+            if not self._look_out(center, negligible):
+                break
+        # A gain that may be noise is followed once, and must not start a walk across the plateau.
+        if best_before - self._value(self._best()) > negligible:
+            self._settle()
 
     def _scout(self) -> None:
         """Probe at growing distances from the start, until a trial has learned."""
         has_diverged = self._rounds.outcome(self._start) == "diverged"
+        start = self._score(self._start)
+        is_at_chance = start is not None and start.at_chance
         # Lower values cure most divergence. A run at chance may have a rate that is too low, or too high.
         for sides in [(-1,), (1,)] if has_diverged else [SIDES]:
             for hops in _SCOUT_HOPS:
-                if self._has_learned():
+                # Beside a start at chance, a trial may pass for better by luck. So the first probes are always tried.
+                if self._has_learned() and not (is_at_chance and hops == _SCOUT_HOPS[0]):
                     return
                 probes = []
                 for index, side in itertools.product(range(len(self._axes)), sides):
@@ -86,74 +96,97 @@ class Climber:
                     middles.append(self._along(inner, index, side * STEP * (steps // 2)))
         return [point for point in middles if self._rounds.outcome(point) is None and self._rounds.allows(point)]
 
-    def _settle(self) -> None:
-        """Ascend and refine, and do so again as long as a diagonal leads further."""
-        while True:
-            self._ascend()
-            center = self._best()
-            self._refine(center)
-            refined = self._best()
-            self._rounds.run(self._promising_diagonals(center))
-            if self._best() == refined:
-                return
-            self._stride([new - old for new, old in zip(self._best(), center, strict=True)])
+    def _settle(self) -> tuple[Point, float]:
+        """Ascend and refine, and do so again as long as a diagonal leads further.
 
-    def _ascend(self) -> None:
-        """Move until no neighbor of the best trial is better."""
+        Returns:
+            The point at which that ends, and the difference of scores that is negligible there.
+        """
+        while True:
+            center = self._ascend()
+            active = self._active_keys(center)
+            refined = self._refine(center, active)
+            diagonals = self._promising_diagonals(center, active)
+            self._rounds.run(diagonals)
+            if self._best() not in diagonals or self._best() in (center, refined):
+                return refined, self._negligible_difference(center)
+            self._stride(self._best(), _difference(self._best(), center))
+
+    def _ascend(self) -> Point:
+        """Move until no neighbor is better, except in idle keys. Return where that ends."""
+        center = self._best()
         # The first round is already that of the start's neighbors, unless scouts or earlier moves have followed it.
-        center = self._start if self._rounds.trials[-1].round == 1 else self._best()
-        previous = [0] * len(self._axes)
-        visited: set[Point] = set()
+        if self._rounds.trials[-1].round == 1:
+            center = self._start
+        previous: list[int] = []
+        hopeful: list[Point] = []
         while True:
-            self._rounds.run([center, *self._neighbors(center)])
-            best = self._best()
+            # The sides that were worse a step ago are tried only once the others have failed.
+            self._rounds.run(hopeful)
+            if self._best_move(center) == center or not hopeful:
+                self._rounds.run(self._neighbors(center))
+            best = self._best_move(center)
             if best == center:
-                return
-            if best not in self._neighbors(center) or center in visited:  # the combined move was a mistake
-                center, previous = best, [0] * len(self._axes)
-                continue
-            visited.add(center)
-            move = [self._gainful_move(center, index) for index in range(len(self._axes))]
-            repeated = [now if now == before else 0 for now, before in zip(move, previous, strict=True)]
-            center, previous = self._shift(center, move), move
-            if any(repeated):
-                self._stride(repeated, center)
-                center, previous = self._best(), [0] * len(self._axes)
+                return center
+            move = _difference(best, center)
+            sides = {index: self._better_side(center, index) for index in self._active_keys(center)}
+            if move == previous:
+                center, previous = self._stride(best, move), []
+            else:
+                center, previous = best, move
+            hopeful = [self._along(best, index, side * STEP) for index, side in sides.items()] if center == best else []
 
-    def _gainful_move(self, center: Point, index: int) -> int:
-        """Return the step along an axis to the better neighbor; 0 if the center is better than both."""
-        step = self._better_side(center, index) * STEP
-        return step if self._rank(self._along(center, index, step)) < self._rank(center) else 0
+    def _best_move(self, center: Point) -> Point:
+        """Return the best of a point and its tried neighbors, without those in idle keys."""
+        return min([center, *self._neighbors(center, self._active_keys(center))], key=self._rank)
 
-    def _stride(self, move: Sequence[int], origin: Point | None = None) -> None:
-        """Try multiples of a move, and longer ones as long as the longest wins."""
-        origin = origin or self._best()
+    def _active_keys(self, center: Point) -> list[int]:
+        """Return the keys that are not idle. One with a neighbor that has no score is not known to be."""
+        negligible = self._negligible_difference(center)
+        indices = range(len(self._axes))
+        return [index for index in indices if max(self._differences(center, index), default=math.inf) >= negligible]
+
+    def _negligible_difference(self, center: Point) -> float:
+        """Return a share of the largest effect of a key, on its gentler side, as the other may be a cliff."""
+        effects = [min(self._differences(center, index), default=0) for index in range(len(self._axes))]
+        return _IDLE_SHARE * max(filter(math.isfinite, effects), default=0)
+
+    def _differences(self, center: Point, index: int) -> list[float]:
+        """Return by how much the neighbors in one key differ from a point; infinity for one without a score."""
+        neighbors = [point for point in self._neighbors(center, [index]) if point != center]
+        value = self._value(center)
+        return [abs(self._value(point) - value) if self._score(point) else math.inf for point in neighbors]
+
+    def _stride(self, origin: Point, move: Sequence[int]) -> Point:
+        """Try multiples of a move, and longer ones as long as the longest wins. Return the best point on the way."""
         # A batch size or a width sets the memory of a run, so an integer moves by single steps.
         has_integer = any(step and axis.scale == "integer" for step, axis in zip(move, self._axes, strict=True))
         multiples: Sequence[int] = (1,) if has_integer else _FIRST_STRIDES
         while True:
             points = [self._shift(origin, [multiple * step for step in move]) for multiple in multiples]
             self._rounds.run(points)
-            if self._best() != points[-1] or points[-1] == origin:
-                return
-            origin = points[-1]
+            best = min([origin, *points], key=self._rank)
+            if best != points[-1] or best == origin:
+                return best
+            origin = best
             if not has_integer:
                 multiples = _LATER_STRIDES
 
-    def _refine(self, center: Point) -> None:
-        """Try half steps toward the better neighbors: in each key, in each pair of keys, and in all."""
-        indices = range(len(self._axes))
+    def _refine(self, center: Point, indices: Sequence[int]) -> Point:
+        """Try half steps toward the better neighbors: in each key, in each pair, and in all. Return the best point."""
         groups = [*itertools.combinations(indices, 1), *itertools.combinations(indices, 2), tuple(indices)]
-        self._rounds.run([self._half_step(center, group) for group in groups])
+        points = [self._half_step(center, group) for group in groups]
+        self._rounds.run(points)
+        return min([center, *points], key=self._rank)
 
     def _half_step(self, center: Point, group: Sequence[int]) -> Point:
         move = [self._better_side(center, index) if index in group else 0 for index in range(len(self._axes))]
         return self._shift(center, move)
 
-    def _promising_diagonals(self, center: Point) -> list[Point]:
+    def _promising_diagonals(self, center: Point, indices: Sequence[int]) -> list[Point]:
         """Return for each pair of keys the diagonal neighbor that would be the best trial, if scores were quadratic."""
         points = []
-        for first, second in itertools.combinations(range(len(self._axes)), 2):
+        for first, second in itertools.combinations(indices, 2):
             halves = [self._half_step(center, group) for group in ((first, second), (first,), (second,))]
             both, one, other = (self._value(point) for point in halves)
             interaction = STEP**2 * (both - one - other + self._value(center))
@@ -169,16 +202,17 @@ class Climber:
                 points.append(min(predicted, key=predicted.__getitem__))
         return points
 
-    def _look_out(self, center: Point) -> bool:
+    def _look_out(self, center: Point, negligible: float) -> bool:
         """Probe the sides on which nothing is clearly worse. Return whether that found a clearly better trial."""
-        margin = _CLEAR_MARGIN * self._local_difference(center)
+        margin = max(_CLEAR_MARGIN * self._local_difference(center), negligible)
+        best_before = self._value(self._best())
         for hops in _LOOKOUT_HOPS:
             probes = []
             for index, side in itertools.product(range(len(self._axes)), SIDES):
                 if self._axes[index].scale == "plain" and not self._falls_off(center, index, side, margin):
                     probes += self._probes(center, index, side, hops)
             self._rounds.run(probes)
-            if self._value(self._best()) < self._value(center) - margin:
+            if self._value(self._best()) < best_before - margin:
                 return True
         return False
 
@@ -227,8 +261,10 @@ class Climber:
         sides = [side for side in SIDES if self._along(center, index, side * STEP) != center]
         return min(sides or SIDES, key=lambda side: self._rank(self._along(center, index, side * STEP)))
 
-    def _neighbors(self, center: Point) -> list[Point]:
-        return [self._along(center, index, side * STEP) for index in range(len(self._axes)) for side in SIDES]
+    def _neighbors(self, center: Point, indices: Sequence[int] | None = None) -> list[Point]:
+        if indices is None:
+            indices = range(len(self._axes))
+        return [self._along(center, index, side * STEP) for index in indices for side in SIDES]
 
     def _along(self, point: Point, index: int, distance: int) -> Point:
         return self._shift(point, [distance if other == index else 0 for other in range(len(point))])
@@ -255,3 +291,7 @@ class Climber:
     def _rank(self, point: Point) -> tuple[bool, float, float]:
         score = self._score(point) or Score(math.inf, at_chance=True)
         return score.at_chance, score.value, score.tie_break
+
+
+def _difference(point: Point, origin: Point) -> list[int]:
+    return [position - first for position, first in zip(point, origin, strict=True)]

@@ -2,6 +2,7 @@
 
 import math
 import random
+from functools import partial
 
 import pytest
 
@@ -118,6 +119,37 @@ def test_it_follows_a_diagonal_valley_in_which_no_neighbor_is_better():
     winner = climb([axis(1.0), axis(1.0, "y")], outcome).winner
     assert winner["x"] == winner["y"]
     assert octaves(winner["x"], 32) < 0.51  # half a step
+
+
+@pytest.mark.parametrize("start", [1e-3, 1e-2])
+def test_a_momentum_does_not_run_along_with_a_rate_that_is_too_low(start):
+    """Both lengthen the steps, and the noise hides the slope of the ridge on which their product is best."""
+
+    def outcome(seed, values):
+        memory = 0.1 / (1 - values["momentum"])
+        error = octaves(values["lr"] * memory**0.8, 1) ** 2 + 0.1 * octaves(memory, 1)
+        return Score(error + 0.2 * noise(seed, values))
+
+    for seed in range(10):
+        winner = climb([axis(start, "lr"), axis(0.9, "momentum")], partial(outcome, seed)).winner
+        assert winner["momentum"] < 0.98
+
+
+@pytest.mark.parametrize("effect", [0, 0.001], ids=["on the loss alone", "on the score"])
+def test_a_key_with_next_to_no_effect_is_probed_but_not_followed(effect):
+    result = climb([axis(1.0), axis(0.1, "y")], lambda at: Score(octaves(at["x"], 2) ** 2 + effect * at["y"], at["y"]))
+    assert result.winner["x"] == 2
+    assert len({trial.values["y"] for trial in result.trials}) <= 9
+    assert not result.notes
+
+
+def test_a_neighbor_that_passes_chance_by_luck_does_not_end_the_scouting():
+    def outcome(values):
+        if values["x"] > 0.03:
+            return bowl(x=1)(values)
+        return Score(89) if values["x"] == 0.002 else Score(90, at_chance=True)
+
+    assert octaves(climb([axis(0.001)], outcome).winner["x"], 1) < 0.26
 
 
 def test_four_keys_reach_their_best_values():
