@@ -13,13 +13,16 @@ import itertools
 import math
 import random
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.measure import publish_section
+from benchmarks.sweeps.climb_submitted import submit_climb
 from benchmarks.sweeps.climb_tables import (
+    DIGITS_SEEDS,
     LANDSCAPES,
     Problem,
     Values,
@@ -27,10 +30,12 @@ from benchmarks.sweeps.climb_tables import (
     landscape_problem,
     steplaw_problems,
 )
-from structlearn.jobs.sweep.climb import Score, make_axis, plan_climb
+from structlearn.jobs.sweep.climb import Climb, Score, make_axis, plan_climb
 
 LANDSCAPE_SEEDS = 40
 TPE_AT_ONCE = 4
+SUBMITTED_EVERY = 8
+"""With nine starts for each grid, every eighth search covers all grids and all starts."""
 
 
 class Replay(NamedTuple):
@@ -45,13 +50,29 @@ Search = Callable[[Problem, int], Replay]
 """Replays a problem with a seed."""
 
 
-def climb(problem: Problem, _seed: int) -> Replay:
+def plan(problem: Problem) -> Climb:
     axes = [
         make_axis("tune", key, options["start"], low=options.get("min"), high=options.get("max"))
         for key, options in problem.tune.items()
     ]
-    result = plan_climb(axes, [{}], problem.outcome, lambda _: True)
+    return plan_climb(axes, [{}], problem.outcome, lambda _: True)
+
+
+def climb(problem: Problem, _seed: int) -> Replay:
+    result = plan(problem)
     return Replay(len(result.trials), result.trials[-1].round, result.winner or result.trials[0].values)
+
+
+def climb_without_bounds(problem: Problem, seed: int) -> Replay:
+    return climb(replace(problem, tune={key: {"start": tune["start"]} for key, tune in problem.tune.items()}), seed)
+
+
+def submitted_climb(problem: Problem, seed: int) -> Replay:
+    """Climb through `submit`. Raises RuntimeError if that gives other trials or another winner than `plan`."""
+    result, planned = submit_climb(problem, seed), plan(problem)
+    if (result.trials, result.winner) != (planned.trials, planned.winner):
+        raise RuntimeError(f"submit gives {result}, but the plan is {planned}")
+    return Replay(len(result.trials), result.trials[-1].round, result.winner)
 
 
 def best_of(problem: Problem, trials: Sequence[Values]) -> Values:
@@ -105,11 +126,13 @@ def publish(title: str, measure: str, rows: Sequence[str]) -> None:
 
 def measure_steplaw(path: Path) -> None:
     problems = steplaw_problems(path)
-    searches: dict[str, Search] = {"climb": climb}
+    searches: dict[str, Search] = {"climb": climb, "climb, no bounds": climb_without_bounds}
     for trials in (16, 24):
         searches[f"random, {trials}"] = partial(random_search, trials=trials)
         searches[f"TPE, {trials}"] = partial(tpe_search, trials=trials)
     rows = [format_row(name, search, problems) for name, search in searches.items()]
+    submitted = problems[::SUBMITTED_EVERY]
+    rows.append(format_row(f"climb, {len(submitted)} of them through submit", submitted_climb, submitted))
     publish("The grids of Li et al. (2025), each with nine starts or seeds", "loss above the best, %", rows)
 
 
@@ -128,7 +151,7 @@ def measure_digits() -> None:
     problems = digits_problems(0.1)
     rows.append(format_row("full grid", digits_grid, problems))
     rows.append(format_row("random", partial(random_search, trials=24), problems))
-    publish("An MLP on the digits, with three seeds for the trials", "error of fresh seeds, %", rows)
+    publish(f"An MLP on the digits, with {DIGITS_SEEDS} seeds for the trials", "error of fresh seeds, %", rows)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ import numpy as np
 from structlearn.jobs.sweep.climb import Outcome, Score
 
 Values = dict[str, Any]
+DIGITS_SEEDS = 10
 
 
 @dataclass(frozen=True)
@@ -150,7 +151,7 @@ def _digits() -> tuple[Any, Any]:
 
 
 def digits_problems(start: float) -> list[Problem]:
-    """Return a search for each of three seeds. Regret is the winner's error in percent, over three fresh seeds."""
+    """Return a search for each seed. Regret is the winner's error in percent, over three fresh seeds."""
 
     def fresh_error(values: Values) -> float:
         results = [train_digits(values["lr"], values["momentum"], seed) for seed in (100, 101, 102)]
@@ -161,4 +162,4 @@ def digits_problems(start: float) -> list[Problem]:
 
     tune = {"lr": {"start": start}, "momentum": {"start": 0.9}}
     ranges = {"lr": (1e-3, 10.0), "momentum": (0.2, 0.99)}
-    return [Problem(tune, ranges, functools.partial(trial, seed), fresh_error) for seed in range(3)]
+    return [Problem(tune, ranges, functools.partial(trial, seed), fresh_error) for seed in range(DIGITS_SEEDS)]
