@@ -18,6 +18,7 @@ from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
+from structlearn.hpc.code_copy.activation import note_imported_modules
 from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.code_copy.run_code import RunCode, begin_run_code, update_run_code
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
@@ -171,16 +172,17 @@ def _start_engine(
         _show_opening_lines(display, _opening_line(config, comm, components, engine, loaded), engine)
         _show_changes_and_warnings(display, changed, engine)
         _keep_earlier_result(display, Path(config.run_dir), loaded)
-        _note_code(engine, notify, resumes=loaded is not None)
+        _note_code(engine, resumes=loaded is not None)
     return engine, display
 
 
-def _note_code(engine: Engine, notify: Callable[[str], None], *, resumes: bool) -> None:
+def _note_code(engine: Engine, *, resumes: bool) -> None:
     """Store which code trains from here on. A finished run keeps the code that has trained it."""
     config = engine.components.given_config
     if not engine.state.progress.ended_by:
-        for warning in begin_run_code(Path(config.run_dir), names_in_values(config), resumes=resumes):
-            show_and_save(Path(config.run_dir), 0, notify, "attempt", warning)
+        names = names_in_values(config)
+        note_imported_modules(names)
+        begin_run_code(Path(config.run_dir), names, resumes=resumes)
     if code := RunCode.read(Path(config.run_dir)):
         engine.components.heartbeat.set_fact("code_checksum", code.checksum)
 
@@ -419,7 +421,7 @@ def _build_rank_components(
             custom_loss = config.loss is not None
             failed = detect_learning_failure(about, record.selected_row(), ended_by, custom_loss=custom_loss)
         account = optimizer_traits(optimizer).explain()
-        code = update_run_code(run_dir)
+        code = update_run_code(run_dir, has_ended=state != "running")
         if code:
             heartbeat.set_fact("code_checksum", code.checksum)
         return {

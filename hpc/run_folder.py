@@ -28,7 +28,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `attempts.jsonl` | in a sweep: [each launch of the run](#attempts) |
 | `logs/output.log` | what the run has printed; each logger also has a file in `logs/` |
 | `logs/rank-0000.json`, `logs/rank-0000.err` | a rank's last heartbeat; its traceback if it crashed |
-| `logs/code_reads.jsonl` | in a sweep: the files of your project that Python has loaded in the last attempt |
+| `logs/code_reads.jsonl` | in a sweep: what the last attempt has read and written of your project, and has started |
 | `logs/hosts/` | on several hosts: an empty file for each rank that runs, or was lost with its host |
 | `logs/address-STEP.json` | while the tasks of srun connect without MPI: where rank 0 listens |
 | `logs/record-TIME.h5` | a complete record, kept when a finished run resumes from an earlier checkpoint |

@@ -4,7 +4,7 @@ They are not in the checkpoints: a resumed run may warn of other things, and mus
 """
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal, get_args
@@ -47,6 +47,14 @@ def clear_warnings(run_dir: Path, scope: Scope) -> None:
     stored = _load(run_dir)
     if stored[scope]:
         _store(run_dir, stored | {scope: []})
+
+
+def remove_warnings(run_dir: Path, texts: Collection[str]) -> None:
+    """Forget some warnings and notes, whatever their scope. Only rank 0 calls this."""
+    stored = _load(run_dir)
+    kept = {scope: [text for text in listed if text not in texts] for scope, listed in stored.items()}
+    if kept != stored:
+        _store(run_dir, kept)
 
 
 def _load(run_dir: Path) -> dict[Scope, list[str]]:

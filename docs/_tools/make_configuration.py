@@ -18,6 +18,7 @@ from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 from structlearn.hpc.config.loading import config_json_schema
 from structlearn.hpc.config.resume_rules import CHANGEABLE_KEYS
 from structlearn.hpc.config.yaml_limits import MAX_BYTES, MAX_DEPTH, MAX_KEY_LENGTH, MAX_VALUES
+from structlearn.jobs.sweep.code_section import Code
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.script_runs import ScriptOptions
 from structlearn.jobs.sweep.sweep_section import MAX_RUNS, Sweep
@@ -33,7 +34,7 @@ GROUPS = {
     "Output": ("checkpoint", "record", "loggers", "callbacks"),
 }
 """The sections of a run, in the order of the page."""
-SWEEP_SECTIONS = {"sweep": Sweep, "resources": Resources}
+SWEEP_SECTIONS = {"sweep": Sweep, "resources": Resources, "code": Code}
 CUSTOM = "package.module:function"
 
 

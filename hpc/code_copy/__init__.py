@@ -1,6 +1,7 @@
 """Which of the user's code a run trains, without torch.
 
-`names.py` lists the modules and files that a run names, and `scan.py` follows their imports. At a submission,
-`snapshot.py` copies them into the sweep's folder. In a job, `overlay.py` makes Python read those copies under the
-files' own paths, and `run_code.py` notes what has run. `jobs/sweep/submitted_code.py` gives each run its snapshot.
+At a submission, `project_files.py` lists the project, `names.py` and `scan.py` add what the runs name and import, and
+`snapshot.py` copies these files into the sweep's folder. In a job, `overlay/` makes Python read the copies under the
+files' own paths, and keeps a journal. `comparison.py` concludes from it what has run, and `run_code.py` stores that.
+`jobs/sweep/submitted_code.py` gives each run its snapshot.
 """

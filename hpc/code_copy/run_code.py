@@ -2,21 +2,28 @@
 
 import json
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final, Self
 
-from structlearn.arguments.code_versions import list_files
-from structlearn.hpc.code_copy.overlay import STARTED, WRITTEN_SUFFIX, read_names, read_original
-from structlearn.hpc.code_copy.scan import CodeScanner, file_checksum, is_installed, short_hash
-from structlearn.hpc.code_copy.snapshot import CodeStore, Snapshot, git_state
+from structlearn.hpc.code_copy.checksums import code_checksum, file_checksum
+from structlearn.hpc.code_copy.comparison import Comparison, find_edits, note_outputs
+from structlearn.hpc.code_copy.git import git_state
+from structlearn.hpc.code_copy.overlay import Journal, SubmittedProject
+from structlearn.hpc.code_copy.overlay.files import short_hash, stamp_of, stat_original, unobserved
+from structlearn.hpc.code_copy.scan import CodeScanner
+from structlearn.hpc.code_copy.snapshot import CodeStore, Snapshot
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CODE_FILE, CODE_READS_LOG
+from structlearn.hpc.run_warnings import remove_warnings, save_warnings
+from structlearn.hpc.runtime.console import print_notice
 
 ATTEMPT_VARIABLE: Final = "STRUCTLEARN_SUBMITTED_CODE"
 """Environment variable with a run's folder and the id of its snapshot, as JSON. A start by hand does not have it."""
+_compared: Final[dict[Path, tuple[int, list[int]]]] = {}
+"""For each run of this process, the attempt and the stamp of its journal at the last update."""
 
 
 @dataclass(frozen=True)
@@ -27,9 +34,13 @@ class RunCode:
         root: the directory that its files are named relative to.
         files: the checksums with which each file has trained, oldest first.
         commit: as in a snapshot.
-        dirty: as in a snapshot.
+        dirty: whether its code differs from that commit.
         snapshot: the id of the snapshot of its last attempt; empty after a start by hand.
-        replaced: the checksums of the originals that differed from their copies when that attempt began.
+        began: the time in that attempt's journal; 0 once it has ended, or if it has none.
+        named: the files behind its names.
+        earlier: `files` before that attempt.
+        edits: the hashes of the files that differed from the snapshot when that attempt began.
+        messages: what that attempt has warned of and noted so far.
     """
 
     root: str
@@ -37,13 +48,18 @@ class RunCode:
     commit: str = ""
     dirty: bool = False
     snapshot: str = ""
-    replaced: dict[str, str] = field(default_factory=dict)
+    began: int = 0
+    named: list[str] = field(default_factory=list)
+    earlier: dict[str, list[str]] = field(default_factory=dict)
+    edits: dict[str, str] = field(default_factory=dict)
+    messages: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, run_dir: Path) -> Self | None:
         """Return the code of a run; None if it is not known."""
         try:
-            return cls(**json.loads((run_dir / CODE_FILE).read_bytes()))
+            values = json.loads((run_dir / CODE_FILE).read_bytes())
+            return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values})
         except (OSError, ValueError, TypeError):
             return None
 
@@ -68,9 +84,9 @@ class RunCode:
 
 def prepare_attempt(run_dir: Path) -> dict[str, str]:
     """In a job, return the environment variable that gives all ranks of a run's next attempt the same snapshot."""
-    for log in (CODE_READS_LOG, CODE_READS_LOG + WRITTEN_SUFFIX):
-        with suppress(OSError):
-            (run_dir / log).unlink()
+    with suppress(OSError):
+        (run_dir / CODE_READS_LOG).unlink()
+    Journal(str(run_dir / CODE_READS_LOG)).add_timed("begin")
     identifier = CodeStore(run_dir.parent).index().get(run_dir.name, "")
     return {ATTEMPT_VARIABLE: json.dumps([str(run_dir.absolute()), identifier])}
 
@@ -81,100 +97,116 @@ def submitted_snapshot(run_dir: Path) -> str:
     return str(identifier) if identifier and Path(folder).resolve() == run_dir.resolve() else ""
 
 
-def begin_run_code(
-    run_dir: Path, names: Collection[str], *, resumes: bool, reads_copy: Callable[[str], bool] = lambda _: True
-) -> list[str]:
-    """Store the code with which an attempt begins, and return warnings if it is not what was submitted.
+def begin_run_code(run_dir: Path, names: Collection[str], *, resumes: bool) -> None:
+    """Store the code with which an attempt begins, and warn if it is not what was submitted.
 
     Args:
         run_dir: the run's folder, which the caller has locked.
         names: what the run names.
         resumes: whether the attempt builds on earlier ones.
-        reads_copy: returns whether the run's program can be made to read the copy of a file.
     """
+    before = RunCode.read(run_dir)
+    earlier = before.files if before and resumes else {}
+    if before and not resumes:
+        remove_warnings(run_dir, before.messages)
     store, identifier = CodeStore(run_dir.parent), submitted_snapshot(run_dir)
-    submitted = store.load(identifier) if identifier else None
-    snapshot = submitted or Snapshot.take(CodeScanner(Path.cwd()), names)
-    root, checksums = snapshot.directory, snapshot.checksums_of(names)
-    earlier = RunCode.read(run_dir) if resumes else None
-    files = dict(earlier.files) if earlier else {}
-    # A search may draw a name that its submission has not seen, and earlier attempts may have computed imports.
-    unseen = CodeScanner(root).scan(name for name in names if name not in snapshot.names)
-    further = {os.path.relpath(file, root) for behind in unseen.values() for file in behind} | files.keys()
-    for file in further - checksums.keys():
-        source = store.copy_of(snapshot, file) or root / file
-        if source.exists():
-            checksums[file] = file_checksum(source)
-
-    edited = find_edits(store, snapshot, checksums) if submitted else {}
-    replaced = {file: now for file, now in edited.items() if store.copy_of(snapshot, file) and reads_copy(file)}
-    uncopied = {file: now for file, now in edited.items() if file not in replaced}
-    for file, checksum in (checksums | uncopied).items():
-        files[file] = _with_version(files.get(file, []), checksum)
-    commit, dirty = git_state(root, [root / file for file in files]) if uncopied else (snapshot.commit, snapshot.dirty)
-    RunCode(str(root), files, commit, dirty, identifier, replaced).write(run_dir)
-    if identifier and not submitted and files:
-        return ["the copy of the submitted code is gone, so this run uses the files as they are, changed or not"]
-    return _describe_uncopied(uncopied)
+    snapshot = store.load(identifier) if identifier else None
+    with unobserved:
+        if snapshot is None:
+            code = _unobserved_code(names, earlier, identifier)
+            code.write(run_dir)
+            _report(run_dir, code.messages, [], known=())
+            return
+        code = RunCode(str(snapshot.directory), earlier, snapshot.commit, snapshot.dirty, identifier, earlier=earlier)
+        if names:
+            project = _open_project(run_dir, identifier)
+            named = sorted(snapshot.checksums_of(names))
+            code = replace(code, began=_begin_of(project), named=named, edits=find_edits(project, snapshot))
+        code.write(run_dir)
+    _compared.pop(run_dir, None)
+    update_run_code(run_dir)
 
 
-def find_edits(store: CodeStore, snapshot: Snapshot, checksums: dict[str, str]) -> dict[str, str]:
-    """Return the present checksums of the originals that no longer have the given ones."""
-    root, edited = snapshot.directory, {}
-    for file in checksums.keys() - store.outputs():
-        copy = store.copy_of(snapshot, file)
-        with suppress(OSError):
-            if copy and read_original(copy) == read_original(root / file):  # far quicker than a checksum
-                continue
-        now = file_checksum(root / file)
-        if now != checksums[file]:
-            edited[file] = now
-    return edited
-
-
-def update_run_code(run_dir: Path) -> RunCode | None:
-    """Return a run's code, after adding the files that it has loaded by computed names, and dropping its outputs."""
+def update_run_code(run_dir: Path, *, has_ended: bool = False) -> RunCode | None:
+    """Return a run's code, after adding what its attempt has used so far. New warnings are printed and stored."""
     code = RunCode.read(run_dir)
-    if code is None or not code.snapshot or not code.files:
+    if code is None or not code.began:
         return code
-    store, root, files = CodeStore(run_dir.parent), Path(code.root), dict(code.files)
-    loaded = read_names(run_dir / CODE_READS_LOG) - {STARTED, *files}
-    added = [file for file in loaded if not _is_foreign(file, root, run_dir.resolve())]
-    if added and (snapshot := store.load(code.snapshot)):
-        files |= {file: [file_checksum(store.copy_of(snapshot, file) or root / file)] for file in added}
-    for file in store.outputs():
-        files.pop(file, None)
-    if files != code.files:
-        code = replace(code, files=files)
-        with suppress(OSError):  # the record reports a full disk
+    progress = (code.began, stamp_of(stat_original(run_dir / CODE_READS_LOG)))
+    if _compared.get(run_dir) == progress and not has_ended:
+        return code
+    _compared[run_dir] = progress
+    snapshot = CodeStore(run_dir.parent).load(code.snapshot)
+    if snapshot is None:
+        return code
+    with unobserved, suppress(OSError):  # the record reports a full disk
+        project = _open_project(run_dir, code.snapshot)
+        if _begin_of(project) != code.began:  # this attempt only restores the record
+            return code
+        late_edits = find_edits(project, snapshot) if has_ended else None
+        comparison = Comparison(project, snapshot, code.named, code.edits, late_edits)
+        files = {file: versions for file, versions in code.earlier.items() if file not in comparison.written}
+        for file, checksums in comparison.files.items():
+            files[file] = _with_versions(files.get(file, []), checksums)
+        warnings, notes = comparison.warnings(), comparison.notes()
+        dirty = _is_dirty(snapshot, files, has_used_edits=comparison.has_used_edits)
+        before, code = code, replace(code, files=files, dirty=dirty, messages=[*warnings, *notes])
+        if has_ended:
+            note_outputs(project, comparison.written)
+            code = replace(code, began=0, named=[], earlier={}, edits={})
+        if code.messages != before.messages:
+            remove_warnings(run_dir, before.messages)
+            _report(run_dir, warnings, notes, known=before.messages)
+        if code != before:
             code.write(run_dir)
     return code
 
 
-def confirm_copies(run_dir: Path, certain: Collection[str]) -> list[str]:
-    """After a script, record the originals whose copies no Python has read, except `certain`; return warnings."""
-    code, reads = update_run_code(run_dir), read_names(run_dir / CODE_READS_LOG)
-    if code is None:
-        return []
-    unread = (code.replaced.keys() & code.files.keys()) - {*reads, *certain}
-    if STARTED in reads:  # such a module was not needed
-        unread = {file for file in unread if not file.endswith(".py")}
-    if unread:
-        corrected = {file: _with_version(code.files[file][:-1], code.replaced[file]) for file in unread}
-        replace(code, files=code.files | corrected, dirty=bool(code.commit), replaced={}).write(run_dir)
-    return _describe_uncopied(unread)
+def _unobserved_code(names: Collection[str], earlier: dict[str, list[str]], identifier: str) -> RunCode:
+    """Return the code of an attempt without a snapshot: the files behind its names, as they are now."""
+    root, files = Path.cwd(), dict(earlier)
+    scanner = CodeScanner(root)
+    scanner.scan(names)
+    checksums = {file: file_checksum(root / file) for file in earlier if (root / file).exists()}
+    for path, content in scanner.contents.items():
+        checksums[os.path.relpath(path, root)] = code_checksum(path.name, content)
+    for file, checksum in checksums.items():
+        files[file] = _with_versions(files.get(file, []), [checksum])
+    commit, dirty, untracked = git_state(root, list(scanner.contents))
+    warning = "the copy of the submitted code is gone, so this run uses the files as they are, changed or not"
+    messages = [warning] if identifier and files else []
+    return RunCode(str(root), files, commit, dirty or bool(untracked), identifier, messages=messages)
 
 
-def _is_foreign(file: str, root: Path, run_dir: Path) -> bool:
-    """Return whether a loaded file is a library's, or was generated into a cache or the run's folder."""
-    is_hidden = any(part.startswith(".") and part != ".." for part in Path(file).parts)
-    return is_hidden or is_installed(root / file) or run_dir in (root / file).parents
+def _open_project(run_dir: Path, identifier: str) -> SubmittedProject:
+    return SubmittedProject(str(CodeStore(run_dir.parent).snapshot_file(identifier)), str(run_dir / CODE_READS_LOG))
 
 
-def _with_version(versions: list[str], checksum: str) -> list[str]:
-    return versions if versions[-1:] == [checksum] else [*versions, checksum]
+def _begin_of(project: SubmittedProject) -> int:
+    """Return the time at which an attempt began; -1 if a job of version 0.3 has started it."""
+    return next((int(entry["time"]) for entry in project.journal.events("begin")), -1)
 
 
-def _describe_uncopied(files: Iterable[str]) -> list[str]:
-    named = list_files(files)
-    return [f"the code of {named} has changed since submit, and this run uses it, not a copy"] if named else []
+def _is_dirty(snapshot: Snapshot, files: Iterable[str], *, has_used_edits: bool) -> bool:
+    """Return whether a run's files are not those of the snapshot's commit."""
+    if not snapshot.commit:
+        return False
+    untracked, known = set(snapshot.untracked), snapshot.stamps or snapshot.copies or snapshot.checksums
+    is_new = any(file in untracked or not (file in known or file.startswith(os.pardir)) for file in files)
+    return snapshot.dirty or has_used_edits or is_new
+
+
+def _report(run_dir: Path, warnings: list[str], notes: list[str], known: Collection[str]) -> None:
+    save_warnings(run_dir, warnings, "run")
+    save_warnings(run_dir, notes, "notes")
+    for text in (*warnings, *notes):
+        if text not in known:
+            print_notice(f"warning: {text}" if text in warnings else text)
+
+
+def _with_versions(versions: list[str], checksums: Iterable[str]) -> list[str]:
+    versions = list(versions)
+    for checksum in checksums:
+        if versions[-1:] != [checksum]:
+            versions.append(checksum)
+    return versions

@@ -1,40 +1,47 @@
 """The user's code at one moment, and its copies in a sweep's folder.
 
 `sweep/code/` has a file `ID.json` for each snapshot, and `index.json`, which says which run uses which. A copy is
-`HASH/NAME`, so snapshots share their unchanged files. Nothing in it is ever changed, except the index.
+`HASH/NAME`, so snapshots share their unchanged files. Nothing in it is ever changed, except the index and the
+journal of the runs' outputs.
 """
 
 import json
 import os
-import subprocess
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final
 
-from structlearn.hpc.code_copy.overlay import OUTPUTS_FILE, existing_root, read_names
-from structlearn.hpc.code_copy.scan import CodeScanner, code_checksum, short_hash
+from structlearn.hpc.code_copy.overlay.files import existing_root, read_original, short_hash, stamp_of, stat_original
+from structlearn.hpc.code_copy.overlay.journal import Journal
+from structlearn.hpc.code_copy.overlay.project import OUTPUTS_FILE
 from structlearn.hpc.locks.atomic_write import open_atomically, write_atomically
 from structlearn.hpc.run_folder import SWEEP_DIR
 
 LATEST: Final = "latest"
 """In the index, in place of a run's id: the snapshot of the last submission."""
-_GIT_TIMEOUT_S: Final = 30.0
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The code behind some names. Files are named relative to `root`.
+    """A project at a submission. Files are named relative to `root`. Version 0.3 has stored nothing after `copies`.
 
     Attributes:
         root: the directory of the submission.
-        names: the files behind each name.
+        names: the files behind each name that the runs have.
         checksums: the checksum of each of these files.
         commit: the commit of the git repository around `root`; empty if there is none.
-        dirty: whether a tracked file differed from that commit, or one of these files was not tracked.
+        dirty: whether a tracked file differed from that commit.
         is_copied: False if the user has turned the copy off.
-        copies: each file's copy, relative to the store. It may have further files, for imports that are computed.
+        copies: each file's copy, relative to the store.
+        stamps: each known file's size, time in nanoseconds, and hash. That of data and secrets is empty.
+        imported: like `names`, without the modules that only a function imports.
+        untracked: the known files in the repository that it did not track.
+        modules: the modules and packages in each folder of code.
+        links: the target of each link to a folder.
+        include: `code.include`.
+        exclude: `code.exclude`.
     """
 
     root: str
@@ -44,15 +51,13 @@ class Snapshot:
     dirty: bool
     is_copied: bool = False
     copies: dict[str, str] = field(default_factory=dict)
-
-    @classmethod
-    def take(cls, scanner: CodeScanner, names: Iterable[str]) -> Self:
-        """Read the code as it is now, without copying it."""
-        found = scanner.scan(names)
-        relative = {file: os.path.relpath(file, scanner.root) for file in scanner.contents}
-        files = {name: [relative[file] for file in behind] for name, behind in found.items()}
-        checksums = {relative[file]: code_checksum(file.name, content) for file, content in scanner.contents.items()}
-        return cls(str(scanner.root), files, checksums, *git_state(scanner.root, list(scanner.contents)))
+    stamps: dict[str, list[Any]] = field(default_factory=dict)
+    imported: dict[str, list[str]] = field(default_factory=dict)
+    untracked: list[str] = field(default_factory=list)
+    modules: dict[str, list[str]] = field(default_factory=dict)
+    links: dict[str, str] = field(default_factory=dict)
+    include: list[str] = field(default_factory=list)
+    exclude: list[str] = field(default_factory=list)
 
     @property
     def directory(self) -> Path:
@@ -81,21 +86,22 @@ class CodeStore:
         except (OSError, ValueError, TypeError):
             return None
 
-    def save(self, snapshot: Snapshot, contents: dict[Path, bytes]) -> str:
+    def save(self, snapshot: Snapshot, contents: Mapping[str, bytes]) -> str:
         """Store a snapshot with copies of these files, and return its id."""
         self.path.mkdir(parents=True, exist_ok=True)
         copies = {}
-        for file, content in contents.items():
-            name = os.path.relpath(file, snapshot.root)
-            copies[name] = f"{short_hash(content)}/{file.name}"
+        for name, content in contents.items():
+            copies[name] = f"{short_hash(content)}/{os.path.basename(name)}"
             copy = self.path / copies[name]
-            if not copy.exists() or copy.read_bytes() != content:
-                copy.parent.mkdir(exist_ok=True)
-                with open_atomically(copy, durable=name in snapshot.checksums) as stream:
-                    with suppress(OSError):  # a private file stays private
-                        os.fchmod(stream.fileno(), file.stat().st_mode & 0o555)
-                    stream.write(content)
-        text = json.dumps(asdict(snapshot) | {"copies": copies}, indent=1, sort_keys=True) + "\n"
+            with suppress(OSError):
+                if read_original(copy) == content:
+                    continue
+            copy.parent.mkdir(exist_ok=True)
+            with open_atomically(copy, durable=name in snapshot.checksums) as stream:
+                with suppress(OSError):  # a private file stays private
+                    os.fchmod(stream.fileno(), Path(snapshot.root, name).stat().st_mode & 0o555)
+                stream.write(content)
+        text = json.dumps(vars(snapshot) | {"copies": copies}, sort_keys=True) + "\n"
         identifier = short_hash(text.encode())
         write_atomically(self.snapshot_file(identifier), text)
         return identifier
@@ -106,9 +112,15 @@ class CodeStore:
             return self.path / snapshot.copies[file]
         return None
 
-    def outputs(self) -> set[str]:
-        """Return the files that were taken for settings until a run wrote to them."""
-        return read_names(self.path / OUTPUTS_FILE)
+    def outputs(self, root: Path) -> set[str]:
+        """Return the files of a project whose last change a run has made."""
+        journal = Journal(str(self.path / OUTPUTS_FILE))
+        last = {entry["file"]: entry for entry in journal.events("write", "written", "name")}
+        return {
+            file
+            for file, entry in last.items()
+            if "stamp" not in entry or entry["stamp"] == stamp_of(stat_original(root / file))
+        }
 
     def index(self) -> dict[str, str]:
         """Return the id of each run's snapshot, in the order in which they were assigned."""
@@ -123,26 +135,3 @@ class CodeStore:
             assigned = dict.fromkeys(runs, identifier)
             index = {run: other for run, other in self.index().items() if run not in assigned} | assigned
             write_atomically(self.path / "index.json", json.dumps(index) + "\n")
-
-
-def git_state(root: Path, files: Collection[Path]) -> tuple[str, bool]:
-    """Return `Snapshot.commit` and `Snapshot.dirty`. If `root` is in no repository, that of a file counts."""
-    folders = dict.fromkeys([root, *root.parents, *(folder for file in files for folder in file.parents)])
-    repository = next((folder for folder in folders if os.path.exists(folder / ".git")), None)
-    if repository is None:
-        return "", False
-    inside = [str(file) for file in files if repository in file.parents]
-    try:
-        commit = _run_git(repository, "rev-parse", "HEAD")
-        changes = _run_git(repository, "status", "--porcelain", "--untracked-files=no")
-        if inside and not changes:
-            changes = _run_git(repository, "ls-files", "--others", "--", *inside)
-    except (OSError, subprocess.SubprocessError):  # no git here, no commit yet, or a disk that hangs
-        return "", False
-    return commit, bool(changes)
-
-
-def _run_git(repository: Path, *words: str) -> str:
-    line = ("git", "--no-optional-locks", "--literal-pathspecs", "-C", str(repository), *words)
-    done = subprocess.run(line, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_TIMEOUT_S, check=True)
-    return done.stdout.decode(errors="replace").strip()

@@ -113,7 +113,7 @@ def _expectation(problem: Any, *, takes_auto: bool) -> str:
 
 
 def _unknown_key_advice(owner: Any, leaf: str, known: list[str]) -> str:
-    if owner is Config and leaf in SWEEP_SECTIONS:
+    if owner is Config and leaf in {*SWEEP_SECTIONS, "code"}:
         return "; it belongs to a sweep, which structlearn submit takes"
     if getattr(owner, "chooses_lr", False) and leaf == "lr":
         return (

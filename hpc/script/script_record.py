@@ -127,7 +127,7 @@ class ScriptRecord:
             "monitor_mode": self._mode,
             "monitor_answer": self._answer,
         }
-        if code := update_run_code(run_dir):
+        if code := update_run_code(run_dir, has_ended=state != "running"):
             attributes |= code.record_attributes()
         groups = {name: _to_columns([], COLUMNS[name], []) for name in ("exchange", "profile")}
         groups["epochs"] = _to_columns(self.epochs, COLUMNS["epochs"], logged["epochs"])

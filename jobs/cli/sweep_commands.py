@@ -32,7 +32,7 @@ def submit(
     """Submit the missing runs of a sweep. Any key of the file can be given as --KEY.SUBKEY VALUE.
 
     Resubmitting a sweep starts only the missing runs; a finished run is trained again only with --outdated, which
-    keeps its old result in sweep/outdated. Runs use a copy of your code as it is now, of at most 2,000 files and 50 MB.
+    keeps its old result in sweep/outdated. Runs use a copy of your code as it is now, which --dry-run lists.
     """
     from structlearn.jobs.commands.submit import submit_sweep
     from structlearn.jobs.sweep.script_runs import has_command

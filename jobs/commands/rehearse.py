@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.code_copy.current_code import CurrentCode
 from structlearn.hpc.config.rehearsal_log import twin_marker
 from structlearn.hpc.run_folder import LOGS_DIR, OUTPUT_LOG, REHEARSAL_LOG
 from structlearn.hpc.runtime.console import format_bytes, format_count, print_line, print_notice
@@ -27,7 +28,7 @@ from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.expansion import expand_sweep, load_sweep_source
 from structlearn.jobs.sweep.run_states import RunStatus, count_states, find_job_log
 from structlearn.jobs.sweep.script_runs import has_command
-from structlearn.jobs.sweep.submitted_code import CurrentCode
+from structlearn.jobs.sweep.submitted_code import store_code
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.training_runs import SweepRun
 from structlearn.jobs.sweep.tuning.planning import keep_earlier_draws, make_cells, stand_in_runs
@@ -61,7 +62,8 @@ def rehearse_sweep(
         print_notice(
             f"that includes {format_count(len(winners), 'run')} of winners, at the cost of their middle trials"
         )
-    code = CurrentCode({name for kind in kinds for name in kind.short_run.code_names()}, Path.cwd(), copy=copy_code)
+    names, rules = {name for kind in kinds for name in kind.short_run.code_names()}, source.file.code
+    code = CurrentCode(names, Path.cwd(), copy=copy_code, include=rules.include, exclude=rules.exclude)
     if dry_run:
         print_line(json.dumps(report) if as_json else "\n".join(row["label"] for row in rows), sys.stdout)
         return 0
@@ -87,7 +89,7 @@ def _train(folder: SweepFolder, kinds: Sequence[Kind], cluster: ClusterName, cod
         try:
             with folder.locked():
                 folder.add_runs(runs)
-                code.give_to(folder, [run.id for run in runs])
+                store_code(code, folder, [run.id for run in runs])
                 for run in runs:
                     run.freeze()
                     (folder.run_dir(run.id) / REHEARSAL_LOG).touch()

@@ -32,7 +32,7 @@ def run_signal(path: Path | None, overrides: Sequence[str]) -> SignalReport:
         RunError: torch is missing, or the data cannot be read.
     """
     values = load_raw_values(path, overrides)
-    whole = resolve_config({key: value for key, value in values.items() if key not in SWEEP_SECTIONS})
+    whole = resolve_config({key: value for key, value in values.items() if key not in {*SWEEP_SECTIONS, "code"}})
     if whole.task is not None:
         raise ConfigError("task: signal needs a model from one tensor to logits, without a custom task; leave it out")
     if "sweep" in values:

@@ -42,6 +42,7 @@ from structlearn.jobs.sweep.search.drawing import advance_search, runs_needing_w
 from structlearn.jobs.sweep.search.planning import new_search, plan_search
 from structlearn.jobs.sweep.search.state import SearchState, end_search
 from structlearn.jobs.sweep.search.tpe import check_optuna_installed
+from structlearn.jobs.sweep.submitted_code import list_copy
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
 from structlearn.jobs.sweep.tuning.cell import Cell
 from structlearn.jobs.sweep.tuning.planning import (
@@ -91,16 +92,19 @@ def submit_sweep(
     launches = _describe_launches(expanded.runs, cluster)
     continues_search = search is not None and folder.search_file.exists()  # its sample of runs may never be trained
     check_custom_code(expanded.runs, only_new=not outdated, may_refuse=not continues_search)
-    names = {name for run in expanded.runs for name in run.code_names()}.union(names_in_values(source.sections))
-    code = CodeReview(folder, expanded.kind, names, copy=copy_code, retrain=outdated)
+    names = {name for run in expanded.runs for name in run.code_names()}.union(
+        names_in_values(source.sections.get("sweep"))
+    )
+    code = CodeReview(folder, expanded.kind, names, source.file.code, copy=copy_code, retrain=outdated)
     if dry_run:
         expanded = _draw_first_settings(search) if search else expanded
         study, expanded = _add_winners(source, expanded, cells, code)
         _, missing, states = _plan_submission(folder, expanded, search, code)
         # Also for --json: it finds what the cluster refuses.
         preview = [*preview_lines(folder, expanded, missing, cluster), *(launches if missing else ())]
-        print_summary(submission_summary(expanded, missing, states, cluster, search, cells), as_json=as_json)
-        for text in () if as_json else preview:
+        summary = submission_summary(expanded, missing, states, cluster, search, cells)
+        print_summary(summary | {"copied_files": sorted(code.current.contents)}, as_json=as_json)
+        for text in () if as_json else (*preview, *list_copy(code.current)):
             print_line(text, sys.stdout)
         return 0
     with folder.locked():

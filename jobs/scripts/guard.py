@@ -67,6 +67,9 @@ class Guard:
         run_dir: the run's folder.
         signal_s: seconds from the beginning of a stop until no process may be left.
         stop: this process's stop signals.
+
+    Attributes:
+        watch: is called with the child's process id while that runs.
     """
 
     def __init__(self, run_dir: Path, signal_s: float, stop: StopRequest) -> None:
@@ -74,6 +77,7 @@ class Guard:
         self._stopped_at = self._terminate_at = math.inf
         self._signalled: set[int] = set()
         self._tail = b""
+        self.watch: Callable[[int], None] = lambda _: None
         adopt_orphans()
 
     def run_launcher(self, words: Sequence[str], env: Mapping[str, str]) -> int:
@@ -132,6 +136,7 @@ class Guard:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 return child.wait(POLL_S)
             _reap_orphans(child.pid)
+            self.watch(child.pid)
             if self._is_stopping() and time.monotonic() >= self._terminate_at:
                 send_sigterm()
             if os.getppid() != self._parent or time.monotonic() > self._stopped_at + kill_at * self._signal_s:
@@ -215,7 +220,9 @@ def main(arguments: Sequence[str]) -> int:
             env = lone_environment(os.environ)
         defaults = {"PYTHONUNBUFFERED": "1"}  # or a killed script's last lines would be lost
         places = {"PWD": launch.working_dir, "PATH": search_path(env)}
-        launch, env = ScriptCode(run_dir, launch).apply(defaults | env | places | launch.variables)
+        code = ScriptCode(run_dir, launch)
+        launch, env = code.apply(defaults | env | places | launch.variables)
+        guard.watch = code.note_pythons
         return guard.run_script(launch, rank, env)
 
 

@@ -2,24 +2,33 @@
 
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from importlib import metadata
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.code_copy.names import SETTINGS_SUFFIXES, names_in_words
-from structlearn.hpc.code_copy.overlay import canonical_path, overlay_variables
-from structlearn.hpc.code_copy.run_code import begin_run_code, confirm_copies, find_edits, submitted_snapshot
+from structlearn.hpc.code_copy.names import PROJECT, names_in_words
+from structlearn.hpc.code_copy.overlay import (
+    Journal,
+    canonical_path,
+    describe_program,
+    is_python_name,
+    overlay_variables,
+    possible_paths,
+    process_name,
+)
+from structlearn.hpc.code_copy.run_code import begin_run_code, submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CODE_READS_LOG, read_status
-from structlearn.hpc.run_warnings import clear_warnings, save_warnings
-from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.run_warnings import clear_warnings
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.program_check import find_module, find_script
 
 _POSIX_SHELLS: Final = frozenset({"sh", "bash", "dash", "ksh", "zsh"})
+_SHELL_SUFFIXES: Final = (".sh", ".bash", ".zsh", ".slurm", ".sbatch", ".mk")
 _MAX_ARGUMENT_BYTES: Final = 100_000
 """Linux allows 128 KiB."""
 _WEIGHTS_SUFFIXES: Final = frozenset({".pt", ".pth", ".ckpt", ".safetensors"})
@@ -28,7 +37,7 @@ _WEIGHTS_SUFFIXES: Final = frozenset({".pt", ".pth", ".ckpt", ".safetensors"})
 def script_names(launch: ScriptLaunch, run_id: str) -> tuple[str, ...]:
     """Return the names of a command's code and settings. What is in the run's own folder is an output."""
     assignments = [f"{name}={value}" for name, value in launch.variables.items()]
-    names = {find_script(launch.words), *names_in_words([*assignments, *launch.words])}
+    names = {find_script(launch.words), PROJECT, *names_in_words([*assignments, *launch.words])}
     if module := find_module(launch.words):
         names.add(f"{module}.__main__:")
     elif not find_script(launch.words) and launch.words[0] in _console_scripts():
@@ -49,38 +58,52 @@ class ScriptCode:
         self._run_dir, self._launch, self._store = run_dir, launch, CodeStore(run_dir.parent)
         self._identifier = submitted_snapshot(run_dir)
         self._snapshot = self._store.load(self._identifier)
-        self._inlined, self._words = self._inline_shell_script() or ("", launch.words)
-
-    def apply(self, env: Mapping[str, str]) -> tuple[ScriptLaunch, dict[str, str]]:
-        """Return the launch and the environment with which the script uses the copies."""
-        variables = {}
-        if self._snapshot and self._snapshot.checksums:
-            reads = self._run_dir.absolute() / CODE_READS_LOG
-            variables = overlay_variables(env, str(self._store.snapshot_file(self._identifier)), str(reads))
-        return replace(self._launch, words=self._words), {**env, **variables}
+        self._journal = Journal(str(run_dir.absolute() / CODE_READS_LOG))
+        self._has_other_program = False
 
     def begin(self) -> None:
-        """Note the code before the script starts, and warn of edits that no copy can hide."""
-        names = script_names(self._launch, self._run_dir.name)
-        files = self._snapshot.checksums_of(names) if self._snapshot else {}
-        has_python = "python" in self._launch.words[0] or any(file.endswith(".py") for file in files)
-
-        def reads_copy(file: str) -> bool:
-            if file.endswith(SETTINGS_SUFFIXES):  # the program may be an installed one in Python
-                return has_python or not find_script(self._launch.words)
-            return file == self._inlined or not file.endswith((".sh", ".bash", ".R", ".jl", ".js"))
-
+        """Note the code before the script starts."""
         clear_warnings(self._run_dir, "attempt")
-        self._warn(begin_run_code(self._run_dir, names, resumes=self._has_checkpoint(), reads_copy=reads_copy))
+        begin_run_code(self._run_dir, script_names(self._launch, self._run_dir.name), resumes=self._has_checkpoint())
 
-    def confirm(self) -> None:
-        """Once the script has a result, correct the code by what Python has really read."""
-        self._warn(confirm_copies(self._run_dir, certain=[self._inlined]))
+    def apply(self, env: Mapping[str, str]) -> tuple[ScriptLaunch, dict[str, str]]:
+        """Return the launch and the environment with which the script uses the copies, and note its start."""
+        if self._snapshot is None:
+            return self._launch, dict(env)
+        snapshot_file = str(self._store.snapshot_file(self._identifier))
+        env = {**env, **overlay_variables(env, snapshot_file, self._journal.path)}
+        inlined, words = self._inline_shell_script() or ("", self._launch.words)
+        if inlined:
+            self._journal.add("inline", file=inlined)
+        assignments = [f"{name}={value}" for name, value in self._launch.variables.items()]
+        text = "\n".join([*assignments, *self._shell_texts(inlined)])
+        if fields := describe_program(self._launch.words, env, text):
+            self._journal.add_timed("program", **fields)
+            self._has_other_program = True
+        return replace(self._launch, words=words), env
 
-    def _warn(self, warnings: list[str]) -> None:
-        save_warnings(self._run_dir, warnings, "attempt")
-        for warning in warnings:
-            print_notice(f"warning: {warning}")
+    def note_pythons(self, pid: int) -> None:
+        """Note the Pythons that a shell has started below a process. One that has lost the overlay leaves no trace."""
+        if not self._has_other_program:
+            return
+        with suppress(OSError):  # it has ended, or this is not Linux
+            if is_python_name(Path(f"/proc/{pid}/exe").readlink().name):
+                words = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").replace("\0", " ")
+                self._journal.add("python", python=process_name(pid), words=possible_paths(words))
+                return
+            for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+                self.note_pythons(int(child))
+
+    def _shell_texts(self, inlined: str) -> Iterator[str]:
+        """Yield the scripts other than Python's that the command runs or names."""
+        assert self._snapshot is not None
+        for name in self._snapshot.checksums_of(script_names(self._launch, self._run_dir.name)):
+            if name == inlined or name.endswith(_SHELL_SUFFIXES) or not Path(name).suffix:
+                with suppress(OSError):
+                    content = (
+                        self._store.copy_of(self._snapshot, name) or self._snapshot.directory / name
+                    ).read_bytes()
+                    yield "" if b"\0" in content else content.decode(errors="replace")
 
     def _has_checkpoint(self) -> bool:
         """Return whether the script has something to resume from, as far as its folder shows."""
@@ -89,7 +112,10 @@ class ScriptCode:
         return any(file.suffix in _WEIGHTS_SUFFIXES for file in self._run_dir.rglob("*"))
 
     def _inline_shell_script(self) -> tuple[str, list[str]] | None:
-        """If the command is a shell script that was edited, return its name, and words that run its submitted text."""
+        """If the command is a shell script, return its name, and words that run its submitted text.
+
+        That is needed even if it has not changed yet, because a shell reads its script as it goes.
+        """
         snapshot, words, script = self._snapshot, self._launch.words, find_script(self._launch.words)
         if snapshot is None or script.endswith(".py"):
             return None
@@ -103,8 +129,7 @@ class ScriptCode:
         shell = words[:position]
         if not shell and text.startswith("#!"):
             shell = shlex.split(text[2:].partition("\n")[0])
-        is_shell = any(Path(word).name in _POSIX_SHELLS for word in shell)
-        if not is_shell or not find_edits(self._store, snapshot, {name: snapshot.checksums[name]}):
+        if not any(Path(word).name in _POSIX_SHELLS for word in shell):
             return None
         # After -c, only $0 has the script's path, by which it may find its folder.
         text = re.sub(r"(\$\{?)BASH_SOURCE(\[0\]|\b(?!\[))", r"\g<1>0", text)

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from structlearn.hpc.code_copy.run_code import RunCode
+from structlearn.hpc.code_copy.run_code import update_run_code
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, Heartbeat
 from structlearn.hpc.locks.fence import write_fence
@@ -84,8 +84,7 @@ class Supervisor:
         if self._rung >= self._launch.epochs > 0:
             self._rung = 0
         self._has_listened = bool(read_status(run_dir).get("resumes"))
-        self._code = ScriptCode(run_dir, self._launch)
-        self._code.begin()
+        ScriptCode(run_dir, self._launch).begin()
         clear_exits(run_dir)
         self._variables = begin_attempt(run_dir, self._rung)
         self._log = ScriptLog(run_dir)
@@ -239,8 +238,6 @@ class Supervisor:
         self._entries = self._record.status_entries()
         if self._under_halving and (outcome is PAUSED or outcome.state == "done"):
             outcome = self._lacking_metric() or outcome
-        if outcome is PAUSED or outcome.state == "done":
-            self._code.confirm()
         self._unread = False
         self._write_record(outcome.state, outcome.ended_by)
         ending: dict[str, Any] = {"ended_by": outcome.ended_by} if outcome.ended_by else dict(outcome.failure)
@@ -265,7 +262,7 @@ class Supervisor:
 
     def _write_status(self, state: str, **more: Any) -> None:
         known = {"heartbeat": time.time(), "epoch": 0, "resumes": self._has_listened or self._log.listening}
-        if code := RunCode.read(self._run_dir):
+        if code := update_run_code(self._run_dir):
             more["code_checksum"] = code.checksum
         self._heartbeat.write_status(state, **known | self._entries | more)
 

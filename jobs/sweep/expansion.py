@@ -18,6 +18,7 @@ from structlearn.hpc.config.loading import load_raw_values, validate_section
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.code_section import CODE_SECTION, Code, script_has_code_key
 from structlearn.jobs.sweep.combinations import Combination, list_combinations
 from structlearn.jobs.sweep.defaults import load_defaults_version
 from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
@@ -48,10 +49,11 @@ class AllExcludedError(ConfigError):
 
 @section
 class SweepFile:
-    """The two sections that a sweep file has beside a run's configuration."""
+    """The sections that a sweep file has beside a run's configuration."""
 
     sweep: Sweep = Field(default_factory=Sweep)
     resources: Resources = Field(default_factory=Resources)
+    code: Code = Field(default_factory=Code)
 
 
 class SweepSource(NamedTuple):
@@ -61,8 +63,8 @@ class SweepSource(NamedTuple):
         kind: what its runs are: trainings or scripts.
         folder: its `run_dir`.
         values: the keys of a run, as typed.
-        sections: `sweep` and `resources`, as typed.
-        file: these two sections, validated.
+        sections: `sweep`, `resources` and `code`, as typed.
+        file: these sections, validated.
         draws: the settings from `sweep.random`.
         searches: the variants' own searches, by their names.
     """
@@ -134,8 +136,9 @@ def parse_sweep(
     kind: RunKind[Any], folder: Path | None, typed: Mapping[str, Any], draws: Sequence[dict[str, Any]] | None = None
 ) -> SweepSource:
     """Check what `kind.load_values` has returned. `draws` replace the random settings. Raises ConfigError."""
-    sections = {key: typed[key] for key in SWEEP_SECTIONS if key in typed}
-    common = {key: value for key, value in typed.items() if key not in SWEEP_SECTIONS}
+    own_keys = SWEEP_SECTIONS if script_has_code_key(typed) else (*SWEEP_SECTIONS, CODE_SECTION)
+    sections = {key: typed[key] for key in own_keys if key in typed}
+    common = {key: value for key, value in typed.items() if key not in own_keys}
     file = _validate_sections(sections)
     if folder is None:
         raise ConfigError("run_dir: missing; give the folder for the sweep's runs, such as runs/rates")

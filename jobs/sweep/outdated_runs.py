@@ -1,6 +1,7 @@
 """The runs whose own code has changed: what ``submit`` and ``status`` say of them, and what ``--outdated`` does."""
 
 import json
+import os
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -10,15 +11,17 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.arguments.code_versions import list_files, mixed_files
+from structlearn.hpc.code_copy.checksums import file_checksum
+from structlearn.hpc.code_copy.current_code import CurrentCode
 from structlearn.hpc.code_copy.run_code import RunCode
-from structlearn.hpc.code_copy.scan import file_checksum
 from structlearn.hpc.code_copy.snapshot import LATEST, CodeStore
 from structlearn.hpc.run_folder import VARIANT_FILE
 from structlearn.hpc.run_warnings import save_warnings
 from structlearn.hpc.runtime.console import format_count, print_notice
+from structlearn.jobs.sweep.code_section import Code
 from structlearn.jobs.sweep.run_kind import Run, RunKind
 from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.submitted_code import CurrentCode, takes_current_code
+from structlearn.jobs.sweep.submitted_code import describe_copy, store_code, takes_current_code
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 OUTDATED_DIR: Final = "outdated"
@@ -34,10 +37,12 @@ class CodeReview:
         folder: the sweep's folder.
         kind: the kind of the runs.
         names: the names of the code that the sweep's file may need, also for runs that jobs create later.
+        rules: the file's section `code`.
         copy: whether to copy the code.
         retrain: whether outdated runs start over.
 
     Attributes:
+        current: the code as it is now.
         restarted: the ids of the runs that start over.
 
     Raises:
@@ -45,11 +50,12 @@ class CodeReview:
     """
 
     def __init__(
-        self, folder: SweepFolder, kind: RunKind[Any], names: Iterable[str], *, copy: bool, retrain: bool
+        self, folder: SweepFolder, kind: RunKind[Any], names: Iterable[str], rules: Code, *, copy: bool, retrain: bool
     ) -> None:
         self._folder, self._kind, self._retrain = folder, kind, retrain
-        self._code, self._store = CurrentCode(names, Path.cwd(), copy=copy), CodeStore(folder.path)
-        self._outputs = self._store.outputs()
+        self.current = CurrentCode(names, Path.cwd(), copy=copy, include=rules.include, exclude=rules.exclude)
+        self._store = CodeStore(folder.path)
+        self._outputs = self._store.outputs(Path.cwd())
         self._checksum, self._load = cache(self._present_checksum), cache(self._store.load)
         self._released: dict[tuple[str, ...], set[str]] = {}
         self._unrecorded: dict[str, set[str]] = {}
@@ -70,6 +76,8 @@ class CodeReview:
         for run, state in zip(runs, states, strict=True):
             if state.code_checksum in edits:
                 changed = edits[state.code_checksum]
+                if _has_job(state) and run.id in index:  # it has yet to load the rest
+                    changed = changed | self._changed_since_submit(run, index[run.id])
             elif run.id in index:
                 changed = self._changed_since_submit(run, index[run.id])
             else:
@@ -94,7 +102,9 @@ class CodeReview:
 
     def apply(self) -> None:
         """Store the code for the runs that get it, and set results aside. The caller must hold the sweep's lock."""
-        self._code.give_to(self._folder, [*self._receivers, *self.restarted])
+        store_code(self.current, self._folder, [*self._receivers, *self.restarted])
+        if self.current.contents and (len(self._receivers) > 1 or self.restarted):
+            print_notice(f"copied {describe_copy(self.current)}")
         if len(self._receivers) > 1:  # these records have no checksum by which a report could tell them from new ones
             for run, files in self._unrecorded.items():
                 warning = f"the code of {list_files(files)} has changed since this run began"
@@ -147,15 +157,15 @@ class CodeReview:
 
     def _present_checksum(self, root: str, file: str) -> str:
         """Return a file's checksum. The project may have been moved, or be submitted from another directory."""
-        known = self._code.snapshot.checksums.get(file)
-        return known or file_checksum(Path(file) if Path(file).exists() else Path(root, file))
+        known = self.current.snapshot.checksums.get(file)
+        return known or file_checksum(Path(file) if Path(file).exists() else Path(os.path.normpath(Path(root, file))))
 
     def _changed_files(self, root: str, files: Mapping[str, Sequence[str]]) -> set[str]:
         return {file for file in files.keys() - self._outputs if set(files[file]) != {self._checksum(root, file)}}
 
     def _changed_since_submit(self, run: Run, identifier: str) -> set[str]:
         snapshot = self._load(identifier)
-        if snapshot is None or snapshot.checksums == self._code.snapshot.checksums:
+        if snapshot is None or snapshot.checksums == self.current.snapshot.checksums:
             return set()
         submitted = snapshot.checksums_of(run.code_names())
         return self._changed_files(snapshot.root, {file: [checksum] for file, checksum in submitted.items()})

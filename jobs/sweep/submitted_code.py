@@ -4,56 +4,56 @@
 it holds while the run is queued, requeued, restarted by its job, or paused at a rung.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from structlearn.arguments.code_versions import list_files
+from structlearn.hpc.code_copy.current_code import CurrentCode
 from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.code_copy.overlay import overlaid
-from structlearn.hpc.code_copy.scan import MAX_BYTES, MAX_FILES, CodeScanner
-from structlearn.hpc.code_copy.snapshot import LATEST, CodeStore, Snapshot
+from structlearn.hpc.code_copy.project_files import top_entry
+from structlearn.hpc.code_copy.snapshot import LATEST, CodeStore
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.run_folder import RECORD_LOST
-from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.console import format_bytes, format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.scripts.script_code import script_names
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
+_MAX_SHOWN_FILES: Final = 100
 
-class CurrentCode:
-    """The code behind some names as it is now, in memory. Raises ConfigError if it is too large to copy."""
 
-    def __init__(self, names: Iterable[str], root: Path, *, copy: bool) -> None:
-        scanner = CodeScanner(root)
-        self.snapshot = replace(Snapshot.take(scanner, names), is_copied=copy)
-        if copy and scanner.excess:
-            raise ConfigError(
-                f"{scanner.excess}: with this file, the runs' code has more than the {MAX_FILES:,} files or "
-                f"{MAX_BYTES // 10**6} MB that submit copies; install large packages with pip, keep data out of "
-                f"modules, or submit with --no-code-copy"
-            )
-        if copy and not scanner.read_further_code():
-            print_notice(
-                f"{root} is too large to copy every module that the code might load by a computed name; a run reads "
-                f"the others as they are at that time, and records their checksums"
-            )
-        if not copy and scanner.has_further_settings:
-            print_notice(
-                "--no-code-copy: the code may load YAML files that the sweep does not name; runs do not notice if "
-                "these are edited"
-            )
-        # A compiled program only gets a checksum: nothing would read its copy.
-        self._contents = {file: content for file, content in scanner.contents.items() if copy and b"\0" not in content}
+def store_code(code: CurrentCode, folder: SweepFolder, runs: Iterable[str]) -> None:
+    """Store the code, and let runs use it from their next start on. The caller must hold the sweep's lock."""
+    store = CodeStore(folder.path)
+    store.assign(store.save(code.snapshot, code.contents), runs)
 
-    def give_to(self, folder: SweepFolder, runs: Iterable[str]) -> None:
-        """Store the code, and let runs use it from their next start on. The caller must hold the sweep's lock."""
-        store = CodeStore(folder.path)
-        store.assign(store.save(self.snapshot, self._contents), runs)
+
+def describe_copy(code: CurrentCode) -> str:
+    """Return how much a submission copies, and from where; empty if it copies nothing."""
+    if not code.contents:
+        return ""
+    size = format_bytes(sum(map(len, code.contents.values())))
+    return f"{format_count(len(code.contents), 'file')}, {size}: {code.source}"
+
+
+def list_copy(code: CurrentCode) -> Iterator[str]:
+    """Yield the lines of a dry run on the copy. Of many files, only their folders are shown."""
+    if not code.contents:
+        return
+    yield f"\n--- to be copied: {describe_copy(code)}"
+    if len(code.contents) <= _MAX_SHOWN_FILES:
+        yield from (f"  {name}" for name in sorted(code.contents))
+        return
+    for entry, count in sorted(Counter(map(top_entry, code.contents)).items()):
+        yield f"  {entry}" if entry in code.contents else f"  {entry}/ ({format_count(count, 'file')})"
+    yield "with --json, `copied_files` lists them all"
 
 
 def takes_current_code(state: RunStatus) -> bool:
@@ -74,12 +74,20 @@ def renew_code(folder: SweepFolder, states: Sequence[RunStatus]) -> None:
         before = store.load(identifier)
         if before is None:
             names = {name for run in runs for name in _stored_names(folder.run_dir(run))}
-            code = CurrentCode(names, Path.cwd(), copy=True)
+            code = CurrentCode(names, Path.cwd(), copy=True, may_refuse=False)
         else:
-            code = CurrentCode(before.names, before.directory, copy=before.is_copied)
-            changed.update(file for file, _ in before.checksums.items() - code.snapshot.checksums.items())
-        code.give_to(folder, runs)
-    if changed := changed - store.outputs():
+            code = CurrentCode(
+                before.names,
+                before.directory,
+                copy=before.is_copied,
+                include=before.include,
+                exclude=before.exclude,
+                may_refuse=False,
+            )
+            edited = {file for file, _ in before.checksums.items() - code.snapshot.checksums.items()}
+            changed |= edited - store.outputs(before.directory)
+        store_code(code, folder, runs)
+    if changed:
         print_notice(
             f"the code of {list_files(changed)} has changed since submit; the retried runs get it as it is now"
         )

@@ -2,6 +2,7 @@
 
 - Old names: the tables in ``old_names``, which ``_structlearn_aliases`` and ``old_methods`` apply.
 - Old behavior that begun trainings keep: ``auto``, ``data``, ``earlier_layers`` and ``unguarded_strength``.
+- Old leniency and protection: ``outside_calls`` and ``settings_in_code``.
 - Old configurations: ``identity_keys``, ``shadowed_options``, ``unnumbered_runs`` and ``unnumbered_sweeps``. Changed
   defaults are in ``hpc.config.default_sets``.
 - Upgrades of stored state: ``auto_features``, ``method_states``, ``trainer_state``, ``run_states`` and

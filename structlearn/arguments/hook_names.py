@@ -1,14 +1,14 @@
 """The check that a user's class has no hook which would never be called. All kinds of custom code share it."""
 
 import inspect
-import re
-import sys
+import logging
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
 from difflib import get_close_matches
-from pathlib import Path
-from types import MappingProxyType
-from typing import Any, Final
+from functools import cache
+from types import CodeType, FunctionType, MappingProxyType
+from typing import Any, Final, cast
+
+from structlearn._compat.outside_calls import is_used_outside
 
 _HOOK_PREFIXES: Final = ("on_", "before_", "after_", "pre_step", "post_step")
 _MIN_SIMILARITY: Final = 0.8
@@ -19,13 +19,13 @@ def uncalled_hook_problem(
 ) -> str:
     """Return a message if a class has a method that looks like a hook and that nothing calls; else an empty text.
 
-    A method that the user's own code mentions is a helper, whatever its name.
+    A method is a helper, whatever its name, if the class's own code uses it, or lists it in ``not_hooks``.
 
     Args:
         cls: The user's class.
         hooks: The methods that are called.
         advice: Further names that are mistakes, each with what to do.
-        is_new_kind: False if released programs may have such a class. It then passes if its source is unknown.
+        is_new_kind: False if released programs may have such a class. If its source is unknown, it only gets a warning.
     """
     ours = [base for base in cls.__mro__ if base.__module__.partition(".")[0] in {"structlearn", "torch", "builtins"}]
     theirs = [base for base in cls.__mro__ if base not in ours]
@@ -34,12 +34,16 @@ def uncalled_hook_problem(
         if is_known or name.startswith("__") or not inspect.isfunction(value):
             continue
         close = get_close_matches(name, hooks, 1, _MIN_SIMILARITY)
-        if not (close or name in advice or name.startswith(_HOOK_PREFIXES)) or _is_mentioned(name, theirs):
+        if not (close or name in advice or name.startswith(_HOOK_PREFIXES)) or _is_helper(name, theirs):
             continue
-        if not is_new_kind and not Path(inspect.unwrap(value).__code__.co_filename).is_file():
-            continue  # another cell of a notebook may call it
         remedy = advice.get(name) or (f"did you mean {close[0]}?" if close else "rename or remove it")
-        return f"{cls.__name__} has {name}, which is never called; {remedy} (the hooks are {', '.join(hooks)})"
+        problem = (
+            f"{cls.__name__} has {name}, which is never called; {remedy} (the hooks are {', '.join(hooks)}). "
+            f'If your own code calls it, give the class not_hooks = ["{name}"]'
+        )
+        if not is_used_outside(value, theirs, if_unknown=not is_new_kind):
+            return problem
+        _warn_once(problem.replace("is never called", "structlearn never calls", 1))
     return ""
 
 
@@ -63,20 +67,30 @@ def _accepts(method: Any, arguments: tuple[str, ...]) -> bool:
     return True
 
 
-def _is_mentioned(name: str, classes: list[type]) -> bool:
-    methods = [inspect.unwrap(value) for cls in classes for value in vars(cls).values() if inspect.isfunction(value)]
-    if any(name in method.__code__.co_names for method in methods if inspect.isfunction(method)):
-        return True
-    use = re.compile(rf"""\.{name}\b|getattr\(.*["']{name}["']""")
-    return any(use.search(source) for source in _sources_around(classes))
+def _is_helper(name: str, classes: list[type]) -> bool:
+    for cls in classes:
+        declared = vars(cls).get("not_hooks", ())
+        if name in ([declared] if isinstance(declared, str) else declared):
+            return True
+        for value in vars(cls).values():
+            method = value.fget if isinstance(value, property) else value
+            if isinstance(method, FunctionType | classmethod | staticmethod):
+                function = inspect.unwrap(cast("Any", method))
+                if inspect.isfunction(function) and name in _used_names(function.__code__):
+                    return True
+    return False
 
 
-def _sources_around(classes: list[type]) -> Iterator[str]:
-    """Yield the sources of the classes' modules, of the script, and of the files beside them that name a class."""
-    modules = [sys.modules.get(name) for name in (*(cls.__module__ for cls in classes), "__main__")]
-    files = {Path(file) for module in modules if (file := getattr(module, "__file__", None))}
-    for file in files.union(*(file.parent.glob("*.py") for file in files)):
-        with suppress(OSError):
-            source = file.read_text(encoding="utf-8", errors="replace")
-            if file in files or any(cls.__name__ in source for cls in classes):
-                yield source
+def _used_names(code: CodeType) -> Iterator[str]:
+    """Yield the attributes that compiled code uses, and its strings, which ``getattr`` may be given."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _used_names(constant)
+        elif isinstance(constant, str):
+            yield constant
+
+
+@cache
+def _warn_once(text: str) -> None:
+    logging.getLogger("structlearn").warning(text)

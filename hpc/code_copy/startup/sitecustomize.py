@@ -8,7 +8,8 @@ from importlib import import_module, util
 def _start() -> None:
     here = os.path.dirname(__file__)
     sys.path[:] = [folder for folder in sys.path if not folder.endswith(os.path.join("code_copy", "startup"))]
-    spec = util.spec_from_file_location("_structlearn_overlay", os.path.join(os.path.dirname(here), "overlay.py"))
+    package = os.path.join(os.path.dirname(here), "overlay", "__init__.py")
+    spec = util.spec_from_file_location("_structlearn_overlay", package)
     assert spec is not None
     assert spec.loader is not None
     overlay = util.module_from_spec(spec)

@@ -11,8 +11,9 @@ import pytest
 from structlearn import analysis
 from structlearn.analysis.grouping import group_runs
 from structlearn.analysis.what_ran import describe_irregular_runs
-from structlearn.hpc.code_copy import scan
+from structlearn.hpc.code_copy import project_files
 from structlearn.hpc.code_copy.activation import CURRENT_CODE_VARIABLE, using_trained_code
+from structlearn.hpc.code_copy.checksums import file_checksum
 from structlearn.hpc.code_copy.run_code import RunCode
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import validate_config
@@ -115,7 +116,7 @@ def test_without_a_copy_a_run_warns_and_records_what_it_has_used(while_queued):
     assert losses() == [2]
     assert any("own_level.py" in warning for warning in states()[0].warnings)
     files = json.loads(analysis.load("runs").runs["code_files"][0])
-    assert files["own_level.py"] == [scan.file_checksum(Path("own_level.py"))]
+    assert files["own_level.py"] == [file_checksum(Path("own_level.py"))]
     assert not list(Path("runs").rglob("*.py"))
 
 
@@ -256,7 +257,7 @@ def test_without_a_copy_submit_says_that_unnamed_settings_are_not_watched(argume
 
 
 def test_too_much_code_is_refused_before_anything_is_written(monkeypatch):
-    monkeypatch.setattr(scan, "MAX_FILES", 1)
+    monkeypatch.setattr(project_files, "MAX_FILES", 1)
     with pytest.raises(ConfigError, match="--no-code-copy"):
         submit(TRAINING)
     assert not Path("runs").exists()
@@ -276,7 +277,7 @@ def test_a_shell_script_runs_as_submitted_and_warns_of_what_it_reads_itself(whil
     (state,) = states()
     assert ["base.yaml" in warning for warning in state.warnings] == [True]
     files = RunCode.read(Path("runs", state.id)).files
-    assert [file for file in files if files[file] == [scan.file_checksum(Path(file))]] == ["base.yaml"]
+    assert [file for file in files if files[file] == [file_checksum(Path(file))]] == ["base.yaml"]
 
 
 def test_a_module_is_found_in_folders_that_are_no_packages(tmp_path):

@@ -1,0 +1,127 @@
+"""What the programs of an attempt that have no overlay were given, and which edits may have reached them.
+
+Their reads cannot be observed. So in doubt a changed file counts as read, unless its kind rules that out.
+"""
+
+import os
+import re
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Final
+
+import yaml
+
+from structlearn.hpc.code_copy.overlay.files import (
+    PROGRAM_SUFFIXES,
+    SETTINGS_SUFFIXES,
+    YAML_SUFFIXES,
+    read_original,
+    stat_original,
+)
+from structlearn.hpc.code_copy.overlay.project import PROGRAM, SubmittedProject
+from structlearn.hpc.code_copy.scan import CodeScanner
+
+_PROSE_SUFFIXES: Final = (".md", ".rst", ".tex", ".bib", ".html", "LICENSE")
+
+
+class OtherPrograms:
+    """The shells, compilers and Pythons without an overlay in an attempt's journal.
+
+    Args:
+        project: the submission, with the attempt's journal.
+        read: the files that the observed Pythons have read.
+        has_ended: False while further Pythons may start, and show that they read the copies.
+    """
+
+    def __init__(self, project: SubmittedProject, read: set[str], *, has_ended: bool) -> None:
+        self._project, self._read, self._has_ended = project, read, has_ended
+        journal = project.journal
+        observed = {entry["process"] for entry in journal.events("start")}
+        unobserved = [entry for entry in journal.events("python") if has_ended and entry["python"] not in observed]
+        self._programs = journal.events("program")
+        self._lost = [*unobserved, *(program for program in self._programs if program["lost"])]
+        self._words = {word for program in (*self._programs, *unobserved) for word in program["words"]}
+        self._words.update(target for program in self._programs for target in program["targets"])
+        self._base_names = set(map(os.path.basename, self._words))
+
+    def __bool__(self) -> bool:
+        return bool(self._programs or self._lost)
+
+    def mentions(self, name: str) -> bool:
+        """Return whether a command or a shell script has a file's base name."""
+        return os.path.basename(name) in self._base_names
+
+    def arguments(self) -> set[str]:
+        """Return the known files, other than modules and data, whose paths are in a command or a shell script."""
+        project = self._project
+        names = {project.name_of(os.path.join(project.root, word)) or "" for word in self._words}
+        return {name for name in names if name in project.stamps and project.stamps[name][2] and name[-3:] != ".py"}
+
+    def lost_modules(self) -> set[str]:
+        """Return the scripts that have run in a Python without the overlay, and the modules that they import."""
+        if not self._has_ended:
+            return set()
+        words = self._words if self._has_no_observed_code else {word for one in self._lost for word in one["words"]}
+        scripts = [script for word in words for script in self._scripts(word)]
+        found = CodeScanner(Path(self._project.root)).scan(scripts, in_functions=False).values()
+        names = {self._project.name_of(file) or "" for files in found for file in files}
+        return {name for name in names if name in self._project.stamps and name.endswith(".py")}
+
+    def may_have_read(self, name: str) -> bool:
+        """Return whether a file is of a kind that one of the programs may read."""
+        if not self:
+            return False
+        if name.endswith(".py"):
+            return bool(self._lost) or (name not in self._read and self._has_unread_script)
+        if name.endswith(PROGRAM_SUFFIXES) or self.mentions(name):
+            return True
+        if not self._has_ended or name.endswith(_PROSE_SUFFIXES):
+            return False
+        if not self._lost and (name in self._read or all(program["compiles"] for program in self._programs)):
+            return False
+        is_copied_or_settings = bool(self._project.stamps[name][2]) or name.endswith(SETTINGS_SUFFIXES)
+        return is_copied_or_settings and not self._is_sweep_file(name)
+
+    def may_have_seen_change(self, name: str) -> bool:
+        """Return whether a change during the attempt was early enough to reach a program, and is not its output."""
+        about = stat_original(self._project.path(name))
+        if about is None:
+            return name.endswith((".py", *PROGRAM_SUFFIXES))
+        if self._project.author(name, about) == PROGRAM:
+            return self.mentions(name) or name.endswith((".py", *PROGRAM_SUFFIXES))
+        has_started_since = any(program["time"] >= about.st_ctime_ns for program in self._programs)
+        return has_started_since or bool(self._project.journal.programs_at(about.st_ctime_ns))
+
+    @cached_property
+    def _has_no_observed_code(self) -> bool:
+        return bool(self) and not any(name.endswith(".py") for name in self._read)
+
+    @cached_property
+    def _has_unread_script(self) -> bool:
+        """Whether a Python may have lost the overlay unseen, because it was too brief or ran on another machine."""
+        if not self._has_ended:
+            return False
+        candidates = filter(None, map(self._scripts, self._words))
+        return self._has_no_observed_code or any(self._read.isdisjoint(scripts) for scripts in candidates)
+
+    def _scripts(self, word: str) -> list[str]:
+        """Return the Python files that a word may stand for, whatever its variables and its directory are."""
+        if not word.endswith(".py"):
+            return []
+        project = self._project
+        exact = project.name_of(os.path.join(project.root, word))
+        if exact in project.stamps:
+            return [str(exact)]
+        ending = os.sep + re.sub(r"^(.*\$[^/]*/|/)?(\.\.?/)*", "", word)
+        return [name for name in project.stamps if f"{os.sep}{name}".endswith(ending)]
+
+    def _is_sweep_file(self, name: str) -> bool:
+        """Return whether a file is one that only `submit` reads."""
+        project = self._project
+        if name.endswith(YAML_SUFFIXES):
+            with suppress(OSError, RecursionError, yaml.YAMLError):
+                text = read_original(project.stored_copy(name) or project.path(name))
+                values = yaml.load(text, yaml.BaseLoader)  # noqa: S506 - it builds only strings
+                return isinstance(values, dict) and "run_dir" in values and bool(values.keys() & {"command", "sweep"})
+        return False

@@ -1,0 +1,106 @@
+"""The kinds of files, and access to the disk that no overlay redirects or notes."""
+
+from __future__ import annotations
+
+import _thread
+import hashlib
+import io
+import os
+import posix
+import sys
+
+YAML_SUFFIXES = (".yaml", ".yml")
+PROGRAM_SUFFIXES = (
+    *(".sh", ".bash", ".zsh", ".slurm", ".sbatch", ".R", ".r", ".jl", ".js", ".lua", ".m", ".pl", ".rs", ".go"),
+    *(".c", ".cc", ".cpp", ".cxx", ".h", ".hpp", ".cu", ".cuh", ".hip", ".cl", ".f90", ".pyx", ".pxd", ".stan"),
+    *(".cmake", ".mk", "Makefile", "makefile", "CMakeLists.txt", "Snakefile"),
+)
+"""The endings of source files that a program other than Python runs or compiles."""
+SOURCE_SUFFIXES = (".py", *YAML_SUFFIXES, *PROGRAM_SUFFIXES)
+"""The endings of files that are never taken for data."""
+SETTINGS_SUFFIXES = (*YAML_SUFFIXES, ".json", ".jsonnet", ".toml", ".ini", ".cfg", ".conf", ".gin", ".args")
+MAX_TEXT_BYTES = 1_000_000
+"""A larger file is data, unless it is Python or a program. Then it is not parsed."""
+MISSING = "missing"
+"""In place of the hash or the checksum of a file that cannot be read."""
+
+_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))))
+_LIBRARIES = tuple(
+    os.path.realpath(folder) + os.sep
+    for folder in (
+        os.path.dirname(os.__file__),
+        os.path.join(sys.prefix, "bin"),
+        *(os.path.join(_PACKAGE, part) for part in ("hpc", "jobs", "analysis")),
+        _PACKAGE if os.path.basename(_PACKAGE) == "structlearn" else os.path.join(_PACKAGE, "structlearn"),
+    )
+)
+
+
+class Unobserved(_thread._local):  # noqa: SLF001 - threading.local, without the cost of importing threading
+    """A context in which this thread's accesses are structlearn's own, and so go to the disk without a note."""
+
+    depth = 0
+
+    def __enter__(self) -> None:
+        self.depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self.depth -= 1
+
+
+# A process may have this package twice: as part of structlearn, and as `startup/sitecustomize.py` has loaded it.
+unobserved: Unobserved = getattr(sys.modules.get("_structlearn_overlay.files"), "unobserved", None) or Unobserved()
+
+
+def is_installed(path: str | os.PathLike[str]) -> bool:
+    """Return whether an absolute path belongs to Python, to an installed package or to structlearn."""
+    folder = os.fspath(path) + os.sep
+    return "/site-packages/" in folder or "/dist-packages/" in folder or folder.startswith(_LIBRARIES)
+
+
+def is_hidden(name: str) -> bool:
+    """Return whether a relative path has a part that begins with a dot, as those of caches do."""
+    return any(part.startswith(".") and part != ".." for part in name.split(os.sep))
+
+
+def canonical_path(file: str | os.PathLike[str]) -> str:
+    """Return an absolute path without links among its folders. The file may be a link, whose target may change."""
+    folder, name = os.path.split(file)
+    return os.path.join(os.path.realpath(folder), name)
+
+
+def existing_root(root: str) -> str:
+    """Return the directory of a submission; the working directory if the project has been moved."""
+    return os.path.realpath(root) if stat_original(root) else os.getcwd()
+
+
+def stat_original(file: str | os.PathLike[str]) -> os.stat_result | None:
+    """Return what the disk says of a file; None if it is missing."""
+    try:
+        return posix.stat(file)
+    except (OSError, ValueError):
+        return None
+
+
+def stamp_of(about: os.stat_result | None) -> list[int]:
+    """Return the size and the time by which a file counts as unchanged; empty if it is missing."""
+    return [about.st_size, about.st_mtime_ns] if about else []
+
+
+def read_original(file: str | os.PathLike[str]) -> bytes:
+    """Return a file's own content. Raises OSError."""
+    with unobserved, io.FileIO(file) as stream:
+        return stream.readall()
+
+
+def short_hash(content: bytes) -> str:
+    """Return twelve hexadecimal digits of a SHA-256."""
+    return hashlib.sha256(content).hexdigest()[:12]
+
+
+def hash_original(file: str | os.PathLike[str]) -> str:
+    """Return the hash of a file as it is on the disk."""
+    try:
+        return short_hash(read_original(file))
+    except OSError:
+        return MISSING

@@ -1,0 +1,111 @@
+"""The journal of an attempt, to which all its Pythons append. Each line is a JSON object with an `event`.
+
+| event | fields | meaning |
+|---|---|---|
+| `begin` | `time` | the attempt begins |
+| `start`, `exit` | `process`, `time` | a Python has installed the overlay; it ends |
+| `program` | `process`, `time`, and those of `describe_program` | it starts a program that is no such Python |
+| `waited` | `process`, `time` | all of those have ended |
+| `python` | `python`, `words` | a script's guard has seen a Python, which may lack its `start` |
+| `copy` | `file` | Python has read the copy |
+| `inline` | `file` | a shell was given the copy's text |
+| `disk` | `file`, `hash`, `changed`, `module` | Python has read the original |
+| `write` | `file` | the run has written, renamed or removed a file or a folder |
+| `update` | `file` | it has opened the file to read and write |
+| `doubt` | `file` | it has read the copy, although it may have written the original itself |
+| `missed` | `file` | it has looked for a submitted file that is gone |
+
+Times are nanoseconds on the clock of the file system, because they are compared with those of files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import os
+
+from .files import stat_original, unobserved
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+
+def process_name(pid: int) -> str:
+    """Return the name of a process of this machine in a journal."""
+    return f"{os.uname().nodename}:{pid}"
+
+
+class Journal:
+    """A file of JSON lines that several processes share.
+
+    Args:
+        path: the file; empty to keep the events in this process.
+    """
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self._events: list[dict[str, Any]] = []
+        self._position = 0
+        self._added: set[str] = set()
+
+    def add(self, event: str, **fields: Any) -> None:
+        """Append an event, unless this process has done so before."""
+        entry = {"event": event, **fields}
+        line = json.dumps(entry)
+        if line in self._added:
+            return
+        self._added.add(line)
+        if not self.path:
+            self._events.append(entry)
+            return
+        # A full disk must not break an import.
+        with contextlib.suppress(OSError), unobserved, io.FileIO(self.path, "a") as stream:
+            stream.write(line.encode() + b"\n")
+
+    def add_timed(self, event: str, **fields: Any) -> None:
+        """Append an event of this process, with the present time."""
+        with contextlib.suppress(OSError), unobserved, io.FileIO(self.path, "a"):
+            os.utime(self.path)
+        about = stat_original(self.path)
+        self._added.clear()  # two events can have the same time
+        if about:
+            self.add(event, process=process_name(os.getpid()), time=about.st_mtime_ns, **fields)
+
+    def events(self, *kinds: str) -> list[dict[str, Any]]:
+        """Return the events of some kinds so far. A line that two machines wrote at once is skipped."""
+        position = self._position
+        with contextlib.suppress(OSError), unobserved, io.FileIO(self.path) as stream:
+            stream.seek(position)
+            text = stream.readall()
+            complete = text[: text.rfind(b"\n") + 1]
+            for line in complete.splitlines():
+                with contextlib.suppress(ValueError):
+                    entry = json.loads(line)
+                    # Version 0.3 has written only the names of files.
+                    self._events.append(entry if isinstance(entry, dict) else {"event": "name", "file": entry})
+            self._position = position + len(complete)
+        return [entry for entry in self._events if entry.get("event") in kinds]
+
+    def files(self, *kinds: str) -> set[str]:
+        """Return the files in the events of some kinds."""
+        return {entry["file"] for entry in self.events(*kinds)}
+
+    def programs_at(self, time: int) -> list[tuple[dict[str, Any], bool]]:
+        """Return the programs that ran at a time, each with whether it had started a Python that was running, too."""
+        running: list[tuple[dict[str, Any], set[str]]] = []
+        earliest_end = time + (10**9 if time % 10**9 == 0 else 0)  # some file systems keep only whole seconds
+        for entry in self.events("program", "waited", "start", "exit"):
+            event, process = entry["event"], entry["process"]
+            if event == "program" and entry["time"] <= earliest_end:
+                running.append((entry, set()))
+            elif event == "waited" and entry["time"] < time:
+                running = [(program, pythons) for program, pythons in running if program["process"] != process]
+            elif event == "start" and entry["time"] < time:
+                for _, pythons in running:
+                    pythons.add(process)
+            elif event == "exit" and entry["time"] <= earliest_end:
+                for _, pythons in running:
+                    pythons.discard(process)
+        return [(program, bool(pythons)) for program, pythons in running]

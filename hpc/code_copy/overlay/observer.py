@@ -1,0 +1,211 @@
+"""Note in the journal what a Python reads from the disk, writes and starts. An audit hook sees that."""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import os
+import stat
+import sys
+import weakref
+
+from .files import MAX_TEXT_BYTES, hash_original, is_hidden, read_original, stamp_of, stat_original, unobserved
+from .programs import describe_program
+from .project import PROGRAM, RUN
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    from .project import SubmittedProject
+
+_WRITING_FLAGS = os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_CREAT
+_handlers: dict[str, Callable[..., None]] = {}
+"""The active observer's method for each audit event. Python cannot remove an audit hook, so there is only one."""
+
+
+def _dispatch(event: str, arguments: tuple[Any, ...]) -> None:
+    if event in _handlers and not unobserved.depth:
+        # What is no valid path or command is for the call itself to refuse.
+        with unobserved, contextlib.suppress(OSError, TypeError, ValueError, LookupError):
+            _handlers[event](*arguments)
+
+
+class Observer:
+    """Writes one process's part of the journal."""
+
+    _has_hook = False
+
+    def __init__(self, project: SubmittedProject) -> None:
+        self._project, self._journal = project, project.journal
+        self._replaced_handlers: dict[str, Callable[..., None]] = {}
+        self._earlier_children: dict[int, set[bytes]] = {}
+        """For each thread whose programs are running, the children that it had before."""
+        self._updating: list[tuple[weakref.ref[Any], str, list[int]]] = []
+        """The streams that are open for reading and writing, with their files' names and stamps."""
+
+    def install(self) -> None:
+        """Begin to observe."""
+        if not Observer._has_hook:
+            Observer._has_hook = True
+            sys.addaudithook(_dispatch)
+        self._journal.add_timed("start")
+        self._replaced_handlers = dict(_handlers)
+        _handlers.update({
+            "open": self._on_open,
+            "import": self._on_import,
+            "ctypes.dlopen": self._on_library,
+            "os.rename": self._on_rename,
+            "os.link": self._on_link,
+            "os.symlink": self._on_link,
+            "os.remove": self._on_remove,
+            "os.truncate": lambda path, _length: self._note_write(path),
+            "shutil.rmtree": lambda path, *_: self._note_write(path, is_folder=True),
+            "os.system": lambda command: self._on_program("sh", [command], None, None),
+            "subprocess.Popen": self._on_program,
+            "os.posix_spawn": self._on_spawn,
+            "os.exec": self._on_exec,
+        })  # fmt: skip
+
+    def uninstall(self) -> None:
+        """Undo :meth:`install`."""
+        _handlers.clear()
+        _handlers.update(self._replaced_handlers)
+        self.note_exit()
+
+    def note_exit(self) -> None:
+        """Note that this Python ends."""
+        self._note_ended_work()
+        self._journal.add_timed("exit")
+
+    def note_redirected_output(self) -> None:
+        """Note the file into which a shell has redirected this process's output."""
+        with contextlib.suppress(OSError):
+            if stat.S_ISREG(os.fstat(1).st_mode):
+                self._note_write(os.readlink("/proc/self/fd/1"))
+
+    def note_disk_read(self, name: str, *, is_module: bool = False) -> None:
+        """Note that Python reads an original."""
+        project, path = self._project, self._project.path(name)
+        about = stat_original(path)
+        if about is None or not stat.S_ISREG(about.st_mode) or (is_hidden(name) and name not in project.stamps):
+            return
+        is_touched, submitted = project.is_touched(name, about), project.stamps.get(name, [0, 0, None])[2]
+        if is_touched:
+            author = project.author(name, about)
+            if author == RUN:
+                return
+            if author == PROGRAM and not submitted:  # there is no submitted version that the user could mean
+                if not name.endswith(".py"):
+                    self._note_write(path, is_certain=True)
+                    return
+                is_touched = False
+        if submitted is not None and not (submitted and is_touched):
+            content = submitted  # unchanged; or data, which gets no hash
+        else:
+            content = hash_original(path) if is_module or submitted or about.st_size <= MAX_TEXT_BYTES else ""
+        is_changed = is_touched and (not content or content != submitted)
+        self._journal.add("disk", file=name, hash=content, changed=is_changed, module=is_module)
+
+    def follow_update(self, stream: Any, name: str) -> None:
+        """Note a write if a file that is open for reading and writing has changed by the time it is closed."""
+        self._updating.append((weakref.ref(stream), name, stamp_of(stat_original(self._project.path(name)))))
+
+    def _on_open(self, path: Any, _mode: Any, flags: int) -> None:
+        if isinstance(path, int):
+            return
+        self._note_ended_work()
+        name = self._project.name_of(path)
+        if name is None or not self._project.is_watched(name):
+            return
+        if flags & _WRITING_FLAGS:
+            self._note_write(path)
+            return
+        # Libraries also read the sources of generated modules, for tracebacks. Only loading one counts.
+        if not name.endswith(".py") or name in self._project.stamps or not name.startswith(os.pardir):
+            self.note_disk_read(name)
+        if flags & os.O_RDWR:
+            self._journal.add("update", file=name)
+
+    def _on_import(self, _module: str, extension_file: str | None, *_: object) -> None:
+        name = self._project.name_of(extension_file)
+        if name:
+            self.note_disk_read(name, is_module=True)
+
+    def _on_library(self, path: Any) -> None:
+        name = self._project.name_of(path)
+        if name and not name.startswith(os.pardir):
+            self.note_disk_read(name, is_module=True)
+
+    def _on_rename(self, source: Any, target: Any, source_folder: int, target_folder: int) -> None:
+        if source_folder < 0 and target_folder < 0:
+            for path in (source, target):
+                self._note_write(path, is_folder=os.path.isdir(source))
+
+    def _on_link(self, _source: Any, target: Any, *folders: int) -> None:
+        if folders[-1] < 0:
+            self._note_write(target)
+
+    def _on_remove(self, path: Any, folder: int) -> None:
+        if folder < 0:
+            self._note_write(path)
+
+    def _note_write(self, path: Any, *, is_folder: bool = False, is_certain: bool = False) -> None:
+        project = self._project
+        name = project.folder_name(os.fsdecode(path)) if is_folder else project.name_of(path)
+        if name and (is_folder or is_certain or project.is_watched(name)):
+            self._journal.add("write", file=name)
+            if self._journal.path and not is_folder:
+                project.outputs.add("write", file=name, snapshot=project.identifier)
+
+    def _on_spawn(self, program: Any, arguments: Any, env: Any) -> None:
+        self._on_program(program, arguments, None, env)
+
+    def _on_exec(self, program: Any, arguments: Any, env: Any) -> None:
+        if os.access(program, os.X_OK):  # execvp tries each folder of the PATH
+            self.note_exit()
+            self._on_program(program, arguments, None, env)
+
+    def _on_program(self, _program: Any, arguments: Any, _directory: Any, env: Any) -> None:
+        words = [os.fsdecode(word) for word in arguments]
+        if os.path.basename(words[0]) == "sh" and words[1:2] == ["-c"] and len(words) == 3:
+            words = words[2:]
+        if len(words) == 1 and not set(words[0]) & set(";|&<>$`\n"):
+            words = words[0].split()
+        elif len(words) == 1:
+            words = ["sh", "-c", *words]
+        env = {os.fsdecode(name): os.fsdecode(value) for name, value in (os.environ if env is None else env).items()}
+        fields = describe_program(words, env, self._shell_text(words))
+        if fields:
+            self._note_ended_work()
+            self._earlier_children.setdefault(_thread.get_native_id(), _children() or set())
+            self._journal.add_timed("program", by_python=True, **fields)
+
+    def _shell_text(self, words: list[str]) -> str:
+        scripts = (word for word in words if word.endswith((".sh", ".bash")) and stat_original(word))
+        return "\n".join(read_original(script).decode(errors="replace") for script in scripts)
+
+    def _note_ended_work(self) -> None:
+        """Note the programs that have ended and the files that were closed. Neither has an event of its own."""
+        thread = _thread.get_native_id()
+        if thread in self._earlier_children:
+            children = _children()
+            if children is not None and children <= self._earlier_children[thread]:
+                del self._earlier_children[thread]
+                if not self._earlier_children:
+                    self._journal.add_timed("waited")
+        for entry in list(self._updating):
+            reference, name, stamp = entry
+            if getattr(reference(), "closed", True):
+                self._updating.remove(entry)
+                if stamp_of(stat_original(self._project.path(name))) != stamp:
+                    self._note_write(self._project.path(name))
+
+
+def _children() -> set[bytes] | None:
+    """Return the processes that this thread has started and not yet waited for; None if the system does not say."""
+    try:
+        return set(read_original("/proc/thread-self/children").split())
+    except OSError:
+        return None

@@ -1,0 +1,105 @@
+"""What can be said of a program that a run starts: whether it gets the overlay, and which files it is given."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import re
+import sys
+
+from .files import unobserved
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+    from typing import Any
+
+OVERLAY_VARIABLE = "STRUCTLEARN_CODE_OVERLAY"
+"""Environment variable with the arguments of a subprocess's overlay, as JSON."""
+STARTUP_VARIABLE = "STRUCTLEARN_CODE_STARTUP"
+"""Environment variable with the folder `startup`, for `_structlearn_aliases.py`: a shell may replace PYTHONPATH."""
+STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "startup")
+
+_PROBES = frozenset({
+    "git", "uname", "hostname", "ldconfig", "lscpu", "nproc", "sysctl", "file", "which", "nvidia-smi", "rocm-smi",
+    "scontrol", "squeue", "ompi_info", "sleep", "stty", "wandb-core",
+})  # fmt: skip
+"""Programs that libraries start to describe the machine or the run. Nothing that they read trains."""
+_LAUNCHERS = frozenset({"env", "nice", "time", "uv", "poetry", "pixi", "srun", "mpiexec", "mpirun"})
+_COMPILERS = frozenset({"cc", "c++", "gcc", "g++", "clang", "clang++", "nvcc", "hipcc", "ptxas", "ninja"})
+_PYTHON = r"(python|pypy)[\d.]*"
+_SHELL_TARGET = r"> *([^\s;|&)]+)|\b(?:cp|mv|ln|tee|(?:sed|yq|perl)(?= [^\n]*-\w*i))(?: [^\n;|&>]*)? ([^\s;|&)>]+)"
+
+
+def describe_program(words: Sequence[str], env: Mapping[str, str], text: str = "") -> dict[str, Any] | None:
+    """Return the fields of a program's event in the journal; None if it can neither read nor write code unseen.
+
+    Args:
+        words: the program and its arguments.
+        env: its environment.
+        text: the shell scripts that it runs.
+
+    Returns:
+        `words` has the possible paths in the command and the scripts, and `targets` those that a shell would write.
+        `lost` says that no Python in or below this program gets the overlay, and `compiles` that it reads no settings.
+    """
+    program = os.path.basename(words[0])
+    if program in _PROBES:
+        return None
+    started = words[1:] if program in _LAUNCHERS else words[:1]
+    is_python = any(_is_python(word, env) for word in started)
+    lost = _loses_overlay(words, env)
+    if is_python and not lost:
+        return None
+    text = re.sub(r"(?m)(^|\s)#.*", "", f"{' '.join(words)}\n{text}")
+    return {
+        "words": possible_paths(text),
+        "targets": sorted(set(_shell_targets(text))),
+        "lost": lost and program not in _COMPILERS,
+        "compiles": program in _COMPILERS,
+    }
+
+
+def possible_paths(text: str) -> list[str]:
+    """Return the words of a command or a shell script, and the files of the modules after ``-m``."""
+    paths = re.findall(r"""[^\s"'`;|&<>()\[\],\\=]+""", text)
+    for module in re.findall(r"\s-m\s+([\w.]+)", text):
+        paths += [f"{module.replace('.', '/')}{ending}" for ending in (".py", "/__main__.py")]
+    return list(dict.fromkeys(paths))
+
+
+def is_python_name(program: str) -> bool:
+    """Return whether a program is named like a Python interpreter."""
+    return bool(re.fullmatch(_PYTHON, os.path.basename(program)))
+
+
+def _is_python(program: str, env: Mapping[str, str]) -> bool:
+    if is_python_name(program):
+        return True
+    for folder in [""] if os.sep in program else os.get_exec_path(env):
+        with contextlib.suppress(OSError, ValueError), unobserved, io.FileIO(os.path.join(folder, program)) as stream:
+            return bool(re.match(rb"#![^\n]*python", stream.read(256)))
+    return False
+
+
+def _loses_overlay(words: Sequence[str], env: Mapping[str, str]) -> bool:
+    if OVERLAY_VARIABLE not in env:
+        return True
+    if is_python_name(words[0]) and len(words) > 1 and re.fullmatch(r"-[bBdOPqsuv]*[EIS][A-Za-z]*", words[1]):
+        return True
+    if any(folder.endswith(os.path.join("code_copy", "startup")) for folder in env.get("PYTHONPATH", "").split(":")):
+        return False
+    has_structlearn = words[0] == sys.executable and "_structlearn_aliases" in sys.modules
+    return not (has_structlearn and STARTUP_VARIABLE in env)
+
+
+def _shell_targets(text: str) -> Iterator[str]:
+    """Yield the files that a shell redirects into, copies onto or edits in place.
+
+    The kernel does not say who has changed a file. This settles that for a file that has changed while the shell ran.
+    """
+    unquoted = re.sub(r"""(["'])(.*?)\1""", lambda match: re.sub(r"[;|&>]", "_", match[2]), text.replace("\\\n", " "))
+    variables = {"PWD": ".", **dict(re.findall(r"\b(\w+)=([^\s;]+)", unquoted))}
+    for match in re.finditer(_SHELL_TARGET, unquoted):
+        yield re.sub(r"\$\{?(\w+)\}?", lambda name: variables.get(name[1], name[0]), match[1] or match[2])

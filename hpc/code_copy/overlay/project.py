@@ -1,0 +1,200 @@
+"""Which version of a file a run gets: the copy, unless the run has changed the file itself."""
+
+from __future__ import annotations
+
+import json
+import os
+
+from .files import (
+    PROGRAM_SUFFIXES,
+    SETTINGS_SUFFIXES,
+    SOURCE_SUFFIXES,
+    YAML_SUFFIXES,
+    existing_root,
+    is_hidden,
+    is_installed,
+    read_original,
+    stamp_of,
+    stat_original,
+)
+from .journal import Journal
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from typing import Any
+
+OUTPUTS_FILE = "outputs.jsonl"
+"""Beside the snapshots: a journal of the files that runs have written, so that later runs read these as they are."""
+RUN, PROGRAM, USER = "run", "program", "user"
+"""Who has changed a file: a run of the sweep; either the user or a program that the run has started; the user."""
+
+
+class SubmittedProject:
+    """A snapshot as one process of an attempt sees it. Files are named relative to `root`.
+
+    Args:
+        snapshot_file: the snapshot.
+        journal_file: the attempt's journal; empty for none.
+        only: if given, no other copies are used, except those of Python files.
+    """
+
+    def __init__(self, snapshot_file: str, journal_file: str = "", only: Sequence[str] | None = None) -> None:
+        snapshot, self._store = json.loads(read_original(snapshot_file)), os.path.dirname(snapshot_file)
+        self.identifier = os.path.splitext(os.path.basename(snapshot_file))[0]
+        self.root = existing_root(snapshot["root"])
+        self.copies: dict[str, str] = snapshot["copies"]
+        if only is not None:
+            self.copies = {name: copy for name, copy in self.copies.items() if name.endswith(".py") or name in only}
+        # Version 0.3 has stored no stamps, and these match no file.
+        unstamped = {name: [-1, -1, os.path.dirname(self.copies.get(name, ""))] for name in snapshot["checksums"]}
+        unstamped.update((name, [-1, -1, os.path.dirname(copy)]) for name, copy in self.copies.items())
+        self.stamps: dict[str, list[Any]] = snapshot.get("stamps") or unstamped
+        self.modules: dict[str, list[str]] = snapshot.get("modules", {})
+        self.path_parts = set(os.sep.join([self.root, *self.stamps]).split(os.sep))
+        self.journal, self.outputs = Journal(journal_file), Journal(os.path.join(self._store, OUTPUTS_FILE))
+        self._has_stamps = "stamps" in snapshot
+        self._links = {self.path(link): self.path(target) for link, target in snapshot.get("links", {}).items()}
+        self._folders = {name.rpartition(os.sep)[0] for name in self.stamps}
+        self._folder_names: dict[str, str | None] = {}
+        self._entries: dict[str, set[str]] = {}
+        self._submitted_at = stamp_of(stat_original(snapshot_file))[1]
+        self._sweep = os.path.realpath(os.path.dirname(os.path.dirname(self._store))) + os.sep
+
+    def path(self, name: str) -> str:
+        """Return the absolute path of an original."""
+        return os.path.normpath(os.path.join(self.root, name))
+
+    def name_of(self, file: Any) -> str | None:
+        """Return the name of a path; None if it is installed, or belongs to the sweep's folder."""
+        if not isinstance(file, (str, bytes, os.PathLike)):
+            return None
+        folder, base = os.path.split(os.fsdecode(file))
+        prefix = self.folder_name(folder)
+        return None if prefix is None else os.path.join(prefix, base)
+
+    def folder_name(self, folder: str) -> str | None:
+        """Like :meth:`name_of`; empty for the root. A link leads where it led at the submission."""
+        try:
+            folder = folder if folder.startswith(os.sep) else os.path.join(os.getcwd(), folder)
+            if folder not in self._folder_names:
+                self._folder_names[folder] = self._resolve_folder(folder)
+        except (OSError, ValueError):  # no working directory, or no path
+            return None
+        return self._folder_names[folder]
+
+    def _resolve_folder(self, folder: str) -> str | None:
+        real = os.path.realpath(folder)
+        if self._links:
+            real = os.sep
+            for part in folder.split(os.sep):
+                step = os.path.join(real, part)
+                real = self._links.get(step) or os.path.realpath(step)
+        name = "" if real == self.root else os.path.relpath(real, self.root)
+        if name in self._folders:
+            return name
+        return None if is_installed(real) or (real + os.sep).startswith(self._sweep) else name
+
+    def is_watched(self, name: str) -> bool:
+        """Return whether it matters who writes and reads a file."""
+        if name in self.stamps:
+            return True
+        if name.endswith(SOURCE_SUFFIXES) or (name.endswith(SETTINGS_SUFFIXES) and self._is_beside_code(name)):
+            return not is_hidden(name)
+        return False
+
+    def _is_beside_code(self, name: str) -> bool:
+        return os.path.dirname(name) in self._folders
+
+    def stored_copy(self, name: str) -> str | None:
+        """Return the path of a file's copy; None if it has none, or a purge has taken it."""
+        copy = os.path.join(self._store, self.copies[name]) if name in self.copies else None
+        return copy if copy and stat_original(copy) else None
+
+    def copied_entries(self, folder: str) -> set[str]:
+        """Return the entries of a folder that are copied files, or hold some."""
+        if not self._entries:
+            entries: dict[str, set[str]] = {}
+            for name in self.copies:
+                parts = name.split(os.sep)
+                for depth, part in enumerate(parts):
+                    if part != os.pardir:
+                        entries.setdefault(os.sep.join(parts[:depth]), set()).add(part)
+            self._entries = entries
+        return self._entries.get(folder, set())
+
+    def is_touched(self, name: str, about: os.stat_result | None) -> bool:
+        """Return whether a file's size or time says that it may have changed since the submission."""
+        if name in self.stamps:
+            return bool(stamp_of(about) != self.stamps[name][:2])
+        return about is not None and about.st_ctime_ns > self._submitted_at
+
+    def copy_for(self, name: str) -> tuple[str | None, bool]:
+        """Return the copy that stands for a file, or None; and whether the run may have written the original."""
+        copy = self.stored_copy(name)
+        if copy is None:
+            return None, False
+        about = stat_original(self.path(name))
+        if not self.is_touched(name, about):
+            return copy, False
+        author = self.author(name, about)
+        if author == RUN or self._is_updated(name):
+            return None, False
+        if author == PROGRAM:
+            # Programs often write settings, and seldom modules. The run warns in either case.
+            if not name.endswith(".py") or self._is_named_like_target(name):
+                return None, False
+            return copy, True
+        # Compiled code, such as that of a tokenizer, writes files in this process without any event.
+        return copy, not name.endswith(SOURCE_SUFFIXES) and self._is_changed_in_attempt(about)
+
+    def is_restored(self, name: str) -> bool:
+        """Return whether a file or a package that is gone must seem to exist."""
+        if name not in self.copies:
+            name = os.path.join(name, "__init__.py")
+        # A program may have removed a YAML file, as an output of an earlier run.
+        is_code = name.endswith(".py") or (name.endswith(YAML_SUFFIXES) and not self.journal.events("program"))
+        return is_code and self.copy_for(name)[0] is not None
+
+    def author(self, name: str, about: os.stat_result | None) -> str:
+        """Return who has made a file's last change."""
+        if any(f"{name}/".startswith(f"{written}/") for written in self.journal.files("write")):
+            return RUN
+        if self._is_output_of_other_run(name, about):
+            return RUN
+        if about is None:
+            return USER
+        author = USER
+        for program, waits_for_python in self.journal.programs_at(about.st_ctime_ns):
+            if name in map(self._name_from_root, program["targets"]):
+                return RUN
+            if not waits_for_python:
+                is_argument = program.get("by_python") and name in map(self._name_from_root, program["words"])
+                if is_argument and not name.endswith((".py", *PROGRAM_SUFFIXES)):
+                    return RUN
+                author = PROGRAM
+        return author
+
+    def _name_from_root(self, word: str) -> str | None:
+        return self.name_of(os.path.join(self.root, word))
+
+    def _is_output_of_other_run(self, name: str, about: os.stat_result | None) -> bool:
+        entries = [entry for entry in self.outputs.events("write", "written", "name") if entry["file"] == name]
+        if not entries:
+            return False
+        last = entries[-1]
+        if last["event"] == "name":
+            return not self._has_stamps
+        if last["event"] == "write":  # that run is still going, or was killed
+            return bool(last["snapshot"] == self.identifier)
+        return bool(last["stamp"] == stamp_of(about))
+
+    def _is_updated(self, name: str) -> bool:
+        return name in self.journal.files("update")
+
+    def _is_named_like_target(self, name: str) -> bool:
+        targets = (target for program in self.journal.events("program") for target in program["targets"])
+        return os.path.basename(name) in map(os.path.basename, targets)
+
+    def _is_changed_in_attempt(self, about: os.stat_result | None) -> bool:
+        return about is not None and any(about.st_ctime_ns > begin["time"] for begin in self.journal.events("begin"))

@@ -1,0 +1,46 @@
+"""The section `code` of a sweep file."""
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from structlearn.methods.options import PathText, section
+
+CODE_SECTION: Final = "code"
+_PLACEHOLDER: Final = re.compile(r"(?<![{$])\{(--)?code(\.[^{}\s]+)?\}")
+
+
+@section
+class Code:
+    """What the [copy of your code](../guides/editing-code.md) has beside the project's files, and what it leaves out.
+
+    Paths are relative to the directory of `submit`. The section is no part of a run's identity. If a script's `command`
+    has the placeholder `{code}`, the key is a value for the script instead.
+    """
+
+    include: tuple[PathText, ...] = ()
+    """Further folders, such as `../shared`, and files or patterns, such as `prompts/*.txt`. A folder is copied like the
+    project, but with any suffix. A file is copied whatever its size and kind; a secret only if you give its exact path.
+    """
+    exclude: tuple[PathText, ...] = ()
+    """Folders, files and patterns that runs read from the disk, such as `outputs` or `*.json`. An entry without a slash
+    matches in any folder. It overrules `include`.
+    """
+
+
+def script_has_code_key(values: Any) -> bool:
+    """Return whether any command of a sweep file takes `code` as a value of its own."""
+    if not isinstance(values, Mapping):
+        return False
+    for key, value in values.items():
+        if str(key).lower() == "command" and _PLACEHOLDER.search(_all_text(value)):
+            return True
+        if script_has_code_key(value):
+            return True
+    return False
+
+
+def _all_text(value: Any) -> str:
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    return " ".join(map(_all_text, value)) if isinstance(value, list | tuple) else str(value)
