@@ -53,7 +53,7 @@ class SubmittedProject:
         self.modules: dict[str, list[str]] = snapshot.get("modules", {})
         self.path_parts = set(os.sep.join([self.root, *self.stamps]).split(os.sep))
         self.journal, self.outputs = Journal(journal_file), Journal(os.path.join(self._store, OUTPUTS_FILE))
-        self._has_stamps = "stamps" in snapshot
+        self._has_stamps = bool(snapshot.get("stamps"))
         self._links = {self.path(link): self.path(target) for link, target in snapshot.get("links", {}).items()}
         self._folders = {name.rpartition(os.sep)[0] for name in self.stamps}
         self._folder_names: dict[str, str | None] = {}
