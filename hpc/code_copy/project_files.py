@@ -110,9 +110,7 @@ class ProjectFiles:
         for path in paths:
             if os.path.isdir(path) and "**" not in typed:
                 folder = Path(path).resolve()
-                repository = Repository.around(folder)
-                # An ignored folder, or one without git, is wanted as a whole.
-                self.add_folder(folder, repository, any_suffix=True)
+                self.add_folder(folder, Repository.around(folder), any_suffix=True)
             elif os.path.isfile(path) and (is_literal or not is_secret(path)) and not path.endswith(".pyc"):
                 file = canonical_path(path)
                 if not self.is_excluded(file):
@@ -233,11 +231,15 @@ def _has_python(folder: str) -> bool:
     return any(entry.name.endswith(".py") for entry in _read_entries(folder, _MAX_UNTRACKED))
 
 
+def _is_sweep_metadata(folder: str) -> bool:
+    return any(os.path.exists(os.path.join(folder, name)) for name in ("runs.json", "code/index.json"))
+
+
 def _is_generated(folder: str, names: set[str]) -> bool:
     """Return whether a folder with these entries is an environment, a sweep or a run."""
     has_python = any(name.endswith(".py") for name in names)
-    is_sweep = SWEEP_DIR in names and os.path.exists(os.path.join(folder, SWEEP_DIR, "runs.json")) and not has_python
-    is_metadata = os.path.basename(folder) == SWEEP_DIR and "runs.json" in names
+    is_sweep = SWEEP_DIR in names and _is_sweep_metadata(os.path.join(folder, SWEEP_DIR)) and not has_python
+    is_metadata = os.path.basename(folder) == SWEEP_DIR and _is_sweep_metadata(folder)
     is_run = CONFIG_FILE in names and (STATUS_FILE in names or (LOGS_DIR in names and not has_python))
     is_environment = is_installed(folder) or bool({"pyvenv.cfg", "conda-meta"} & names)
     return is_sweep or is_metadata or is_run or is_environment

@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from structlearn.hpc.code_copy.checksums import code_checksum
+from structlearn.hpc.code_copy.current_code import CurrentCode
+from structlearn.hpc.code_copy.git import git_state
 from structlearn.hpc.code_copy.names import names_in_text, names_in_values, names_in_words
-from structlearn.hpc.code_copy.overlay import overlay_variables
-from structlearn.hpc.code_copy.scan import CodeScanner, code_checksum
-from structlearn.hpc.code_copy.snapshot import CodeStore, Snapshot, git_state
+from structlearn.hpc.code_copy.overlay import describe_program, overlay_variables
+from structlearn.hpc.code_copy.snapshot import CodeStore
 
 PROGRAM = """
 import importlib.util, multiprocessing, sys
@@ -44,9 +46,7 @@ FILES = {
 
 
 @pytest.fixture(autouse=True)
-def project(tmp_path, monkeypatch):
-    (tmp_path / "project").mkdir()
-    monkeypatch.chdir(tmp_path / "project")
+def files(project):
     for name, text in (FILES | {"data.csv": "1,2"}).items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
@@ -54,11 +54,9 @@ def project(tmp_path, monkeypatch):
 
 def copy(words):
     """Copy the code of a command; return the snapshot, and the environment that uses it."""
-    scanner, store = CodeScanner(Path.cwd()), CodeStore(Path("runs"))
-    snapshot = Snapshot.take(scanner, names_in_words(words))
-    assert scanner.read_further_code()
-    identifier = store.save(snapshot, scanner.contents)
-    return store.load(identifier), overlay_variables({}, str(store.snapshot_file(identifier)), "")
+    code, store = CurrentCode(names_in_words(words), Path.cwd(), copy=True), CodeStore(Path("runs"))
+    identifier = store.save(code.snapshot, code.contents)
+    return store.load(identifier), overlay_variables({}, str(store.snapshot_file(identifier)), "runs/journal")
 
 
 def run(words, env):
@@ -96,45 +94,28 @@ def test_a_file_that_runs_write_to_is_read_as_it_is():
     )
     words = [sys.executable, "count.py", "count.json"]
     snapshot, env = copy(words)
-    assert snapshot.copies.keys() == {"count.py", "count.json"}
+    assert snapshot.copies.keys() >= {"count.py", "count.json"}
     run(words, env)
     run(words, env)
     assert Path("count.json").read_text() == "2"
 
 
 @pytest.mark.parametrize(
-    ("line", "copied"),
+    ("line", "printed"),
     [
-        ('cp base.yaml "$OUT/base.yaml"; cp train.py out/train.py', True),
-        ("sed s/a/b/ base.yaml > $OUT/base.yaml", True),
-        ("cp other/base.yaml base.yaml", False),
-        ("cp $OTHER/base.yaml base.yaml", False),
-        ("cp base.yaml old/base.yaml; sed -i s/a/b/ base.yaml", False),
+        ('cp base.yaml "$OUT/base.yaml"; cp train.py out/train.py', "submitted"),
+        ("sed s/a/b/ base.yaml > $OUT/base.yaml", "submitted"),
+        ("cp other/base.yaml base.yaml", "other"),
+        ("cp $OTHER/base.yaml base.yaml", "other"),
+        ("cp base.yaml out/base.yaml; sed -i s/edited/replaced/ base.yaml", "replaced"),
     ],
 )
-def test_a_file_that_a_shell_saves_elsewhere_is_still_copied(line, copied):
-    Path("run.sh").write_text(f"{line}\npython train.py --config=base.yaml")
-    snapshot, _ = copy(["sh", "run.sh"])
-    assert "train.py" in snapshot.checksums
-    assert ("base.yaml" in snapshot.copies) == copied
-
-
-def test_hydra_gets_no_copy_of_secrets():
-    Path("train.py").write_text("import hydra")
-    Path("secrets.yaml").write_text("key: 1")
-    snapshot, _ = copy(["python", "train.py"])
-    assert [file for file in snapshot.copies if file.endswith(".yaml")] == ["base.yaml"]
-
-
-def test_the_settings_that_only_the_code_names_are_copied_but_not_its_secrets():
-    Path("train.py").write_text("print(open('config.yaml').read(), open('keys.yaml').read())")
-    for name in ("config.yaml", "keys.yaml"):
-        Path(name).write_text("old")
-    snapshot, env = copy([sys.executable, "train.py"])
-    assert snapshot.checksums.keys() == {"train.py"}  # a default may never be read
-    for name in ("config.yaml", "keys.yaml"):
-        Path(name).write_text("new")
-    assert run([sys.executable, "train.py"], env).split() == ["old", "new"]
+def test_a_file_that_a_shell_saves_elsewhere_is_still_read_from_its_copy(project, line, printed):
+    project.write({"base.yaml": "submitted", "other/base.yaml": "other", "out/.keep": ""})
+    project.write({"run.sh": f"OUT=out; OTHER=other\n{line}\npython train.py", "train.py": "print(*open('base.yaml'))"})
+    project.submit("sh run.sh")
+    project.write({"base.yaml": "edited"})
+    assert project.run().printed == printed
 
 
 @pytest.mark.slow
@@ -149,16 +130,16 @@ def test_a_compiled_function_may_open_a_file():
     assert int(run(words, env)) == len(FILES["base.yaml"])
 
 
-def test_data_and_outputs_are_no_names():
+def test_the_names_of_options_do_not_matter():
     text = "torchrun -m a.b --data d.json --out o.yaml --train-config c.json x.csv --model n:Net --device cuda:0"
-    assert set(names_in_text(text)) == {"a.b.__main__:", "c.json", "n:"}
+    assert set(names_in_text(text)) == {"a.b.__main__:", "d.json", "o.yaml", "c.json", "n:"}
     values = {"data": {"root": "d.json"}, "pruning": {"criterion": "c:f"}, "list": [{"options": {"net": "n.yaml"}}]}
     assert names_in_values(values) == ("c:", "n.yaml")
 
 
 @pytest.mark.parametrize("line", ["sed -i 's|a|b|' conf/x.yaml", "cp a.yaml x.yaml && go", "echo | tee x.yaml"])
 def test_what_a_shell_writes_is_recognized(line):
-    assert [name for name in names_in_text(line) if name.startswith(">")] == [">x.yaml"]
+    assert [Path(target).name for target in describe_program(["sh"], {}, line)["targets"]] == ["x.yaml"]
 
 
 @pytest.mark.parametrize(
@@ -181,11 +162,11 @@ def test_only_changes_and_untracked_code_make_a_commit_dirty():
 
     root = Path.cwd()
     git("init", "-q")
-    assert git_state(root, []) == ("", False)
+    assert git_state(root, []) == ("", False, set())
     git("add", "train.py")
     git("commit", "-qm", "first")
     commit = git("rev-parse", "HEAD")
-    assert git_state(root, [root / "train.py"]) == (commit, False)
-    assert git_state(root, [root / "pkg/first.py"]) == (commit, True)
+    assert git_state(root, [root / "train.py"]) == (commit, False, set())
+    assert git_state(root, [root / "pkg/first.py"]) == (commit, False, {root / "pkg/first.py"})
     Path("train.py").write_text("")
-    assert git_state(root, []) == (commit, True)
+    assert git_state(root, []) == (commit, True, set())

@@ -248,12 +248,55 @@ def test_a_sweep_of_an_earlier_release_knows_its_outdated_runs():
     assert (losses(), losses("runs/sweep/outdated")) == ([5, 5], [1])
 
 
-@pytest.mark.parametrize("argument", ["", "config.yaml"])
-def test_without_a_copy_submit_says_that_unnamed_settings_are_not_watched(argument, capsys):
-    Path("train.py").write_text("open('config.yaml')")
-    Path("config.yaml").touch()
-    submit({"command": f"python train.py {argument}"}, dry_run=True, copy_code=False)
-    assert ("--no-code-copy" in capsys.readouterr().err) == (not argument)
+def test_a_dry_run_lists_the_copy_which_is_no_part_of_the_identity(capsys):
+    Path("prompt.txt").touch()
+    listed = []
+    for rules in ({}, {"code": {"include": ["*.txt"], "exclude": ["own_level.py"]}}):
+        submit(TRAINING | rules, dry_run=True)
+        before, _, after = capsys.readouterr().out.partition("to be copied")
+        listed.append((before, after.split("\n  ")[1:]))
+    assert listed[0][0] == listed[1][0]
+    assert [[name.strip() for name in names] for _, names in listed] == [
+        ["own_level.py", "own_loss.py", "sweep.yaml"],
+        ["own_loss.py", "prompt.txt", "sweep.yaml"],
+    ]
+    with pytest.raises(ConfigError, match=r"code\.includ: unknown key"):
+        submit(TRAINING | {"code": {"includ": []}}, dry_run=True)
+
+
+@pytest.mark.parametrize(("placeholder", "code"), [("{code}", "ldpc"), ("{--code.include}", {"include": "ldpc"})])
+def test_a_script_keeps_its_own_key_code(placeholder, code, capsys):
+    assert submit({"command": f"echo {placeholder}", "code": code}, dry_run=True) == 0
+    assert " ldpc" in capsys.readouterr().out
+
+
+def test_a_run_is_outdated_only_by_what_it_has_loaded(capsys):
+    Path("own_other.py").write_text("LEVEL = 7\n")
+    Path("own_loss.py").write_text(
+        "def loss(outputs, targets, other):\n    if other:\n        from own_other import LEVEL\n"
+        "    else:\n        from own_level import LEVEL\n    return outputs.mean() * 0 + LEVEL\n"
+    )
+    variants = {str(other): {"loss": {"name": "own_loss:loss", "other": other}} for other in (False, True)}
+    values = TRAINING | {"sweep": {"variants": variants, "seeds": 1}}
+    submit(values)
+    assert "copied 4 files" in capsys.readouterr().err
+    files = [sorted(json.loads(text)) for text in analysis.load("runs").runs["code_files"]]
+    assert sorted(files) == [["own_level.py", "own_loss.py"], ["own_loss.py", "own_other.py"]]
+    set_level(2)
+    submit(values, outdated=True, dry_run=True)
+    assert "to be submitted: 1 run" in capsys.readouterr().out
+
+
+def test_a_project_that_is_copied_with_its_sweep_trains_its_own_files(tmp_path, tmp_path_factory, monkeypatch, capsys):
+    submit(TRAINING | {"sweep": {"seeds": 1}})
+    other = shutil.copytree(tmp_path, tmp_path_factory.mktemp("other") / "project", copy_function=shutil.copy)
+    set_level(2)
+    monkeypatch.chdir(other)
+    sys.modules.pop("own_loss", None)
+    monkeypatch.setattr(sys, "path", [folder for folder in sys.path if folder != str(tmp_path)])
+    submit(TRAINING | {"sweep": {"seeds": 2}}, outdated=True)
+    assert (losses(), mixed(capsys), Path("runs/sweep/outdated").exists()) == ([1, 1], (0, 0), False)
+    assert RunCode.read(Path("runs", states()[1].id)).root == str(other)
 
 
 def test_too_much_code_is_refused_before_anything_is_written(monkeypatch):

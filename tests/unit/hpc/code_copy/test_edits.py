@@ -1,0 +1,368 @@
+"""After an edit, a run trains what was submitted, or names the file. OLD_PYTHON gives the scripts another Python."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from structlearn.hpc.code_copy import comparison
+from structlearn.hpc.code_copy.checksums import file_checksum
+
+WAIT = "print(flush=True); input()\n"
+MODEL = {"model.py": "V = 1\n", "train.py": "import model\nprint(model.V)\n"}
+NEW_MODEL = {"model.py": "V = 9\n"}
+REGISTRY = "import glob, importlib, os, pathlib, pkgutil\nR = {{}}\nfor name in sorted({}):\n"
+REGISTRY += "    if name != '__init__': importlib.import_module('models.' + name)\n"
+
+
+def checksums(*names):
+    return {name: [file_checksum(Path(name))] for name in names}
+
+
+@pytest.mark.parametrize("when", ["queued", "training"])
+def test_settings_are_read_as_submitted_however_the_code_finds_them(project, when):
+    settings = [
+        "configs/net.yaml",
+        "configs/optim.yaml",
+        "configs/base.yaml",
+        "config.json",
+        "pkg/a.toml",
+        "pkg/b.json",
+    ]
+    settings += ["old.yaml", "a.json"]
+    program = """
+import importlib.resources as resources, io, os, pathlib, pkgutil, sys
+path = pathlib.Path("old.yaml")
+print(
+    open(f"configs/{sys.argv[1]}.yaml").read(),
+    (pathlib.Path(__file__).parent / "configs" / "optim.yaml").read_text(),
+    open(open("configs/experiment.yaml").read()).read(),
+    open("config.json").read(),
+    (resources.files("pkg") / "a.toml").read_text() if sys.version_info > (3, 9) else resources.read_text("pkg", "a.toml"),
+    pkgutil.get_data("pkg", "b.json").decode(),
+    io.open(path, opener=lambda _, flags: os.open(path, flags)).read(),  # as pathlib did before Python 3.10
+    open(sys.argv[3]).read(os.path.getsize(sys.argv[3])),
+)"""
+    others = {"train.py": WAIT + program, "pkg/__init__.py": "", "configs/experiment.yaml": "configs/base.yaml"}
+    project.write(dict.fromkeys(settings, "11") | others | {"unused.yaml": "1", "unused.py": ""})
+    expected = checksums(*settings, *others)
+    project.submit("python train.py net --train-args a.json")
+    edits = dict.fromkeys([*settings, "unused.yaml", "unused.py"], "9")
+    project.write(edits if when == "queued" else {})
+    run = project.run(meanwhile=edits if when == "training" else {})
+    assert (run.printed, run.files) == (" ".join(["11"] * len(settings)), expected)
+    assert "yaml" not in run.warnings
+    assert bool(run.warnings) == (when == "training")  # compiled code in the run might have written the JSON files
+
+
+@pytest.mark.parametrize(
+    "wrapper",
+    [
+        "export PYTHONPATH=$PWD/../lib:$PYTHONPATH\npython train.py",
+        'python -c \'import runpy, site; site.addsitedir("../site"); runpy.run_path("train.py")\'',
+    ],
+    ids=["path", "editable"],
+)
+def test_a_second_repository_is_recorded_as_it_was_imported_or_else_included(project, wrapper):
+    editable = {"../site/lib.pth": str(Path("../lib").resolve()), "../lib/loss.py": "V = 1\n"}
+    project.write(editable | {"run.sh": wrapper, "train.py": f"import loss\n{WAIT}print(loss.V)"})
+    first = checksums("../lib/loss.py")
+    project.submit("sh run.sh")
+    run = project.run(meanwhile={"../lib/loss.py": "V = 2\n"})
+    assert (run.printed, run.warnings) == ("1", "")
+    assert first.items() <= run.files.items()
+    assert "loss.py" in run.notes
+    assert "code.include" in run.notes
+    run = project.run()
+    assert checksums("../lib/loss.py").items() <= run.files.items()
+    assert "loss.py" in run.warnings
+    assert "code.include" in run.warnings
+
+    project.submit("sh run.sh", include=["../lib"])
+    project.write({"../lib/loss.py": "V = 9\n"})
+    run = project.run()
+    assert (run.printed, run.warnings, run.notes) == ("2", "", "")
+
+
+def test_a_module_that_a_finder_maps_to_any_folder_is_recorded(project):
+    finder = """
+import importlib.util, sys
+class Finder:
+    def find_spec(name, *_):
+        return importlib.util.spec_from_file_location(name, "../src/__init__.py") if name == "lib" else None
+sys.meta_path.append(Finder)
+import lib
+"""
+    project.write({"train.py": finder, "../src/__init__.py": "V = 1\n"})
+    project.submit("python train.py")
+    assert project.run().files == checksums("train.py", "../src/__init__.py")
+
+
+@pytest.mark.parametrize(
+    ("command", "files"),
+    [
+        ("sh run.sh", {"run.sh": "python -c pass\nexport PYTHONPATH=$PWD\npython train.py"}),
+        ("sh run.sh", {"run.sh": "python first.py\nexport PYTHONPATH=$PWD\npython -m train", "first.py": ""}),
+        ("python -I ./start.py", {"start.py": "import sys\nsys.path.append('.')\nimport train"}),
+        ("python start.py", {"start.py": "import model, subprocess, sys\nsubprocess.run([sys.executable, 'train.py'], env={})"}),
+    ],
+    ids=["wrapper", "second stage", "isolated", "child"],
+)  # fmt: skip
+def test_a_python_that_has_lost_the_copy_is_not_silent(project, command, files):
+    project.write(MODEL | files)
+    submitted = checksums("model.py")
+    project.submit(command)
+    assert project.run().warnings == ""
+    project.write(NEW_MODEL)
+    run = project.run()
+    assert run.printed == "9"
+    assert "model.py" in run.warnings
+    assert run.files.get("model.py") != submitted["model.py"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_a_lost_python_is_seen_although_the_same_script_has_run_with_the_copy(project):
+    wrapper = "python train.py > /dev/null < /dev/null\nPYTHONPATH=. python train.py wait\ntrue"
+    project.write(MODEL | {"run.sh": wrapper, "train.py": f"import model, sys\nif sys.argv[1:]: {WAIT}print(model.V)"})
+    project.submit("sh run.sh")
+    project.write(NEW_MODEL)
+    run = project.run(meanwhile={})
+    assert run.printed == "9"
+    assert "model.py" in run.warnings
+
+
+def test_saving_the_settings_beside_the_results_keeps_their_copy(project):
+    wrapper = 'OUT=../results\nmkdir $OUT\ncp "$0" $OUT/run.sh\ncp "$1" $OUT/config.yaml\npython train.py "$1" 1\n'
+    train = "import sys\nprint(open(sys.argv[1]).read(), sys.argv[2])"
+    project.write({"run.sh": wrapper, "config.yaml": "1", "train.py": train})
+    expected = checksums("run.sh", "config.yaml", "train.py")
+    project.submit("bash run.sh config.yaml")
+    project.write({"config.yaml": "9", "run.sh": wrapper.replace('" 1', '" 9')})
+    run = project.run()
+    assert (run.printed, run.files) == ("1 1", expected)
+    assert "config.yaml" in run.warnings  # cp has saved the edit
+
+
+def test_a_shell_script_keeps_its_text_and_its_modules_while_it_runs(project):
+    wrapper = 'cd "$(dirname "${BASH_SOURCE[0]}")"\necho; read line\necho 1\npython train.py\n'
+    project.write(MODEL | {"run.sh": wrapper})
+    project.submit("bash run.sh")
+    assert project.run(meanwhile=NEW_MODEL | {"run.sh": wrapper.replace("1", "9")}).printed == "1 1"
+
+
+def test_edits_that_no_program_can_have_read_give_no_warning(project):
+    others = {"README.md": "", "plot.py": "", "sweep.yaml": "run_dir: runs\ncommand: sh run.sh"}
+    project.write(MODEL | others | {"run.sh": "python train.py"})
+    project.submit("sh run.sh")
+    project.write(NEW_MODEL | dict.fromkeys([*others, "run.sh", "train.py"], "x"))
+    run = project.run()
+    assert (run.printed, run.warnings, run.files.keys()) == ("1", "", {*MODEL, "run.sh"})
+
+
+@pytest.mark.parametrize(
+    "listing",
+    [
+        "module.name for module in pkgutil.iter_modules(__path__)",
+        "entry.name[:-3] for entry in os.scandir(__path__[0]) if entry.is_file()",
+        "file.stem for file in pathlib.Path(__file__).parent.glob('*.py')",
+    ],
+    ids=["pkgutil", "scandir", "glob"],
+)
+def test_a_registry_finds_the_submitted_modules(project, listing):
+    net = "import models\nmodels.R['net'] = 1\n"
+    files = {"models/__init__.py": REGISTRY.format(listing), "models/net.py": net}
+    project.write(files | {"train.py": "import models\nprint(models.R)"})
+    expected = checksums(*files, "train.py")
+    project.submit("python train.py")
+    project.write({"models/net.py": None, "models/resnet.py": net.replace("1", "9"), "models/half.py": "def ("})
+    run = project.run()
+    assert (run.printed, run.files, run.warnings) == ("{'net': 1}", expected, "")
+
+
+def test_settings_that_are_added_to_a_listed_folder_or_removed_from_it_are_named(project):
+    train = "import glob\nprint([open(file).read() for file in sorted(glob.glob('tasks/*'))])"
+    project.write({"train.py": train, "tasks/a.json": "1", "tasks/b.json": "2"})
+    project.submit("python train.py")
+    project.write({"tasks/a.json": None, "tasks/c.json": "3"})
+    warnings = project.run().warnings
+    assert ["a.json" in warnings, "b.json" in warnings, "c.json" in warnings] == [True, False, True]
+
+
+@pytest.mark.parametrize("command", ["python train.py", "sh build.sh"])
+def test_a_source_that_another_program_reads_is_named_and_recorded(project, command):
+    train = "import subprocess\nopen('kernel.c').read()\nsubprocess.run(['cat', 'kernel.c'])"
+    project.write({"train.py": train, "kernel.c": "1", "build.sh": "cat kernel.c"})
+    project.submit(command)
+    for text in ("1", "9"):
+        project.write({"kernel.c": text})
+        run = project.run()
+        assert (run.printed, "kernel.c" in run.warnings) == (text, text == "9")
+        assert checksums("kernel.c").items() <= run.files.items()
+
+
+def test_a_command_that_names_no_file_has_a_copy(project):
+    project.write(MODEL | {"../bin/train": "#!/bin/sh\npython train.py; cat r*.yaml", "rates.yaml": "1"})
+    Path("../bin/train").chmod(0o755)
+    project.submit("train")
+    project.write(NEW_MODEL | {"rates.yaml": "9"})
+    run = project.run()
+    assert run.printed == "1 9"
+    assert ("rates.yaml" in run.warnings, "model.py" in run.warnings) == (True, False)
+
+
+def test_no_cache_gets_old_code_under_the_new_time(project):
+    train = "import model, os, py_compile\npy_compile.compile('model.py')\n"
+    train += "about = os.stat(model.__file__)\nprint(about.st_size, about.st_mtime, about.st_mtime_ns)"
+    project.write(MODEL | {"train.py": train})
+    before = Path("model.py").stat()
+    project.submit("python train.py")
+    project.write({"model.py": "V = 99\n"})
+    assert project.run().printed == f"{before.st_size} {before.st_mtime} {before.st_mtime_ns}"
+    assert subprocess.check_output(["python", "-c", "import model; print(model.V)"], env=project.env) == b"99\n"
+
+
+@pytest.mark.parametrize(
+    ("command", "write"),
+    [
+        ("python train.py", "open('stats.json', 'w').write('1')"),
+        ("python train.py", "open('new', 'w').write('1'); os.replace('new', 'stats.json')"),
+        ("python train.py", "os.write(os.open('stats.json', os.O_WRONLY), b'1')"),
+        ("python train.py", "with open('stats.json', 'r+') as file: file.write('1')"),
+        ("python train.py", "os.system('echo 1 > stats.json')"),
+        ("python train.py", "subprocess.run(['dd', 'status=none', 'of=stats.json'], input=b'1')"),
+        ("python train.py", 'subprocess.run([sys.executable, \'-c\', \'open("stats.json", "w").write("1")\'])'),
+        ("sh -c 'echo 1 > stats.json; python train.py'", ""),
+        ("sh -c 'python -c print\\(1\\) > \"$0\"; python train.py' stats.json", ""),
+    ],
+    ids=["open", "rename", "descriptor", "update", "system", "tool", "child", "shell", "redirected"],
+)
+def test_a_run_reads_what_it_or_its_child_has_just_written(project, command, write):
+    train = f"import os, subprocess, sys\n{write}\nprint(open('stats.json').read())"
+    project.write({"train.py": train, "stats.json": "9"})
+    project.submit(command)
+    for _ in range(2):
+        run = project.run()
+        assert (run.printed, run.warnings, run.files) == ("1", "", checksums("train.py"))
+
+
+def test_a_module_that_a_shell_generates_is_imported_as_it_is(project):
+    project.write(MODEL | {"run.sh": "echo 'V = 2' > model.py\npython train.py"})
+    project.submit("sh run.sh")
+    run = project.run()
+    assert (run.printed, run.warnings) == ("2", "")
+
+
+def test_what_may_be_an_output_or_an_edit_is_named_until_it_is_excluded(project):
+    wrapper = "name=stats; echo $$ | dd status=none of=$name.json\npython train.py $$"
+    project.write({"run.sh": wrapper, "train.py": "import sys\nprint(sys.argv[1] in open('stats.json').read())"})
+    project.write({"stats.json": "old"})
+    for exclude in ([], ["*.json"]):
+        project.submit("sh run.sh", exclude=exclude)
+        run = project.run()
+        assert (run.printed, "code.exclude" in run.warnings) == ("True", not exclude)
+
+
+def test_an_edit_after_a_child_has_ended_is_no_output(project):
+    train = f"import os\nos.system('cat base.yaml > /dev/null')\nopen('train.py').close()\n{WAIT}"
+    project.write({"train.py": train + "print(open('base.yaml').read())", "base.yaml": "1"})
+    project.submit("python train.py")
+    run = project.run(meanwhile={"base.yaml": "9"})
+    assert (run.printed, run.warnings) == ("1", "")
+
+
+def test_opening_settings_for_an_update_does_not_end_their_protection(project):
+    project.write({"train.py": f"print(open('base.yaml', 'r+').read())\n{WAIT}", "base.yaml": "1"})
+    project.submit("python train.py")
+    assert project.run(meanwhile={"base.yaml": "2"}).warnings == ""
+    assert "base.yaml" in project.run().warnings
+    project.write({"train.py": "print(open('base.yaml').read())"})
+    project.submit("python train.py")
+    project.write({"base.yaml": "9"})
+    assert project.run().printed == "2"
+
+
+def test_a_file_that_is_read_past_the_overlay_is_named(project):
+    project.write({"train.py": "import os\nprint(os.read(os.open('base.yaml', os.O_RDONLY), 9))", "base.yaml": "1"})
+    project.submit("python train.py")
+    project.write({"base.yaml": "9"})
+    run = project.run()
+    assert (run.printed, run.files) == ("b'9'", checksums("train.py", "base.yaml"))
+    assert "base.yaml" in run.warnings
+
+
+def test_renamed_files_still_have_their_source_and_still_exist(project):
+    train = (
+        "import inspect, os, model\nprint(inspect.getsource(model), os.path.isfile('conf/a.yaml'), os.listdir('conf'))"
+    )
+    project.write(MODEL | {"train.py": train, "conf/a.yaml": ""})
+    project.submit("python train.py")
+    project.write({"model.py": None, "conf/a.yaml": None})
+    assert project.run().printed == "V = 1 True ['a.yaml']"
+
+
+def test_a_module_that_has_become_a_package_is_imported_as_submitted(project):
+    project.write(MODEL)
+    project.submit("python train.py")
+    project.write({"model/__init__.py": "V = 9"})
+    assert project.run().printed == "1"
+
+
+def test_a_link_to_a_folder_keeps_its_target(project):
+    project.write({"one/net.py": "V = 1", "two/net.py": "V = 9", "train.py": "import models.net as net\nprint(net.V)"})
+    Path("models").symlink_to("one")
+    project.submit("python train.py")
+    Path("models").unlink()
+    Path("models").symlink_to("two")
+    run = project.run()
+    assert (run.printed, run.files.keys()) == ("1", {"train.py", "one/net.py"})
+
+
+@pytest.mark.needs("git")
+def test_ignored_files_are_named_and_untracked_code_makes_a_run_dirty(project):
+    train = (
+        "import importlib, sys\nfor name in sys.argv[1:]:\n    importlib.import_module(name)\nopen('lo' + 'cal.yaml')"
+    )
+    project.write({"train.py": train, "local.yaml": "1", ".gitignore": "local.*\nruns", "old.py": ""})
+    project.commit()
+    project.write({"new.py": ""})
+    project.submit("python train.py old")
+    project.write({"local.yaml": "9"})
+    assert "local.yaml" in project.run().warnings
+    project.write({"train.py": train.rpartition("\n")[0]})
+    project.commit()
+    project.write({"newer.py": ""})
+    for module, dirty in (("old", False), ("newer", True)):
+        project.submit(f"python train.py {module}")
+        assert project.run().dirty == dirty
+
+
+def test_without_a_copy_every_changed_file_that_is_read_is_named(project):
+    project.write({"model.py": "V = 1\n", "train.py": "import model\nopen('a' + '.yaml')", "a.yaml": "", "b.yaml": ""})
+    project.submit("python train.py", copy=False)
+    project.write({"model.py": "V = 1  # why\n", "a.yaml": "9", "b.yaml": "9"})
+    run = project.run()
+    assert [name for name in ("model.py", "a.yaml", "b.yaml") if name in run.warnings] == ["a.yaml"]
+    assert run.files == checksums("model.py", "train.py", "a.yaml")
+
+
+def test_a_run_that_version_0_3_has_queued_keeps_its_copy_and_its_outputs(project):
+    project.write(MODEL | {"train.py": MODEL["train.py"] + "print(open('n.json').read())", "n.json": "1"})
+    expected = checksums(*MODEL)
+    project.submit("python train.py n.json")
+    project.forget_stamps()
+    (project.store.path / "outputs.jsonl").write_text('"n.json"\n')
+    project.write(NEW_MODEL | {"n.json": "2"})
+    run = project.run()
+    assert (run.printed, run.files, run.warnings) == ("1 2", expected, "")
+
+
+def test_the_comparison_reads_only_the_files_with_another_size_or_time(project, monkeypatch):
+    project.write(MODEL | {"touched.py": "", "same.py": ""})
+    project.submit("python train.py")
+    os.utime("touched.py", (1, 1))
+    read, hash_original = [], comparison.hash_original
+    monkeypatch.setattr(comparison, "hash_original", lambda file: read.append(Path(file).name) or hash_original(file))
+    assert project.run().warnings == ""
+    assert read == ["touched.py"] * 2

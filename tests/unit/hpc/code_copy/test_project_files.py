@@ -1,0 +1,84 @@
+"""What a submission copies."""
+
+from pathlib import Path
+
+import pytest
+
+from structlearn.hpc.code_copy import project_files
+from structlearn.hpc.code_copy.current_code import CurrentCode
+from structlearn.hpc.runtime.errors import ConfigError
+
+CODE = {"train.py", "conf/keys.yaml", "src/data/set.py", "kernel.cu", "Makefile", "run.sh", "config.json"}
+NEVER = {
+    "secrets.yaml", "aws_credentials.json", ".env", "hf_token.txt", "server.pem", "table.csv", "data/train.json",
+    "weights.pt", "slurm-1.out", "env/pyvenv.cfg", "env/a.py", "old/sweep/runs.json", "old/a/config.yaml",
+}  # fmt: skip
+
+
+@pytest.fixture(autouse=True)
+def files(project):
+    project.write(dict.fromkeys([*CODE, *NEVER, "prompt.txt", "wandb/a.yaml"], ""))
+    project.write({"large.json": "1" * 1_000_001, "binary.json": "\0", ".gitignore": "wandb\nlocal*"})
+
+
+def copied(names=(".",), root=".", **rules):
+    return set(CurrentCode(names, Path(root).resolve(), copy=True, **rules).contents)
+
+
+def test_without_git_suffixes_decide():
+    assert copied() == CODE | {"wandb/a.yaml"}
+
+
+@pytest.mark.needs("git")
+def test_with_git_all_that_it_does_not_ignore_is_copied_except_data_and_secrets(project):
+    project.write({"local_tracked.txt": ""})
+    project.git("init", "-q")
+    project.git("add", "-f", "local_tracked.txt")
+    project.commit()
+    project.write({"new/a.j2": "", "new/local.py": "", "clone/b.txt": "", "clone/c.py": "", "clone/.gitignore": "c.py"})
+    project.git("init", "-q", "clone")
+    expected = CODE | {"prompt.txt", "local_tracked.txt", "new/a.j2", "clone/b.txt"}
+    assert copied() == expected
+    assert "../train.py" in copied(root="conf")
+    assert copied(root="wandb") == {"a.yaml"}
+
+
+@pytest.mark.needs("git")
+def test_ignored_files_that_a_run_names_or_imports_are_copied_but_no_secret(project):
+    project.write({"train.py": "import local\nopen('local_config.yaml')"})
+    project.write(dict.fromkeys(["local.py", "local.json", "local_config.yaml", "local_other.yaml"], ""))
+    project.commit()
+    further = copied(["train.py", "local.json", "secrets.yaml"]) - copied()
+    assert further == {"local.py", "local.json", "local_config.yaml"}
+
+
+def test_include_adds_and_exclude_overrules(project):
+    project.write(dict.fromkeys(["../lib/a.py", "../lib/b.txt", "../lib/secret.txt", "../lib/tests/c.py"], ""))
+    project.write({"deep/er/d.j2": ""})
+    include = ["../lib", "*.txt", "*.j2", "large.json", "secrets.yaml"]
+    added = {"../lib/a.py", "../lib/b.txt", "prompt.txt", "deep/er/d.j2", "large.json", "secrets.yaml"}
+    exclude = ["wandb/", "tests", "*.cu", "src/**"]
+    assert copied(include=include, exclude=exclude) == (CODE | added) - {"kernel.cu", "src/data/set.py"}
+    with pytest.raises(ConfigError, match=r"code\.include: \.\./lob matches nothing"):
+        copied(include=["../lob"])
+
+
+def test_a_folder_of_data_is_left_out_and_too_much_code_is_refused(project, monkeypatch):
+    before = copied()
+    project.write({f"labels/{index}.json": "" for index in range(201)} | {"labels/make.py": ""})
+    assert copied() - before == {"labels/make.py"}
+    project.write({f"vendor/{index}.py": "" for index in range(30)})
+    monkeypatch.setattr(project_files, "MAX_FILES", 30)
+    with pytest.raises(ConfigError, match=r"code: \{exclude: \[vendor\]\}"):
+        copied()
+    assert len(copied(exclude=["vendor"])) == len(before) + 1
+    assert copied(["train.py"], may_refuse=False) == {"train.py"}
+
+
+def test_the_data_of_a_configured_run_is_not_copied():
+    assert "config.json" not in copied(["train:", "<config.json"])
+
+
+def test_runs_with_only_installed_code_copy_nothing():
+    assert copied(["yaml:", "structlearn.models:"]) == set()
+    assert copied(["found_only_by_a_job:"]) >= CODE
