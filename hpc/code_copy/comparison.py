@@ -153,16 +153,17 @@ class Comparison:
     def _add_unseen_reads(self) -> None:
         """Add the files that other programs were given, or may have read. Compiled code in a Python is one, too."""
         edits = {**self._early, **(self._late or {})}
-        unseen = (self._given_files() | self._others.lost_modules()) - self._read - self.written
+        lost_modules = self._others.lost_modules()
+        unseen = (self._given_files() | lost_modules) - self._read - self.written
         for name in edits.keys() - self.written - self._read_from_disk - self._project.journal.files("inline"):
             is_unread_argument = self._late is not None and name in unseen
             is_readable = is_unread_argument or self._others.may_have_read(name)
             if not is_readable or self._is_same_code(name, edits[name]):
                 continue
-            if name in self._early or self._others.may_have_seen_change(name):
+            if self._others.may_have_seen_edit(name, is_early=name in self._early):
                 self._maybe_read.add(name)
         for name in sorted(unseen - self._maybe_read):
-            if name not in edits or self._author(name) != PROGRAM:
+            if self._author(name) not in {PROGRAM, RUN}:
                 self._add(name, self._submitted_checksum(name))
         # torch's cpp_extension reads a source, and then lets the compiler read it.
         compiled = {name for name in self._copies_read if name.endswith(PROGRAM_SUFFIXES)}
@@ -171,6 +172,8 @@ class Comparison:
             checksum = self._checksum(name, edits[name]) if is_certain else UNKNOWN
             if checksum != MISSING:
                 self.files[name] = [checksum]
+        for name in self._maybe_read & lost_modules & self._copies_read:  # two Pythons have run two versions
+            self.files[name] = [UNKNOWN]
 
     def _given_files(self) -> set[str]:
         """Return the files other than modules that the run's command, or that of a program, names."""
@@ -182,5 +185,5 @@ class Comparison:
 
 def note_outputs(project: SubmittedProject, written: Collection[str]) -> None:
     """Tell later runs how an attempt has left the files that it has written, so that they can tell an edit from it."""
-    for name in sorted(written):
+    for name in sorted(filter(project.may_be_shared, written)):
         project.outputs.add("written", file=name, stamp=stamp_of(stat_original(project.path(name))))

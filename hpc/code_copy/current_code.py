@@ -10,7 +10,6 @@ from structlearn.hpc.code_copy.checksums import code_checksum
 from structlearn.hpc.code_copy.git import Repository, git_state
 from structlearn.hpc.code_copy.names import DATA, PROJECT
 from structlearn.hpc.code_copy.overlay.files import (
-    SOURCE_SUFFIXES,
     is_installed,
     read_original,
     short_hash,
@@ -177,7 +176,7 @@ class CurrentCode:
 
     def _list_modules(self) -> dict[str, list[str]]:
         modules = {}
-        for folder in {os.path.dirname(name) for name in self.contents if name.endswith(SOURCE_SUFFIXES)}:
+        for folder in {os.path.dirname(name) for name in self.contents}:
             with suppress(OSError):
                 modules[folder] = list_modules(self._root / folder, os.listdir(self._root / folder))
         return modules

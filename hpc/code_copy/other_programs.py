@@ -83,13 +83,20 @@ class OtherPrograms:
         is_copied_or_settings = bool(self._project.stamps[name][2]) or name.endswith(SETTINGS_SUFFIXES)
         return is_copied_or_settings and not self._is_sweep_file(name)
 
-    def may_have_seen_change(self, name: str) -> bool:
-        """Return whether a change during the attempt was early enough to reach a program, and is not its output."""
-        about = stat_original(self._project.path(name))
+    def may_have_seen_edit(self, name: str, *, is_early: bool) -> bool:
+        """Return whether a change came in time to reach a program, and is not its output.
+
+        Args:
+            name: the changed file.
+            is_early: whether it had already changed when the attempt began.
+        """
+        about, is_code = stat_original(self._project.path(name)), name.endswith((".py", *PROGRAM_SUFFIXES))
         if about is None:
-            return name.endswith((".py", *PROGRAM_SUFFIXES))
+            return is_early or is_code
         if self._project.author(name, about) == PROGRAM:
-            return self.mentions(name) or name.endswith((".py", *PROGRAM_SUFFIXES))
+            return is_code or (name.endswith(YAML_SUFFIXES) and self.mentions(name))
+        if is_early:
+            return True
         has_started_since = any(program["time"] >= about.st_ctime_ns for program in self._programs)
         return has_started_since or bool(self._project.journal.programs_at(about.st_ctime_ns))
 

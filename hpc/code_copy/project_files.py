@@ -30,6 +30,7 @@ _MAX_LISTED: Final = 300_000
 _MAX_UNTRACKED: Final = 200
 """More untracked files in one folder are data, except source files. So are more folders, unless they have Python."""
 _DATA_FOLDERS: Final = ("data", "datasets")
+_SECRET_FOLDERS: Final = ("secret", "secrets", "credentials")
 _TABLE_SUFFIXES: Final = (".csv", ".tsv", ".jsonl")
 _OTHER_DATA: Final = re.compile(
     r"\.(jpe?g|png|gif|bmp|tiff?|webp|svg|pdf|wav|flac|mp[34]|ogg|avi|np[yz]|h5|hdf5|mat|pkl|parquet|arrow|bin|pth?"
@@ -39,7 +40,7 @@ _OTHER_DATA: Final = re.compile(
 """Files that are not even watched: logs and checkpoints change in a project that nobody has touched."""
 _SECRET_NAME: Final = re.compile(
     r"secret|credential|password|api[-_]?key|^\.env|\.env$|^\.netrc$|^id_(rsa|dsa|ecdsa|ed25519)|\.(pem|key|p12)$"
-    r"|^kaggle\.json$|(^|[-_.])token(\.\w+)?$",
+    r"|^kaggle\.json$|service[-_]account|((^|[-_.])token|[-_]key)(\.\w+)?$",
     re.IGNORECASE,
 )
 
@@ -159,7 +160,7 @@ class ProjectFiles:
         for entry in entries:
             if entry.name.startswith((".", "__pycache__")) or _OTHER_DATA.search(entry.name):
                 continue
-            if self.is_excluded(entry.path):
+            if self.is_excluded(entry.path) or entry.name in _SECRET_FOLDERS:
                 continue
             if entry.name.endswith(SOURCE_SUFFIXES) or (repository and entry.path in repository.tracked):
                 kept.append(entry)

@@ -38,7 +38,7 @@ class Snapshot:
         stamps: each known file's size, time in nanoseconds, and hash. That of data and secrets is empty.
         imported: like `names`, without the modules that only a function imports.
         untracked: the known files in the repository that it did not track.
-        modules: the modules and packages in each folder of code.
+        modules: the modules and packages in each folder that has a copied file.
         links: the target of each link to a folder.
         include: `code.include`.
         exclude: `code.exclude`.

@@ -1,5 +1,6 @@
 """Let a script run the code that was submitted. Python reads the copies through an overlay; a shell gets the text."""
 
+import os
 import re
 import shlex
 from collections.abc import Iterator, Mapping
@@ -22,15 +23,15 @@ from structlearn.hpc.code_copy.overlay import (
 )
 from structlearn.hpc.code_copy.run_code import begin_run_code, submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CODE_READS_LOG, read_status
+from structlearn.hpc.locks.atomic_write import open_atomically
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CODE_READS_LOG, SHELL_SCRIPT_LOG, read_status
 from structlearn.hpc.run_warnings import clear_warnings
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.program_check import find_module, find_script
 
 _POSIX_SHELLS: Final = frozenset({"sh", "bash", "dash", "ksh", "zsh"})
 _SHELL_SUFFIXES: Final = (".sh", ".bash", ".zsh", ".slurm", ".sbatch", ".mk")
-_MAX_ARGUMENT_BYTES: Final = 100_000
-"""Linux allows 128 KiB."""
+_BASH_SOURCE: Final = re.compile(rb"(\$\{?)BASH_SOURCE(\[0\]|\b(?!\[))")
 _WEIGHTS_SUFFIXES: Final = frozenset({".pt", ".pth", ".ckpt", ".safetensors"})
 
 
@@ -123,14 +124,20 @@ class ScriptCode:
         behind = snapshot.names.get(script, ())
         name = next((file for file in behind if canonical_path(root / file) == canonical_path(root / script)), "")
         copy = self._store.copy_of(snapshot, name)
-        if copy is None or copy.stat().st_size > _MAX_ARGUMENT_BYTES:
+        if copy is None:
             return None
-        text, position = copy.read_text(errors="surrogateescape"), words.index(script)
+        text, position = copy.read_bytes(), words.index(script)
         shell = words[:position]
-        if not shell and text.startswith("#!"):
-            shell = shlex.split(text[2:].partition("\n")[0])
+        if shell[-1:] == ["--"]:
+            shell.pop()
+        if not shell and text.startswith(b"#!"):
+            shell = shlex.split(text[2:].partition(b"\n")[0].decode(errors="replace"))
         if not any(Path(word).name in _POSIX_SHELLS for word in shell):
             return None
-        # After -c, only $0 has the script's path, by which it may find its folder.
-        text = re.sub(r"(\$\{?)BASH_SOURCE(\[0\]|\b(?!\[))", r"\g<1>0", text)
-        return name, [*shell, "-c", text, *words[position:]]
+        if _BASH_SOURCE.search(text):  # after -c, only $0 has the script's path, by which it may find its folder
+            mode, copy = copy.stat().st_mode, self._run_dir.absolute() / SHELL_SCRIPT_LOG
+            with open_atomically(copy, durable=False) as stream:
+                os.fchmod(stream.fileno(), mode & 0o444)  # a private file stays private
+                stream.write(_BASH_SOURCE.sub(rb"\g<1>0", text))
+        # The text itself is no argument, because `ps` would show its passwords, and `pkill -f` would match it.
+        return name, [*shell, "-c", f'eval "$(cat {shlex.quote(str(copy))} || echo exit 127)"', *words[position:]]

@@ -14,6 +14,14 @@ _PLACEHOLDER: Final = re.compile(r"(?<![{$])\{(--)?code(\.[^{}\s]+)?\}")
 class Code:
     """What the [copy of your code](../guides/editing-code.md) has beside the project's files, and what it leaves out.
 
+    The project is the git repository around the directory of `submit`, or else that directory. These stay out:
+
+    - **Data:** files above 1 MB that are not Python, binary files, tables, logs, and what is no source file in `data/`,
+      `datasets/` or `data.root`. So do more than 200 untracked files in one folder, except source files and YAML.
+    - **Secrets:** hidden files, keys, and names with `secret`, `credential` or `password`, or that end in `token` or
+      `_key`. A module that your code imports is copied whatever its name.
+    - Environments, and the folders of sweeps and runs.
+
     Paths are relative to the directory of `submit`. The section is no part of a run's identity. If a script's `command`
     has the placeholder `{code}`, the key is a value for the script instead.
     """

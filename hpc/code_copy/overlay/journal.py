@@ -57,21 +57,24 @@ class Journal:
         if line in self._added:
             return
         self._added.add(line)
-        if not self.path:
+        if self.path:
+            self._append(line)
+        else:
             self._events.append(entry)
-            return
-        # A full disk must not break an import.
-        with contextlib.suppress(OSError), unobserved, io.FileIO(self.path, "a") as stream:
-            stream.write(line.encode() + b"\n")
 
     def add_timed(self, event: str, **fields: Any) -> None:
         """Append an event of this process, with the present time."""
         with contextlib.suppress(OSError), unobserved, io.FileIO(self.path, "a"):
             os.utime(self.path)
         about = stat_original(self.path)
-        self._added.clear()  # two events can have the same time
         if about:
-            self.add(event, process=process_name(os.getpid()), time=about.st_mtime_ns, **fields)
+            entry = {"event": event, "process": process_name(os.getpid()), "time": about.st_mtime_ns, **fields}
+            self._append(json.dumps(entry))
+
+    def _append(self, line: str) -> None:
+        # A full disk must not break an import.
+        with contextlib.suppress(OSError), unobserved, io.FileIO(self.path, "a") as stream:
+            stream.write(line.encode() + b"\n")
 
     def events(self, *kinds: str) -> list[dict[str, Any]]:
         """Return the events of some kinds so far. A line that two machines wrote at once is skipped."""

@@ -9,7 +9,7 @@ import stat
 import sys
 import weakref
 
-from .files import MAX_TEXT_BYTES, hash_original, is_hidden, read_original, stamp_of, stat_original, unobserved
+from .files import MAX_TEXT_BYTES, hash_original, read_original, stamp_of, stat_original, unobserved
 from .programs import describe_program
 from .project import PROGRAM, RUN
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from .project import SubmittedProject
 
 _WRITING_FLAGS = os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_CREAT
+_MAX_PROGRAMS = 100
+"""A process that starts more, such as one for each sample, counts as running a program from then on."""
 _handlers: dict[str, Callable[..., None]] = {}
 """The active observer's method for each audit event. Python cannot remove an audit hook, so there is only one."""
 
@@ -40,6 +42,7 @@ class Observer:
     def __init__(self, project: SubmittedProject) -> None:
         self._project, self._journal = project, project.journal
         self._replaced_handlers: dict[str, Callable[..., None]] = {}
+        self._program_count = 0
         self._earlier_children: dict[int, set[bytes]] = {}
         """For each thread whose programs are running, the children that it had before."""
         self._updating: list[tuple[weakref.ref[Any], str, list[int]]] = []
@@ -76,7 +79,7 @@ class Observer:
 
     def note_exit(self) -> None:
         """Note that this Python ends."""
-        self._note_ended_work()
+        self.note_ended_work()
         self._journal.add_timed("exit")
 
     def note_redirected_output(self) -> None:
@@ -89,7 +92,7 @@ class Observer:
         """Note that Python reads an original."""
         project, path = self._project, self._project.path(name)
         about = stat_original(path)
-        if about is None or not stat.S_ISREG(about.st_mode) or (is_hidden(name) and name not in project.stamps):
+        if about is None or not stat.S_ISREG(about.st_mode) or project.is_foreign(name):
             return
         is_touched, submitted = project.is_touched(name, about), project.stamps.get(name, [0, 0, None])[2]
         if is_touched:
@@ -110,12 +113,13 @@ class Observer:
 
     def follow_update(self, stream: Any, name: str) -> None:
         """Note a write if a file that is open for reading and writing has changed by the time it is closed."""
-        self._updating.append((weakref.ref(stream), name, stamp_of(stat_original(self._project.path(name)))))
+        reference = weakref.ref(stream, lambda _: self.note_ended_work())
+        self._updating.append((reference, name, stamp_of(stat_original(self._project.path(name)))))
 
     def _on_open(self, path: Any, _mode: Any, flags: int) -> None:
         if isinstance(path, int):
             return
-        self._note_ended_work()
+        self.note_ended_work()
         name = self._project.name_of(path)
         if name is None or not self._project.is_watched(name):
             return
@@ -123,19 +127,17 @@ class Observer:
             self._note_write(path)
             return
         # Libraries also read the sources of generated modules, for tracebacks. Only loading one counts.
-        if not name.endswith(".py") or name in self._project.stamps or not name.startswith(os.pardir):
+        if not name.endswith(".py") or self._project.is_inside(name):
             self.note_disk_read(name)
         if flags & os.O_RDWR:
             self._journal.add("update", file=name)
 
     def _on_import(self, _module: str, extension_file: str | None, *_: object) -> None:
-        name = self._project.name_of(extension_file)
-        if name:
-            self.note_disk_read(name, is_module=True)
+        self._on_library(extension_file)
 
     def _on_library(self, path: Any) -> None:
         name = self._project.name_of(path)
-        if name and not name.startswith(os.pardir):
+        if name and self._project.is_inside(name):  # compilers keep theirs in temporary folders
             self.note_disk_read(name, is_module=True)
 
     def _on_rename(self, source: Any, target: Any, source_folder: int, target_folder: int) -> None:
@@ -156,7 +158,7 @@ class Observer:
         name = project.folder_name(os.fsdecode(path)) if is_folder else project.name_of(path)
         if name and (is_folder or is_certain or project.is_watched(name)):
             self._journal.add("write", file=name)
-            if self._journal.path and not is_folder:
+            if self._journal.path and not is_folder and project.may_be_shared(name):
                 project.outputs.add("write", file=name, snapshot=project.identifier)
 
     def _on_spawn(self, program: Any, arguments: Any, env: Any) -> None:
@@ -168,6 +170,8 @@ class Observer:
             self._on_program(program, arguments, None, env)
 
     def _on_program(self, _program: Any, arguments: Any, _directory: Any, env: Any) -> None:
+        if self._program_count >= _MAX_PROGRAMS:
+            return
         words = [os.fsdecode(word) for word in arguments]
         if os.path.basename(words[0]) == "sh" and words[1:2] == ["-c"] and len(words) == 3:
             words = words[2:]
@@ -178,18 +182,19 @@ class Observer:
         env = {os.fsdecode(name): os.fsdecode(value) for name, value in (os.environ if env is None else env).items()}
         fields = describe_program(words, env, self._shell_text(words))
         if fields:
-            self._note_ended_work()
+            self.note_ended_work()
             self._earlier_children.setdefault(_thread.get_native_id(), _children() or set())
             self._journal.add_timed("program", by_python=True, **fields)
+            self._program_count += 1
 
     def _shell_text(self, words: list[str]) -> str:
         scripts = (word for word in words if word.endswith((".sh", ".bash")) and stat_original(word))
         return "\n".join(read_original(script).decode(errors="replace") for script in scripts)
 
-    def _note_ended_work(self) -> None:
+    def note_ended_work(self) -> None:
         """Note the programs that have ended and the files that were closed. Neither has an event of its own."""
         thread = _thread.get_native_id()
-        if thread in self._earlier_children:
+        if thread in self._earlier_children and self._program_count < _MAX_PROGRAMS:
             children = _children()
             if children is not None and children <= self._earlier_children[thread]:
                 del self._earlier_children[thread]
@@ -198,7 +203,8 @@ class Observer:
         for entry in list(self._updating):
             reference, name, stamp = entry
             if getattr(reference(), "closed", True):
-                self._updating.remove(entry)
+                with contextlib.suppress(ValueError):  # another thread has come first
+                    self._updating.remove(entry)
                 if stamp_of(stat_original(self._project.path(name))) != stamp:
                     self._note_write(self._project.path(name))
 

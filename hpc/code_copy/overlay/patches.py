@@ -121,6 +121,7 @@ class Overlay:
         name = self._known_name(file)
         if not name:
             return None
+        self.observer.note_ended_work()
         copy, is_doubtful = self.project.copy_for(name)
         if copy:
             self.project.journal.add("copy", file=name)

@@ -23,9 +23,9 @@ STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__
 
 _PROBES = frozenset({
     "git", "uname", "hostname", "ldconfig", "lscpu", "nproc", "sysctl", "file", "which", "nvidia-smi", "rocm-smi",
-    "scontrol", "squeue", "ompi_info", "sleep", "stty", "wandb-core",
+    "scontrol", "squeue", "ompi_info", "sleep", "stty", "wandb-core", "ffmpeg", "ffprobe", "sox",
 })  # fmt: skip
-"""Programs that libraries start to describe the machine or the run. Nothing that they read trains."""
+"""Programs that libraries start to describe the machine or the run, or to decode data. They read no code."""
 _LAUNCHERS = frozenset({"env", "nice", "time", "uv", "poetry", "pixi", "srun", "mpiexec", "mpirun"})
 _COMPILERS = frozenset({"cc", "c++", "gcc", "g++", "clang", "clang++", "nvcc", "hipcc", "ptxas", "ninja"})
 _PYTHON = r"(python|pypy)[\d.]*"

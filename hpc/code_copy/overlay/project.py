@@ -99,12 +99,27 @@ class SubmittedProject:
         """Return whether it matters who writes and reads a file."""
         if name in self.stamps:
             return True
-        if name.endswith(SOURCE_SUFFIXES) or (name.endswith(SETTINGS_SUFFIXES) and self._is_beside_code(name)):
+        if name.endswith(".py"):
+            return True
+        if name.endswith(YAML_SUFFIXES) or (name.endswith(PROGRAM_SUFFIXES) and self.is_inside(name)):
             return not is_hidden(name)
-        return False
+        return name.endswith(SETTINGS_SUFFIXES) and os.path.dirname(name) in self._folders and not is_hidden(name)
 
-    def _is_beside_code(self, name: str) -> bool:
-        return os.path.dirname(name) in self._folders
+    def is_inside(self, name: str) -> bool:
+        """Return whether a file lies below the root, or beside a known file."""
+        return not name.startswith(os.pardir) or os.path.dirname(name) in self._folders
+
+    def is_foreign(self, name: str) -> bool:
+        """Return whether a file belongs to a library's cache, or to a run of another sweep."""
+        if name in self.stamps:
+            return False
+        if name.endswith(".py"):
+            return ".cache" in name.split(os.sep)
+        return is_hidden(name) or bool(stat_original(os.path.join(os.path.dirname(self.path(name)), "status.json")))
+
+    def may_be_shared(self, name: str) -> bool:
+        """Return whether later runs must know that a run has written a file. Temporary modules are many."""
+        return self.is_inside(name) or not name.endswith(".py")
 
     def stored_copy(self, name: str) -> str | None:
         """Return the path of a file's copy; None if it has none, or a purge has taken it."""
@@ -141,8 +156,8 @@ class SubmittedProject:
         if author == RUN or self._is_updated(name):
             return None, False
         if author == PROGRAM:
-            # Programs often write settings, and seldom modules. The run warns in either case.
-            if not name.endswith(".py") or self._is_named_like_target(name):
+            # A shell script often writes settings, and seldom modules. The run warns in either case.
+            if not name.endswith(".py") or self._is_named_like_target(name) or self._has_waited_since(about):
                 return None, False
             return copy, True
         # Compiled code, such as that of a tokenizer, writes files in this process without any event.
@@ -195,6 +210,10 @@ class SubmittedProject:
     def _is_named_like_target(self, name: str) -> bool:
         targets = (target for program in self.journal.events("program") for target in program["targets"])
         return os.path.basename(name) in map(os.path.basename, targets)
+
+    def _has_waited_since(self, about: os.stat_result | None) -> bool:
+        """Return whether a program of a Python has ended since a change, as a generator of modules would."""
+        return about is not None and any(end["time"] >= about.st_ctime_ns for end in self.journal.events("waited"))
 
     def _is_changed_in_attempt(self, about: os.stat_result | None) -> bool:
         return about is not None and any(about.st_ctime_ns > begin["time"] for begin in self.journal.events("begin"))

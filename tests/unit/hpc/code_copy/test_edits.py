@@ -12,7 +12,8 @@ from structlearn.hpc.code_copy.checksums import file_checksum
 
 WAIT = "print(flush=True); input()\n"
 MODEL = {"model.py": "V = 1\n", "train.py": "import model\nprint(model.V)\n"}
-NEW_MODEL = {"model.py": "V = 9\n"}
+NEW_MODEL = {"model.py": "V = 9\n\n"}  # of another size, or a .pyc of the same second would stand for it
+CHILD = "import model, subprocess, sys\nsubprocess.run([sys.executable, 'train.py'], env={})"
 REGISTRY = "import glob, importlib, os, pathlib, pkgutil\nR = {{}}\nfor name in sorted({}):\n"
 REGISTRY += "    if name != '__init__': importlib.import_module('models.' + name)\n"
 
@@ -40,7 +41,7 @@ print(
     (pathlib.Path(__file__).parent / "configs" / "optim.yaml").read_text(),
     open(open("configs/experiment.yaml").read()).read(),
     open("config.json").read(),
-    (resources.files("pkg") / "a.toml").read_text() if sys.version_info > (3, 9) else resources.read_text("pkg", "a.toml"),
+    (resources.files("pkg") / "a.toml").read_text() if sys.version_info > (3, 9) else open("pkg/a.toml").read(),
     pkgutil.get_data("pkg", "b.json").decode(),
     io.open(path, opener=lambda _, flags: os.open(path, flags)).read(),  # as pathlib did before Python 3.10
     open(sys.argv[3]).read(os.path.getsize(sys.argv[3])),
@@ -106,7 +107,7 @@ import lib
         ("sh run.sh", {"run.sh": "python -c pass\nexport PYTHONPATH=$PWD\npython train.py"}),
         ("sh run.sh", {"run.sh": "python first.py\nexport PYTHONPATH=$PWD\npython -m train", "first.py": ""}),
         ("python -I ./start.py", {"start.py": "import sys\nsys.path.append('.')\nimport train"}),
-        ("python start.py", {"start.py": "import model, subprocess, sys\nsubprocess.run([sys.executable, 'train.py'], env={})"}),
+        ("python start.py", {"start.py": CHILD}),
     ],
     ids=["wrapper", "second stage", "isolated", "child"],
 )  # fmt: skip
@@ -150,6 +151,17 @@ def test_a_shell_script_keeps_its_text_and_its_modules_while_it_runs(project):
     project.write(MODEL | {"run.sh": wrapper})
     project.submit("bash run.sh")
     assert project.run(meanwhile=NEW_MODEL | {"run.sh": wrapper.replace("1", "9")}).printed == "1 1"
+
+
+@pytest.mark.parametrize("command", ["./run.sh 'a b'", "bash -e -- run.sh 'a b'", "env -i sh run.sh 'a b'"])
+def test_a_shell_script_cannot_tell_that_it_runs_from_its_copy(project, command):
+    script = '#!/bin/bash\n(exit 3) || echo "$?" "$0" "$#" "$1"\ncat <<END\nlast\nEND'
+    project.write({"run.sh": script})
+    Path("run.sh").chmod(0o755)
+    expected = subprocess.check_output(command, shell=True, text=True).split()
+    project.submit(command)
+    project.write({"run.sh": ""})
+    assert project.run().printed.split() == expected
 
 
 def test_edits_that_no_program_can_have_read_give_no_warning(project):
@@ -252,6 +264,22 @@ def test_a_module_that_a_shell_generates_is_imported_as_it_is(project):
     project.submit("sh run.sh")
     run = project.run()
     assert (run.printed, run.warnings) == ("2", "")
+
+
+def test_a_module_that_a_child_generates_is_imported_as_it_is(project):
+    generate = "import subprocess\nsubprocess.run(['dd', 'status=none', 'of=model.py'], input=b'V = 22')\n"
+    project.write(MODEL | {"train.py": generate + MODEL["train.py"]})
+    project.submit("python train.py")
+    run = project.run()
+    assert (run.printed, run.files) == ("22", checksums(*MODEL))
+
+
+def test_results_that_a_program_overwrites_give_no_warning(project):
+    project.write(MODEL | {"run.sh": "python train.py\necho $$ | dd status=none of=results.json", "results.json": ""})
+    project.submit("sh run.sh")
+    for _ in range(2):
+        run = project.run()
+        assert (run.warnings, run.files) == ("", checksums(*MODEL, "run.sh"))
 
 
 def test_what_may_be_an_output_or_an_edit_is_named_until_it_is_excluded(project):

@@ -1,5 +1,6 @@
 """What a submission copies."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 CODE = {"train.py", "conf/keys.yaml", "src/data/set.py", "kernel.cu", "Makefile", "run.sh", "config.json"}
 NEVER = {
     "secrets.yaml", "aws_credentials.json", ".env", "hf_token.txt", "server.pem", "table.csv", "data/train.json",
+    "secrets/db.yaml", "wandb_key.txt",
     "weights.pt", "slurm-1.out", "env/pyvenv.cfg", "env/a.py", "old/sweep/runs.json", "old/a/config.yaml",
 }  # fmt: skip
 
@@ -67,11 +69,12 @@ def test_a_folder_of_data_is_left_out_and_too_much_code_is_refused(project, monk
     before = copied()
     project.write({f"labels/{index}.json": "" for index in range(201)} | {"labels/make.py": ""})
     assert copied() - before == {"labels/make.py"}
+    shutil.rmtree("labels")
     project.write({f"vendor/{index}.py": "" for index in range(30)})
     monkeypatch.setattr(project_files, "MAX_FILES", 30)
     with pytest.raises(ConfigError, match=r"code: \{exclude: \[vendor\]\}"):
         copied()
-    assert len(copied(exclude=["vendor"])) == len(before) + 1
+    assert copied(exclude=["vendor"]) == before
     assert copied(["train.py"], may_refuse=False) == {"train.py"}
 
 

@@ -121,7 +121,8 @@ def test_a_file_that_a_shell_saves_elsewhere_is_still_read_from_its_copy(project
 @pytest.mark.slow
 def test_a_compiled_function_may_open_a_file():
     Path("train.py").write_text(
-        "import torch\nread = torch.compile(lambda x: x + len(open('base.yaml').read()), backend='eager')\n"
+        "import os, torch\ndef size():\n    return max(len(open('base.yaml').read()), os.path.getsize('base.yaml'))\n"
+        "read = torch.compile(lambda x: x + size(), backend='eager')\n"
         "print(int(read(torch.zeros(()))))"
     )
     words = [sys.executable, "-W", "ignore", "train.py", "base.yaml"]

@@ -14,7 +14,7 @@ def problem(folder, source, neighbor=""):
     (folder / "neighbor.py").write_text(neighbor)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("__main__.__file__", str(folder / "mine.py"), raising=False)
-        return uncalled_hook_problem(runpy.run_path(str(folder / "mine.py"))["Mine"], ["before_step"])
+        return uncalled_hook_problem(runpy.run_path(str(folder / "mine.py"))["Mine"], ["before_step"])  # noqa: TID251
 
 
 def test_a_comment_or_a_string_does_not_turn_the_check_off(tmp_path):
