@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Collection, Mapping
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,13 +20,13 @@ UNKNOWN: Final = "unknown"
 def find_edits(project: SubmittedProject, snapshot: Snapshot) -> dict[str, str]:
     """Return the hash of each known file that the user has changed. It reads none whose size and time are the same."""
     edits = {}
-    for name, (_, _, submitted) in project.stamps.items():
+    for name, (size, time_ns, submitted) in project.stamps.items():
         path = project.path(name)
         about = stat_original(path)
-        if not project.is_touched(name, about):
+        if about and about.st_mtime_ns == time_ns and about.st_size == size:
             continue
         if submitted or name in snapshot.checksums:
-            now = hash_original(path)
+            now = _hash_once(path, about.st_size, about.st_ctime_ns) if about else MISSING
             # Version 0.3 has stored no hashes without a copy.
             is_same = now == submitted if submitted else version_checksum(Path(path), now) == snapshot.checksums[name]
         else:
@@ -33,6 +34,11 @@ def find_edits(project: SubmittedProject, snapshot: Snapshot) -> dict[str, str]:
         if not is_same and project.author(name, about) != RUN:
             edits[name] = now
     return edits
+
+
+@lru_cache(maxsize=20_000)
+def _hash_once(path: str, _size: int, _changed_ns: int) -> str:
+    return hash_original(path)
 
 
 class Comparison:

@@ -50,7 +50,7 @@ class OtherPrograms:
 
     def mentions(self, name: str) -> bool:
         """Return whether a command or a shell script has a file's base name."""
-        return os.path.basename(name) in self._base_names
+        return name.rpartition(os.sep)[2] in self._base_names
 
     def arguments(self) -> set[str]:
         """Return the known files, other than modules and data, whose paths are in a command or a shell script."""

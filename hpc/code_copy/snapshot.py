@@ -13,7 +13,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.code_copy.overlay.files import existing_root, read_original, short_hash, stamp_of, stat_original
+from structlearn.hpc.code_copy.overlay.files import (
+    existing_root,
+    read_original,
+    read_snapshot,
+    short_hash,
+    stamp_of,
+    stat_original,
+)
 from structlearn.hpc.code_copy.overlay.journal import Journal
 from structlearn.hpc.code_copy.overlay.project import OUTPUTS_FILE
 from structlearn.hpc.locks.atomic_write import open_atomically, write_atomically
@@ -82,7 +89,7 @@ class CodeStore:
     def load(self, identifier: str) -> Snapshot | None:
         """Return a snapshot; None if it is missing or damaged."""
         try:
-            return Snapshot(**json.loads(self.snapshot_file(identifier).read_bytes()))
+            return Snapshot(**read_snapshot(self.snapshot_file(identifier)))
         except (OSError, ValueError, TypeError):
             return None
 

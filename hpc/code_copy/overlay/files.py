@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import _thread
+import functools
 import hashlib
 import io
+import json
 import os
 import posix
 import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 YAML_SUFFIXES = (".yaml", ".yml")
 PROGRAM_SUFFIXES = (
@@ -104,3 +110,14 @@ def hash_original(file: str | os.PathLike[str]) -> str:
         return short_hash(read_original(file))
     except OSError:
         return MISSING
+
+
+def read_snapshot(file: str | os.PathLike[str]) -> Any:
+    """Return the values in a snapshot's file, which the caller must not change. Raises OSError and ValueError."""
+    about = posix.stat(file)
+    return _parse_snapshot(os.fspath(file), (about.st_ino, about.st_size, about.st_ctime_ns))
+
+
+@functools.lru_cache(maxsize=4)
+def _parse_snapshot(file: str, _version: tuple[int, int, int]) -> Any:
+    return json.loads(read_original(file))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import functools
 import os
 
 from .files import (
@@ -13,7 +13,7 @@ from .files import (
     existing_root,
     is_hidden,
     is_installed,
-    read_original,
+    read_snapshot,
     stamp_of,
     stat_original,
 )
@@ -40,30 +40,35 @@ class SubmittedProject:
     """
 
     def __init__(self, snapshot_file: str, journal_file: str = "", only: Sequence[str] | None = None) -> None:
-        snapshot, self._store = json.loads(read_original(snapshot_file)), os.path.dirname(snapshot_file)
+        snapshot, self._store = read_snapshot(snapshot_file), os.path.dirname(snapshot_file)
         self.identifier = os.path.splitext(os.path.basename(snapshot_file))[0]
         self.root = existing_root(snapshot["root"])
         self.copies: dict[str, str] = snapshot["copies"]
         if only is not None:
             self.copies = {name: copy for name, copy in self.copies.items() if name.endswith(".py") or name in only}
-        # Version 0.3 has stored no stamps, and these match no file.
-        unstamped = {name: [-1, -1, os.path.dirname(self.copies.get(name, ""))] for name in snapshot["checksums"]}
-        unstamped.update((name, [-1, -1, os.path.dirname(copy)]) for name, copy in self.copies.items())
-        self.stamps: dict[str, list[Any]] = snapshot.get("stamps") or unstamped
+        self.stamps: dict[str, list[Any]] = snapshot.get("stamps") or _without_stamps(snapshot)
         self.modules: dict[str, list[str]] = snapshot.get("modules", {})
-        self.path_parts = set(os.sep.join([self.root, *self.stamps]).split(os.sep))
         self.journal, self.outputs = Journal(journal_file), Journal(os.path.join(self._store, OUTPUTS_FILE))
         self._has_stamps = bool(snapshot.get("stamps"))
         self._links = {self.path(link): self.path(target) for link, target in snapshot.get("links", {}).items()}
-        self._folders = {name.rpartition(os.sep)[0] for name in self.stamps}
         self._folder_names: dict[str, str | None] = {}
         self._entries: dict[str, set[str]] = {}
         self._submitted_at = stamp_of(stat_original(snapshot_file))[1]
         self._sweep = os.path.realpath(os.path.dirname(os.path.dirname(self._store))) + os.sep
 
+    @functools.cached_property
+    def path_parts(self) -> set[str]:
+        """The base names of all known files and of their folders."""
+        return set(os.sep.join([self.root, *self.stamps]).split(os.sep))
+
+    @functools.cached_property
+    def _folders(self) -> set[str]:
+        return {name.rpartition(os.sep)[0] for name in self.stamps}
+
     def path(self, name: str) -> str:
         """Return the absolute path of an original."""
-        return os.path.normpath(os.path.join(self.root, name))
+        path = f"{self.root}{os.sep}{name}"
+        return os.path.normpath(path) if name.startswith(os.curdir) else path
 
     def name_of(self, file: Any) -> str | None:
         """Return the name of a path; None if it is installed, or belongs to the sweep's folder."""
@@ -217,3 +222,9 @@ class SubmittedProject:
 
     def _is_changed_in_attempt(self, about: os.stat_result | None) -> bool:
         return about is not None and any(about.st_ctime_ns > begin["time"] for begin in self.journal.events("begin"))
+
+
+def _without_stamps(snapshot: dict[str, Any]) -> dict[str, list[Any]]:
+    """Return stamps that match no file, for a snapshot of version 0.3. A copy's folder is named by its hash."""
+    copies = snapshot["copies"]
+    return {name: [-1, -1, os.path.dirname(copies.get(name, ""))] for name in (*snapshot["checksums"], *copies)}

@@ -393,4 +393,4 @@ def test_the_comparison_reads_only_the_files_with_another_size_or_time(project, 
     read, hash_original = [], comparison.hash_original
     monkeypatch.setattr(comparison, "hash_original", lambda file: read.append(Path(file).name) or hash_original(file))
     assert project.run().warnings == ""
-    assert read == ["touched.py"] * 2
+    assert read == ["touched.py"]
