@@ -1,6 +1,6 @@
 """The interface between a sweep and its two kinds of runs: our own trainings, and the runs of a user's script."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
@@ -68,7 +68,7 @@ class Run(Protocol):
         """Return the values that decide its result, by dotted key."""
 
     def dotted_values(self) -> dict[str, Any]:
-        """Return all its values by dotted key, with the defaults. Those that the file gives are spelled as there."""
+        """Return all its values by dotted key, with the defaults. Names are spelled as in the file."""
 
     def code_names(self) -> tuple[str, ...]:
         """Return the names by which it refers to the user's modules, scripts and settings files."""
@@ -83,9 +83,31 @@ class Run(Protocol):
         """Create its folder with everything that its job needs. Raises RunError."""
 
 
+def all_dotted_values(values: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
+    """Return nested values by dotted key. A list is there both whole and by its items."""
+    found: dict[str, Any] = {}
+    for key, value in values.items():
+        if isinstance(value, Mapping) and value:
+            found |= all_dotted_values(value, f"{prefix}{key}.")
+            continue
+        found[f"{prefix}{key}"] = value
+        if isinstance(value, list | tuple):
+            found |= all_dotted_values(dict(enumerate(value)), f"{prefix}{key}.")
+    return found
+
+
 def hash_run(identity: Mapping[str, Any], resources: Resources, salt: str) -> str:
     """Return the id of a run in a sweep."""
     return hash_identity({**identity, "ranks": resources.ranks} | ({"salt": salt} if salt else {}))
+
+
+def typed_key(values: Any) -> Hashable:
+    """Return a cache key for nested values. It tells apart what only compares equal: 1 and true, or 042 and '042'."""
+    if isinstance(values, Mapping):
+        return dict, *((typed_key(key), typed_key(value)) for key, value in values.items())
+    if isinstance(values, list | tuple):
+        return type(values), *map(typed_key, values)
+    return type(values), repr(values)
 
 
 RunT = TypeVar("RunT", bound=Run)
