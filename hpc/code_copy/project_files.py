@@ -156,7 +156,9 @@ class ProjectFiles:
         self.is_complete &= len(entries) < 2 * MAX_FILES or not any(entry.name.endswith(".py") for entry in entries)
         if not is_top and _is_generated(folder, {entry.name for entry in entries}):
             return []
-        kept, files, folders = [], [], []
+        kept: list[os.DirEntry[str]] = []
+        files: list[os.DirEntry[str]] = []
+        folders: list[os.DirEntry[str]] = []
         for entry in entries:
             if entry.name.startswith((".", "__pycache__")) or _OTHER_DATA.search(entry.name):
                 continue

@@ -36,8 +36,7 @@ _LIBRARIES = tuple(
     for folder in (
         os.path.dirname(os.__file__),
         os.path.join(sys.prefix, "bin"),
-        *(os.path.join(_PACKAGE, part) for part in ("hpc", "jobs", "analysis")),
-        _PACKAGE if os.path.basename(_PACKAGE) == "structlearn" else os.path.join(_PACKAGE, "structlearn"),
+        *(os.path.join(_PACKAGE, part) for part in ("", "hpc", "jobs", "analysis")),
     )
 )
 

@@ -257,13 +257,13 @@ def _as_submitted(about: os.stat_result | None, copy: os.stat_result, time_ns: i
     time_ns = time_ns if time_ns >= 0 else copy.st_mtime_ns
     fields = list(about or copy)
     if about is None:
-        fields[stat.ST_MODE] |= stat.S_IWUSR
+        fields[stat.ST_MODE] = copy.st_mode | stat.S_IWUSR
     fields[stat.ST_SIZE], fields[stat.ST_MTIME] = copy.st_size, time_ns // 10**9
     named = {name: getattr(about or copy, name) for name in dir(copy) if name.startswith("st_")}
     for name in ("mode", "ino", "dev", "nlink", "uid", "gid", "size"):
         del named[f"st_{name}"]
     named.update(st_mtime=time_ns // 10**9 + time_ns % 10**9 * 1e-9, st_mtime_ns=time_ns)
-    return os.stat_result(fields, named)  # type: ignore[call-arg]
+    return os.stat_result(fields, named)
 
 
 class _Builtin(functools.partial):  # type: ignore[type-arg]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 
 from .files import (
     PROGRAM_SUFFIXES,
@@ -161,8 +162,8 @@ class SubmittedProject:
         if author == RUN or self._is_updated(name):
             return None, False
         if author == PROGRAM:
-            # A shell script often writes settings, and seldom modules. The run warns in either case.
-            if not name.endswith(".py") or self._is_named_like_target(name) or self._has_waited_since(about):
+            # Tools often write JSON or text, and seldom sources. The run warns in either case.
+            if not name.endswith(SOURCE_SUFFIXES) or self._may_be_target(name) or self._has_waited_since(about):
                 return None, False
             return copy, True
         # Compiled code, such as that of a tokenizer, writes files in this process without any event.
@@ -212,9 +213,16 @@ class SubmittedProject:
     def _is_updated(self, name: str) -> bool:
         return name in self.journal.files("update")
 
-    def _is_named_like_target(self, name: str) -> bool:
-        targets = (target for program in self.journal.events("program") for target in program["targets"])
-        return os.path.basename(name) in map(os.path.basename, targets)
+    def _may_be_target(self, name: str) -> bool:
+        """Return whether a shell may write a file by way of a variable, or by naming only its folder."""
+        folder, base = os.path.split(name)
+        for program in self.journal.events("program"):
+            targets = {os.path.basename(target.rstrip(os.sep)) for target in program["targets"]}
+            is_mentioned = base in map(os.path.basename, program["words"])
+            has_open_target = any(re.fullmatch(r"\$\{?\w+\}?", target) for target in targets)
+            if base in targets or (is_mentioned and (has_open_target or (os.path.basename(folder) or ".") in targets)):
+                return True
+        return False
 
     def _has_waited_since(self, about: os.stat_result | None) -> bool:
         """Return whether a program of a Python has ended since a change, as a generator of modules would."""

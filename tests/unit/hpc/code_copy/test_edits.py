@@ -164,6 +164,22 @@ def test_a_shell_script_cannot_tell_that_it_runs_from_its_copy(project, command)
     assert project.run().printed.split() == expected
 
 
+def test_settings_that_are_edited_while_only_the_shell_works_keep_their_copy(project):
+    project.write(
+        {"run.sh": "echo; read line\npython train.py $1", "train.py": "print(*open('a.yaml'))", "a.yaml": "1"}
+    )
+    project.submit("sh run.sh a.yaml")
+    assert project.run(meanwhile={"a.yaml": "9"}).printed == "1"
+
+
+@pytest.mark.parametrize("line", ['echo 2 > "$1"', "cp other/a.yaml ."])
+def test_settings_that_a_shell_writes_without_spelling_their_path_are_read_as_they_are(project, line):
+    project.write({"run.sh": f"{line}\npython train.py", "train.py": "print(*open('a.yaml'))"})
+    project.write({"a.yaml": "1", "other/a.yaml": "2"})
+    project.submit("sh run.sh a.yaml")
+    assert project.run().printed == "2"
+
+
 def test_edits_that_no_program_can_have_read_give_no_warning(project):
     others = {"README.md": "", "plot.py": "", "sweep.yaml": "run_dir: runs\ncommand: sh run.sh"}
     project.write(MODEL | others | {"run.sh": "python train.py"})

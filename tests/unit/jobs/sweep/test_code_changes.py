@@ -10,7 +10,7 @@ import pytest
 
 from structlearn import analysis
 from structlearn.analysis.grouping import group_runs
-from structlearn.analysis.what_ran import describe_irregular_runs
+from structlearn.analysis.what_ran import describe_irregular_runs, describe_warnings
 from structlearn.hpc.code_copy import project_files
 from structlearn.hpc.code_copy.activation import CURRENT_CODE_VARIABLE, using_trained_code
 from structlearn.hpc.code_copy.checksums import file_checksum
@@ -115,6 +115,7 @@ def test_without_a_copy_a_run_warns_and_records_what_it_has_used(while_queued):
     submit(TRAINING, copy_code=False)
     assert losses() == [2]
     assert any("own_level.py" in warning for warning in states()[0].warnings)
+    assert "own_level.py" in describe_warnings(group_runs(analysis.load("runs").runs))[0]  # for report and paper
     files = json.loads(analysis.load("runs").runs["code_files"][0])
     assert files["own_level.py"] == [file_checksum(Path("own_level.py"))]
     assert not list(Path("runs").rglob("*.py"))
