@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Any
 
 
-def is_used_outside(method: Callable[..., Any], classes: list[type], *, if_unknown: bool) -> bool:
+def is_used_outside(name: str, method: Callable[..., Any], classes: list[type], *, if_unknown: bool) -> bool:
     """Return whether code, and no mere comment, in the files around some classes uses a method's name.
 
     Args:
-        method: a method of one of them.
+        name: the method's name in its class.
+        method: its function.
         classes: the user's class and its bases.
         if_unknown: the answer if the method has no file, because another cell of a notebook may call it.
     """
     if not Path(inspect.unwrap(method).__code__.co_filename).is_file():
         return if_unknown
-    name = next(name for cls in classes for name, value in vars(cls).items() if value is method)
     for source in _sources_around(classes):
         with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
             if name in source and any(_uses(node, name) for node in ast.walk(ast.parse(source))):

@@ -41,7 +41,7 @@ def uncalled_hook_problem(
             f"{cls.__name__} has {name}, which is never called; {remedy} (the hooks are {', '.join(hooks)}). "
             f'If your own code calls it, give the class not_hooks = ["{name}"]'
         )
-        if not is_used_outside(value, theirs, if_unknown=not is_new_kind):
+        if not is_used_outside(name, value, theirs, if_unknown=not is_new_kind):
             return problem
         _warn_once(problem.replace("is never called", "structlearn never calls", 1))
     return ""
