@@ -12,7 +12,7 @@ import random
 import re
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -25,6 +25,7 @@ from structlearn.hpc.run_folder import CHECKPOINTS_DIR
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.script.ranks import ScriptRanks
+from structlearn.torch_utils.leaf_values import LEAF_DECODERS, encode_leaf
 from structlearn.torch_utils.state_tree import unflatten_state
 
 KEEP: Final = 2
@@ -129,14 +130,9 @@ def _encode_mapping(value: Mapping[Any, Any], path: str) -> Any:
 
 
 def _encode_leaf(value: Any, path: str) -> tuple[str, Any]:
-    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcmMSU":
-        content = torch.from_numpy(np.frombuffer(bytearray(value.tobytes()), np.uint8))
-        return "ndarray" if isinstance(value, np.ndarray) else "scalar", [value.dtype.str, list(value.shape), content]
-    if isinstance(value, bytes):
-        return "bytes", value.hex()
-    for name, kind in (("Path", PurePath), ("dtype", torch.dtype), ("device", torch.device)):
-        if isinstance(value, kind):
-            return name, str(value)
+    leaf = encode_leaf(value)
+    if leaf is not None:
+        return leaf
     raise TypeError(
         f"{path}: a {type(value).__name__} cannot be saved without pickle. Allowed: tensors, numpy arrays, numbers and "
         f"text, generators and objects with state_dict, in dicts, lists, tuples and sets"
@@ -161,20 +157,10 @@ def _decode_module(content: list[Any]) -> Any:
     return state
 
 
-def _decode_array(content: list[Any]) -> Any:
-    dtype, shape, data = content
-    return np.frombuffer(bytearray(data.numpy()), dtype).reshape(shape)
-
-
 _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {
     "module": _decode_module,
     "dict": dict,
     "Counter": lambda pairs: Counter(dict(pairs)),
     "deque": lambda content: deque(*content),
-    "ndarray": _decode_array,
-    "scalar": lambda content: _decode_array(content)[()],
-    "bytes": bytes.fromhex,
-    "Path": Path,
-    "dtype": lambda name: {str(each): each for each in vars(torch).values() if isinstance(each, torch.dtype)}[name],
-    "device": torch.device,
+    **LEAF_DECODERS,
 }
