@@ -94,7 +94,7 @@ class ClosureStep:
 
     def _make_closure(self, apply_methods: Closure) -> Closure:
         apply_methods()
-        self._copy_exchanged_gradients()
+        self._hand_over_gradients()
         tensors = [*self._parameters, *self._gradients()]
         self._first_versions = _versions(tensors)
         self._first_values = [tensor.detach().clone() for tensor in tensors]
@@ -111,7 +111,7 @@ class ClosureStep:
             while scaler.overflowed and not scaler.exhausted and loss.isfinite():
                 loss = self._repeat_pass()
             apply_methods()
-        self._copy_exchanged_gradients()
+        self._hand_over_gradients()
         return loss
 
     def _can_reuse_first_pass(self) -> bool:
@@ -156,9 +156,11 @@ class ClosureStep:
     def _gradients(self) -> list[Tensor]:
         return [parameter.grad for parameter in self._parameters if parameter.grad is not None]
 
-    def _copy_exchanged_gradients(self) -> None:
+    def _hand_over_gradients(self) -> None:
         """Let the optimizer keep a gradient, as on one rank. The next pass overwrites the exchange's buffers."""
-        if self._components.exchange.step_comm.size > 1:
+        if self._optimizer.graph is not None:
+            self._optimizer.graph.attach()  # with copies
+        elif self._components.exchange.step_comm.size > 1:
             for parameter in self._parameters:
                 if parameter.grad is not None:
                     parameter.grad = parameter.grad.clone()

@@ -19,6 +19,7 @@ from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.exchange import Pause
 from structlearn.hpc.files.checkpoints.sharded_tensors import split_shards
+from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.methods.sparsity_levels import begin_level_if_due
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
@@ -51,6 +52,7 @@ class Engine:
         self._narrow_convolutions = NarrowConvolutionGuard(components.model)
         self._compiled: ForwardFn | None = None
         """None while the model runs eagerly, and from a change of the model until training continues."""
+        self._graph = components.optimizer.graph if isinstance(components.optimizer, RunOptimizer) else None
         components.connect_training(self.reporter.log)
 
     def _compile_if_due(self) -> None:
@@ -269,17 +271,20 @@ class Engine:
         exchange, scaler = components.exchange, self.state.scaler
         exchange.loss_scale = scaler.factor
         mean_batches = None if shares.are_equal else components.config.accumulate
+        graph = self._graph
         step = GradientAccumulator(
-            components.task, components.model, shares.own, exchange.step_comm, mean_batches, shares.waiting
-        )
+            components.task, components.model, shares.own, exchange.step_comm, mean_batches, shares.waiting,
+            on_divide=None if graph is None else graph.divide,
+        )  # fmt: skip
         forward = self.state.recurrent_state.wrap(self._forward)
         shares.start_work()
-        for number, batch in enumerate(batches, 1):
-            timer.enter("forward")
-            scaled_loss = step.add(forward, batch)
-            timer.enter("backward")
-            exchange.before_backward(last=number == shares.own)
-            scaler.scale(scaled_loss).backward()
+        with nullcontext() if graph is None else graph.recording(exchange, scaler.factor):
+            for number, batch in enumerate(batches, 1):
+                timer.enter("forward")
+                scaled_loss = step.add(forward, batch)
+                timer.enter("backward")
+                exchange.before_backward(last=number == shares.own)
+                scaler.scale(scaled_loss).backward(create_graph=graph is not None)
         shares.stop_work()
         timer.enter("exchange")
         exchange.after_backward()

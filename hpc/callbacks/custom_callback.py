@@ -16,6 +16,7 @@ from structlearn.hpc.config.sections.custom_code import CallbackSection
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.torch_utils.optimizer_traits import is_other_rate
 from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 
 _OTHER_NAMES: Final = {
@@ -125,12 +126,12 @@ class OptimizerEdits:
 
     def call(self, name: str, hook: Callable[[CallbackContext], None], context: CallbackContext) -> None:
         """Call a hook of the callback ``name``, and note the rates that it sets."""
-        before = [group["lr"] for group in context.optimizer.param_groups]
+        before = [group.get("lr") for group in context.optimizer.param_groups]
         hook(context)
         if len(groups := context.optimizer.param_groups) != len(before):
             raise RunError(f"callbacks: {name} has changed the number of parameter groups; {_UNFREEZE_ADVICE}")
         for number, group in enumerate(groups):
-            if group["lr"] != before[number]:
+            if is_other_rate(group.get("lr"), before[number]):
                 if self._lr_is_factor and not self._rates and context.rank == 0:
                     print_notice(
                         f"callbacks: {name} sets lr to {float(group['lr']):g}, which is a factor on the rate that the "

@@ -4,17 +4,21 @@ To add an optimizer, see `OptimizerMethod` in ``structlearn/methods/optimizer_me
 its definition, and that a resumed run ends bit-identical.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.method_checks import method_problems
 from structlearn.hpc.config.checks.optimizer_checks import optimizer_problems
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.exchange import AutoExchange, CustomExchangeSection, Sync
 from structlearn.hpc.config.sections.optimizer import (
     Adagrad,
     Adam,
@@ -24,10 +28,14 @@ from structlearn.hpc.config.sections.optimizer import (
     RmsProp,
     Sgd,
 )
-from structlearn.hpc.config.user_code import load_user_function, load_user_object, user_error_location
+from structlearn.hpc.config.user_code import load_user_function, load_user_object
+from structlearn.hpc.data.reading.rng import seeded_beside_readers
 from structlearn.hpc.methods.optim.closure_optimizer import ClosureOptimizer
-from structlearn.hpc.methods.optim.custom_arguments import check_closure_argument, optimizer_arguments
+from structlearn.hpc.methods.optim.custom_arguments import check_closure_argument
+from structlearn.hpc.methods.optim.custom_constructor import construct_optimizer
+from structlearn.hpc.methods.optim.custom_part import CustomPart, Findings
 from structlearn.hpc.methods.optim.freezing import describe_frozen
+from structlearn.hpc.methods.optim.optimizer_average import EvalWeightsMethod
 from structlearn.hpc.methods.optim.optimizer_trial import try_optimizer
 from structlearn.hpc.methods.optim.parameter_groups import (
     OptimizerPart,
@@ -35,10 +43,17 @@ from structlearn.hpc.methods.optim.parameter_groups import (
     describe_groups,
     divide_parameters,
 )
+from structlearn.hpc.methods.optim.run_optimizer import Draws, RunOptimizer
+from structlearn.hpc.methods.optim.stand_ins import Candidate
+from structlearn.hpc.methods.optim.trait_checks import has_rate, trait_problems
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.methods.optimizer_method import OptimizerMethod, find_optimizer_method, mark_auto_decay
 from structlearn.methods.options import initial_decay
+from structlearn.tasks.batch_tree import iter_tensors
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
+from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
+from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.seeding import seed_for
 from structlearn.torch_utils.sparse_gradients import densify_gradients
 from structlearn.training.compatibility import check_optimizer, summarize_optimizer
 from structlearn.training.core import TrainingCore
@@ -70,25 +85,37 @@ def load_optimizer_method(config: Config) -> OptimizerMethod | None:
 
 
 def build_checked_optimizer(
-    config: Config, training: TrainingCore, user: UserParameters, rank: int, notify: Callable[[str], None]
+    config: Config,
+    training: TrainingCore,
+    user: UserParameters,
+    comm: Communicator,
+    notify: Callable[[str], None],
+    warn: Callable[[str], None],
 ) -> Optimizer:
     """Build a run's optimizer, check that it can do all that the run needs, and report what is frozen and grouped.
 
     Args:
         config: the run.
-        training: its model, on the device, and its methods.
+        training: its model, on the device, and its methods. It gains one if the optimizer has `eval()`.
         user: the model's parameters before the methods changed it.
-        rank: this rank.
+        comm: the ranks.
         notify: called with messages for the user.
+        warn: called with warnings.
     """
     model, method = training.model, find_optimizer_method(training.methods)
-    optimizer = build_optimizer(config.optimizer, model, config.seed, rank, user, method)
     parts = divide_parameters(config.optimizer, model, user)
+    findings = {}
     for part in parts:
         if method is None and isinstance(part.section, CustomOptimizer | Prodigy):
-            try_optimizer(config, model, part, _build_part)
+            forward = partial(_example_loss, training)
+            findings[part.key] = try_optimizer(config, _candidate(model, part), comm.size, forward, warn)
+    takes_own_steps = not isinstance(config.exchange, Sync | AutoExchange | CustomExchangeSection)
+    draws = Draws(config.seed, comm.rank if takes_own_steps else 0, config.compute.deadline_s)
+    optimizer = build_optimizer(config.optimizer, model, config.seed, comm.rank, user, method, findings, draws)
     # A class's own defaults, such as its weight decay, show only now.
     problems = list(method_problems(config, None, method, summarize_optimizer(optimizer, config.optimizer.name)))
+    if isinstance(optimizer, RunOptimizer):
+        problems += trait_problems(config, training, parts, optimizer)
     if problems:
         raise ConfigError(problems)
     try:
@@ -97,7 +124,42 @@ def build_checked_optimizer(
         raise ConfigError(f"optimizer: {error}") from error
     for line in (*describe_frozen(model), *describe_groups(config.optimizer, parts)):
         notify(line)
+    if isinstance(optimizer, RunOptimizer):
+        _follow_traits(config, training, optimizer, notify)
     return optimizer
+
+
+def _follow_traits(
+    config: Config, training: TrainingCore, optimizer: RunOptimizer, notify: Callable[[str], None]
+) -> None:
+    """Let the training evaluate the optimizer's average, and say what the run does for it."""
+    if optimizer.graph is not None and getattr(config.optimizer, "create_graph", None) is None:
+        notify("optimizer.create_graph: true is assumed, since the optimizer steps only with a graph of the gradients")
+    if optimizer.has_average:
+        sparsifier = training.sparsifier
+        training.methods.append(
+            EvalWeightsMethod((lambda: None) if sparsifier is None else sparsifier.masks.on_weights)
+        )
+        notify("optimizer: the run evaluates, selects and exports the weights of its eval()")
+
+
+def _candidate(model: nn.Module, part: OptimizerPart) -> Candidate:
+    """Return an optimizer for its trial: on stand-ins, or on copies of the model if it takes that."""
+    candidate = Candidate(model, part, _build_part)
+    with preserve_rng_state(model), suppress(ConfigError):  # on the copy it fails again, with the user's shapes
+        if not candidate.begin().part.modules:
+            return candidate
+    candidate = replace(candidate, copies_model=True)
+    with preserve_rng_state(model):
+        candidate.begin()
+    return candidate
+
+
+def _example_loss(training: TrainingCore, copy: nn.Module) -> torch.Tensor:
+    outputs = call_with_arguments(copy, example_arguments(copy, training.example_on_device()))
+    return torch.stack(
+        [output.float().square().mean() for output in iter_tensors(outputs) if output.requires_grad]
+    ).sum()
 
 
 def build_optimizer(
@@ -107,10 +169,12 @@ def build_optimizer(
     rank: int = 0,
     user: UserParameters | None = None,
     method: OptimizerMethod | None = None,
+    findings: Mapping[str, Findings] | None = None,
+    draws: Draws | None = None,
 ) -> Optimizer:
     """Build the configured optimizer for all trainable parameters of a model.
 
-    A custom optimizer is a part of a :class:`CombinedOptimizer` even if it is the only one, so that the methods' hooks
+    A custom optimizer is a part of a :class:`RunOptimizer` even if it is the only one, so that the methods' hooks
     run exactly once in a step however it is written.
 
     Args:
@@ -120,6 +184,8 @@ def build_optimizer(
         rank: this rank, for random learning rates that differ between ranks.
         user: the model's parameters before methods changed it; None: they have not.
         method: the result of :func:`load_optimizer_method`; by default the section, if that is a method.
+        findings: what the trial has shown of each custom optimizer, by its key.
+        draws: the random numbers of custom optimizers; by default those of the seed.
     """
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise RunError("model: it has no parameter that can be trained; give one that has")
@@ -132,11 +198,13 @@ def build_optimizer(
         optimizer = method.build(model, _param_groups(part), seed, rank)
         _check_group_options(part, optimizer)
         return _apply_layer_decay(part, optimizer)
-    built = [_build_part(part) for part in parts]
-    if config.takes_closure:
-        return ClosureOptimizer(built)
-    alone = len(parts) == 1 and not isinstance(parts[0].section, CustomOptimizer | Prodigy)
-    return built[0] if alone else CombinedOptimizer(built)
+    draws = draws or Draws(seed)
+    built = [_build_part(part, model, (findings or {}).get(part.key, Findings()), draws=draws) for part in parts]
+    plain = [each for each in built if not isinstance(each, CustomPart)]
+    if len(plain) < len(built):
+        return ClosureOptimizer(built, draws) if config.takes_closure else RunOptimizer(built, draws)
+    alone = len(parts) == 1 and not isinstance(parts[0].section, Prodigy)
+    return plain[0] if alone else CombinedOptimizer(plain)
 
 
 def _param_groups(part: OptimizerPart) -> list[dict[str, Any]]:
@@ -146,28 +214,30 @@ def _param_groups(part: OptimizerPart) -> list[dict[str, Any]]:
     ]
 
 
-def _build_part(part: OptimizerPart) -> Optimizer:
-    groups = _param_groups(part)
+def _build_part(
+    part: OptimizerPart,
+    model: nn.Module,
+    findings: Findings,
+    watch: Callable[[Any], Any] = dict,
+    draws: Draws = Draws(),  # noqa: B008
+) -> Optimizer | CustomPart:
+    groups = list(map(watch, _param_groups(part)))
     if isinstance(part.section, CustomOptimizer):
-        optimizer = _build_custom(part.key, part.section, groups)
-        _check_custom(part, optimizer)
-        _check_group_options(part, optimizer)
-    elif isinstance(part.section, Prodigy):
+        return _build_custom(part, groups, model, findings, draws)
+    if isinstance(part.section, Prodigy):
         optimizer = _build_prodigy(part.section, groups)
     else:
         optimizer = _build_builtin(part.section, groups)
         mark_auto_decay(optimizer, part.section.weight_decay)
-    if isinstance(optimizer, torch.optim.SparseAdam):
-        optimizer.register_step_pre_hook(_make_gradients_sparse)
-    elif not isinstance(part.section, CustomOptimizer):
-        optimizer.register_step_pre_hook(_make_gradients_dense)
+    optimizer.register_step_pre_hook(_make_gradients_dense)
     return _apply_layer_decay(part, optimizer)
 
 
 def _apply_layer_decay(part: OptimizerPart, optimizer: Optimizer) -> Optimizer:
     factors = {parameter: each.lr_factor for each in part.groups for parameter in each.parameters.values()}
     for group in optimizer.param_groups:
-        group["lr"] = float(group["lr"]) * next((factors.get(each, 1) for each in group["params"]), 1)
+        if has_rate(group):
+            group["lr"] = float(group["lr"]) * next((factors.get(each, 1) for each in group["params"]), 1)
     return optimizer
 
 
@@ -225,39 +295,27 @@ def _build_prodigy(config: Prodigy, groups: list[dict[str, Any]]) -> Optimizer:
     return optimizer
 
 
-def _build_custom(key: str, config: CustomOptimizer, groups: list[dict[str, Any]]) -> Optimizer:
-    """Call a class or factory with the parameters, which come in groups only if these differ, and its options."""
-    factory, options = load_user_function(key, config), optimizer_arguments(key, config)
-    try:
-        optimizer = factory(groups[0]["params"] if [*map(len, groups)] == [1] else groups, **options)
-    except (TypeError, ValueError, RuntimeError, AssertionError) as error:
-        where = "" if config.name.startswith("torch.") else user_error_location(error)
-        raise ConfigError(
-            f"{key}.name: {config.name} refused the parameters or its options {sorted(options)}: {error}{where}; check "
-            f"the options, or give it only some parameters, as in groups: [{{name: {config.name}, ndim: 2}}]"
-        ) from error
-    if not isinstance(optimizer, Optimizer):
-        raise ConfigError(
-            f"{key}.name: {config.name} returned {type(optimizer).__name__}, but a torch.optim.Optimizer is needed"
-        )
-    return optimizer
-
-
-def _check_custom(part: OptimizerPart, optimizer: Optimizer) -> None:
-    """Raise ConfigError if an optimizer needs more than a run gives it, or has no learning rate."""
-    subject = f"{part.key}.name: {part.section.name}"
+def _build_custom(
+    part: OptimizerPart, groups: list[dict[str, Any]], model: nn.Module, findings: Findings, draws: Draws
+) -> CustomPart:
+    device = groups[0]["params"][0].device
+    with seeded_beside_readers(seed_for(draws.seed, "optimizer", draws.rank), device, draws.deadline_s):
+        optimizer, has_model = construct_optimizer(part, groups, model)
     check_closure_argument(part.key, part.section, optimizer.step)
-    if all(callable(getattr(optimizer, name, None)) for name in ("train", "eval")):
+    given = {parameter for group in part.groups for parameter in group.parameters.values()}
+    held = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    if has_model and any(parameter.requires_grad and parameter not in given for parameter in held):
         raise ConfigError(
-            f"{subject} has other weights for evaluation than for training, and a run does not call its eval(); take "
-            f"optimizer.name: schedule_free or auto, or another optimizer with ema for an average of the weights"
+            f"{part.key}.name: {part.section.name} takes the model and trains all its parameters, so no other "
+            f"optimizer can have some; make it optimizer.name, and leave out the groups that have a name"
         )
-    if not all(isinstance(group.get("lr"), int | float | torch.Tensor) for group in optimizer.param_groups):
-        raise ConfigError(f"{subject} has no number lr in its param_groups, which a schedule scales; give it an lr")
+    if isinstance(optimizer, torch.optim.SparseAdam):
+        optimizer.register_step_pre_hook(_make_gradients_sparse)
+    return CustomPart(_apply_layer_decay(part, optimizer), findings, list(model.modules()) if has_model else [])
 
 
 def _check_group_options(part: OptimizerPart, optimizer: Optimizer) -> None:
-    """Raise ConfigError if a group has an option that the optimizer would ignore."""
+    """Raise ConfigError if a group has an option that a method's optimizer would ignore."""
     for group in part.groups:
         if unknown := sorted(group.options.keys() - optimizer.defaults.keys()):
             raise ConfigError(

@@ -253,7 +253,8 @@ class LRSchedule:
         """Set the learning rate of each parameter group to its initial one times the :meth:`factor`; return that."""
         factor = self.factor(epoch, step)
         for group, initial in zip(optimizer.param_groups, self._groups, strict=True):
-            group["lr"] = initial["lr"] * factor
+            if initial.get("lr") is not None:  # without a schedule, an optimizer needs no rate
+                group["lr"] = initial["lr"] * factor
         if self._custom is not None:
             self._custom.set_momentum(optimizer)
         return factor

@@ -135,7 +135,7 @@ def build_run_model(
         training.analysis = analysis
         model = _place_model(config, training, device, groups)
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
-        optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
+        optimizer = build_checked_optimizer(config, training, named.pop(), comm, notify, warn)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
         # The exchange comes later, since it may be chosen by timing a step.
         training.connect(RankProcesses(comm), lambda level, text: (warn if level >= logging.WARNING else notify)(text))

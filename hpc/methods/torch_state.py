@@ -9,6 +9,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.files.checkpoints.snapshot import view_state
+from structlearn.torch_utils.combined_optimizer import optimizer_parts
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for, shard_like
 from structlearn.torch_utils.state_tree import flatten_state, materialize, unflatten_state, view_key
 
@@ -82,7 +84,9 @@ def match_parameter_strides(optimizer: Optimizer) -> None:
     A checkpoint stores values, not strides. torch's fused kernels read a parameter and its state in memory order, so
     with channels last, different strides would pair the wrong elements.
     """
-    for parameter, state in optimizer.state.items():
+    for parameter, state in getattr(optimizer, "state", {}).items():
+        if not isinstance(parameter, torch.Tensor) or not isinstance(state, dict):
+            continue
         for name, value in state.items():
             if not isinstance(value, torch.Tensor) or value.shape != parameter.shape:
                 continue
@@ -109,7 +113,9 @@ def load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
             saved = state["state"].get(index, {})
             saved.update({key: shard_like(value, parameter) for key, value in saved.items() if key != "step"})
     optimizer.load_state_dict({**state, "param_groups": groups})
-    match_parameter_strides(optimizer)
+    for part in optimizer_parts(optimizer):
+        if not optimizer_traits(optimizer).manages_state_of(part):
+            match_parameter_strides(part)
 
 
 def get_rng_states(device: torch.device) -> dict[str, torch.Tensor]:

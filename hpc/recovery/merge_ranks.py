@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.exchange import Exchange, running_averages, weights_and_buffers
 from structlearn.hpc.exchange.messages.flat_layout import tensors_by_key
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
+from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.methods.torch_state import load_model_state, load_optimizer_state
 from structlearn.hpc.state.training_state import saved_average, saved_network
 from structlearn.interfaces.weight_average import WeightAverage
@@ -110,7 +111,7 @@ def load_consensus(
         shares = {rank: shares[rank] for rank in shares if ranks[rank].steps} or shares  # without a dedicated server
         of_optimizer = of_average = shares
     else:
-        of_optimizer = {rank: [1.0] for rank in shares if ranks[rank].optimizer["state"]}
+        of_optimizer = {rank: [1.0] for rank in shares if _has_state(ranks[rank].optimizer)}
         of_average = {rank: shares[rank] for rank in shares if ranks[rank].average.get("steps")}
 
     # Each part is loaded from the last rank. Then means replace the tensors of which each rank had its own.
@@ -122,7 +123,8 @@ def load_consensus(
         load_optimizer_state(optimizer, materialize(ranks[max(of_optimizer)].optimizer))
         optimizer_traits(optimizer).init_state()
         if not common:
-            _merge_optimizers(model, optimizer, ranks, WeightedMean(model, of_optimizer, exchange), has_leads=has_leads)
+            mean, is_built_in = WeightedMean(model, of_optimizer, exchange), not isinstance(optimizer, RunOptimizer)
+            _merge_optimizers(model, optimizer, ranks, mean, has_leads=has_leads and is_built_in)
         optimizer_traits(optimizer).load_rank_state(own_state)
     if average is not None and of_average:
         average.load_state_dict(materialize(ranks[max(of_average)].average))
@@ -138,6 +140,11 @@ def load_consensus(
     if average is not None:
         _count_averaged_steps(average, [ranks[rank].average.get("steps", 0) for rank in of_average])
     return sum(rank.steps for rank in ranks)
+
+
+def _has_state(optimizer: Mapping[str, Any]) -> bool:
+    """Return whether a saved optimizer has stepped. A custom one may keep nothing under `state`."""
+    return bool(optimizer["state"] or optimizer.get("steps"))
 
 
 def _read_rank(loaded: LoadedCheckpoint, rank: int, exchange: Exchange) -> _SavedRank:

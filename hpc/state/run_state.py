@@ -45,6 +45,7 @@ In each rank's file:
 """
 
 import math
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -57,6 +58,7 @@ from structlearn.hpc.methods.build_training import RunSwaAverage
 from structlearn.hpc.methods.final_model import selected_plan_of
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
+from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.methods.size_counter import SizeCounter
 from structlearn.hpc.methods.torch_state import get_rng_states
 from structlearn.hpc.state.components import Components
@@ -197,8 +199,10 @@ class RunState:
         """Apply the schedule for the next step. Pruning has a factor of its own."""
         length, progress = self.length, self.progress
         epoch = progress.epoch - length.extra_epochs - self.level * length.epochs
-        factor = self.schedule.apply(components.optimizer, epoch, progress.step - self.level * length.steps)
-        components.callbacks.edits.follow_schedule(factor)
+        step, optimizer = progress.step - self.level * length.steps, components.optimizer
+        adapted = optimizer.rates if isinstance(optimizer, RunOptimizer) else None
+        with nullcontext() if adapted is None else adapted.following(self.schedule.factor(epoch, step)):
+            components.callbacks.edits.follow_schedule(self.schedule.apply(optimizer, epoch, step))
 
     def schedule_swa(self, components: Components) -> None:
         """Tell the SWA average at which step it starts. Call it before training continues."""

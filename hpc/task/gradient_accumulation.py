@@ -32,6 +32,7 @@ class GradientAccumulator:
         comm: the ranks that average their gradients in this step.
         mean_batches: the mean of their numbers of batches, if these differ.
         waiting: returns the context in which :meth:`add` waits for them.
+        on_divide: called with the total weight when the earlier gradients are divided by it.
     """
 
     def __init__(
@@ -42,7 +43,9 @@ class GradientAccumulator:
         comm: Communicator,
         mean_batches: int | None = None,
         waiting: Callable[[], AbstractContextManager[None]] = nullcontext,
+        on_divide: Callable[[Tensor], None] | None = None,
     ) -> None:
+        self._on_divide = on_divide
         self._task, self._comm, self._waiting = task, comm, waiting
         self._batches, self._mean_batches = batches, mean_batches or batches
         self._has_equal_shares = mean_batches is None
@@ -90,6 +93,8 @@ class GradientAccumulator:
         for parameter in self._accumulating:
             if parameter.grad is not None:
                 local_shard(parameter.grad).div_(total)
+        if self._on_divide is not None:
+            self._on_divide(total)
         return last / total, torch.where(empty, 1.0, mean_last / total)
 
     def objective(self) -> Tensor:

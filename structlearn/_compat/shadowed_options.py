@@ -24,7 +24,7 @@ def _is_flag(value: Any) -> bool:
 
 ADDED_KEYS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
     CustomData: {"collate": is_collate_name},
-    CustomOptimizer: {"closure": _is_flag},
+    CustomOptimizer: {"closure": _is_flag, "create_graph": _is_flag},
 }
 """For each section, its keys that are newer than its options, and whether a value is one of the key's."""
 

@@ -38,7 +38,8 @@ def scaled_parameters(optimizer: Optimizer) -> set[Tensor]:
     """
     found: set[Tensor] = set()
     for group in optimizer.param_groups:
-        is_frozen = not torch.is_tensor(group["lr"]) and group["lr"] == 0  # reading a tensor may wait for the device
+        lr = group.get("lr")
+        is_frozen = not torch.is_tensor(lr) and lr == 0  # reading a tensor may wait for the device
         if "betas" in group and not is_frozen:
             found.update(parameter for parameter in group["params"] if parameter.grad is not None)
     return found

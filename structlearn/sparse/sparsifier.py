@@ -42,6 +42,7 @@ def reset_optimizer_state(optimizer: optim.Optimizer) -> None:
     if isinstance(optimizer, CombinedOptimizer):
         for part in optimizer.parts:
             reset_optimizer_state(part)
+        optimizer_traits(optimizer).after_reset()
         return
     if not keeps_zeros(optimizer):
         optimizer.state.clear()

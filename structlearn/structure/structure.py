@@ -304,7 +304,9 @@ class Structure:
 
         Parameters stay the same objects, so optimizers, hooks, names and references stay valid, which they would not
         with new layers or new parameters. Optimizer state is pruned with its parameter if it has that shape,
-        broadcasts to it, or is flattened. An optimizer with other state must prune that in a method `restructure(cut)`.
+        broadcasts to it, or is flattened. An optimizer with other state must prune that in a method `restructure(cut)`,
+        which is called last. A key that has other axes for one parameter is left to it for all parameters with as many
+        dimensions, so the factors of a square matrix are not mistaken for state in its shape.
 
         Returns:
             The cut. Use it for other tensors shaped like parameters (:meth:`Cut.select`), and for copies of the model

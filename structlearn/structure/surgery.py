@@ -14,8 +14,10 @@ from torch import Tensor, nn
 
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.uncut_sizes import record_uncut_sizes
+from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.lazy_weights import dominant_weights
 from structlearn.torch_utils.model_copy import DetachedCopies, copied_option_dicts
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.shards import is_sharded, memo_without_shards
 
 if TYPE_CHECKING:
@@ -31,31 +33,74 @@ OptimizerStates = dict[str, dict[str, Any]]
 T = TypeVar("T")
 
 
+class _SomeState(dict[str, Any]):
+    """Some keys of a parameter's state. Setting one sets it in that state."""
+
+    def __init__(self, state: dict[str, Any], keys: list[str]) -> None:
+        super().__init__({key: state[key] for key in keys})
+        self._state = state
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        super().__setitem__(key, value)
+        self._state[key] = value
+
+
 def collect_optimizer_state(optimizer: Optimizer | None, parameters: Mapping[str, nn.Parameter]) -> OptimizerStates:
-    """Return the optimizer state by parameter name. Raise ValueError if part of it cannot be pruned."""
+    """Return the optimizer state to prune with the parameters. Raise ValueError if nothing would prune some of it."""
     found: OptimizerStates = {}
-    for name, parameter in parameters.items():
-        if optimizer is None or (state := optimizer.state.get(parameter)) is None:
+    if optimizer is None:
+        return found
+    for part in optimizer_parts(optimizer):
+        if optimizer_traits(optimizer).manages_state_of(part):
             continue
-        for key, value in state.items():
-            if isinstance(value, Tensor) and value.numel() > 1 and _like_parameter(value, parameter) is None:
-                raise ValueError(
-                    f"{type(optimizer).__name__} keeps {key!r} of shape {tuple(value.shape)} for {name} of shape "
-                    f"{tuple(parameter.shape)}, which cannot be cut with it; use an optimizer whose state has the "
-                    f"shape of its parameters, or broadcasts to it"
-                )
-        found[name] = state
+        states = {name: part.state[parameter] for name, parameter in parameters.items() if parameter in part.state}
+        own_keys = _unlike_keys(part, states, parameters)
+        for name, state in states.items():
+            keys = [key for key in state if (key, parameters[name].dim()) not in own_keys]
+            found[name] = state if len(keys) == len(state) else _SomeState(state, keys)
     return found
 
 
-def _like_parameter(value: Tensor, parameter: Tensor) -> Tensor | None:
-    """Return optimizer state with the axes of its parameter; None if it has others.
+def _unlike_keys(
+    optimizer: Optimizer, states: Mapping[str, dict[str, Any]], parameters: Mapping[str, nn.Parameter]
+) -> set[tuple[str, int]]:
+    """Return the keys of the state that is left to `restructure`, each with its parameter's number of dimensions.
+
+    They count for all parameters, since the factor of a square matrix has that matrix's shape only by chance.
+    """
+    found = set()
+    for name, state in states.items():
+        parameter = parameters[name]
+        for key, value in state.items():
+            if not isinstance(value, Tensor) or value.numel() <= 1 or like_shape(value, parameter.shape) is not None:
+                continue
+            if not hasattr(optimizer, "restructure"):
+                raise ValueError(
+                    f"{type(optimizer).__name__} keeps {key!r} of shape {tuple(value.shape)} for {name} of shape "
+                    f"{tuple(parameter.shape)}, which cannot be cut with it; use an optimizer whose state has the "
+                    f"shape of its parameters or broadcasts to it, or prune it in a method restructure(cut)"
+                )
+            found.add((key, parameter.dim()))
+    return found
+
+
+def like_shape(value: Tensor, shape: torch.Size) -> Tensor | None:
+    """Return optimizer state with the axes of a parameter of this shape; None if it has others.
 
     It may have the parameter's shape, broadcast to it as Adafactor's factors do, or be flattened as Prodigy's is.
     """
-    if value.dim() == parameter.dim():
-        return value if all(own in {1, size} for own, size in zip(value.shape, parameter.shape, strict=True)) else None
-    return value.reshape(parameter.shape) if value.shape == (parameter.numel(),) and len(value) > 1 else None
+    if value.dim() == len(shape):
+        return value if all(own in {1, size} for own, size in zip(value.shape, shape, strict=True)) else None
+    return value.reshape(shape) if value.shape == (shape.numel(),) and len(value) > 1 else None
+
+
+def cut_state(value: Tensor, cut: Cut, name: str, shape: torch.Size) -> Tensor:
+    """Return optimizer state pruned like the parameter `name`, which had this shape; unchanged if it has other axes."""
+    shaped = like_shape(value, shape)
+    if shaped is None:
+        return value
+    selected = cut.select(name, shaped)
+    return selected if shaped is value else selected.flatten()
 
 
 @torch.no_grad()
@@ -68,9 +113,8 @@ def cut_tensors(model: nn.Module, cut: Cut, state: OptimizerStates) -> None:
         if (parameter := parameters.get(name)) is not None:
             gradient, parameter.grad = parameter.grad, None
             for key, value in state.get(name, {}).items():
-                if isinstance(value, Tensor) and (shaped := _like_parameter(value, parameter)) is not None:
-                    selected = cut.select(name, shaped)
-                    state[name][key] = selected if shaped is value else selected.flatten()
+                if isinstance(value, Tensor):
+                    state[name][key] = cut_state(value, cut, name, parameter.shape)
             if parameter in dominant:
                 _cut_on_host(parameter, name, cut)
             else:

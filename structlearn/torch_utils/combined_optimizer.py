@@ -26,9 +26,8 @@ class CombinedOptimizer(Optimizer):
     def __init__(self, parts: Sequence[Optimizer]) -> None:
         self.parts = list(parts)
         super().__init__([group for part in parts for group in part.param_groups], {})
-        self.defaults = {
-            key: value for key, value in parts[0].defaults.items() if all(key in p.defaults for p in parts)
-        }
+        defaults = [getattr(part, "defaults", {}) for part in parts]
+        self.defaults = {key: value for key, value in defaults[0].items() if all(key in other for other in defaults)}
         self.state = _StateOfParts(parts)  # type: ignore[assignment]
 
     def __getstate__(self) -> dict[str, Any]:
@@ -52,7 +51,7 @@ class CombinedOptimizer(Optimizer):
         """Return the state in the form of one optimizer's. `parts` has what belongs to no parameter or group."""
         state, groups, rests, start = dict[int, Any](), [], [], 0
         for part in self.parts:
-            saved, indices = part.state_dict(), range(len(_parameters_of(part)))
+            saved, indices = self._part_state(part), range(len(_parameters_of(part)))
             state |= {start + key: value for key, value in saved["state"].items() if key in indices}
             groups += [{**each, "params": [start + key for key in each["params"]]} for each in saved["param_groups"]]
             others = {key: value for key, value in saved["state"].items() if key not in indices}
@@ -70,11 +69,24 @@ class CombinedOptimizer(Optimizer):
             }
             saved = [next(groups) for _ in part.param_groups]
             renumbered = [{**each, "params": [key - start for key in each["params"]]} for each in saved]
-            part.load_state_dict({**rest, "state": rest["state"] | state, "param_groups": renumbered})
-            for index, values in state.items():
-                _restore_dtypes(part.state.get(parameters[index], {}), values)
+            self._load_part(part, {**rest, "state": rest["state"] | state, "param_groups": renumbered})
             start += len(parameters)
         self.param_groups = [group for part in self.parts for group in part.param_groups]
+
+    def _part_state(self, part: Optimizer) -> dict[str, Any]:
+        return part.state_dict()
+
+    def _load_part(self, part: Optimizer, state_dict: dict[str, Any]) -> None:
+        load_keeping_dtypes(part, state_dict)
+
+
+def load_keeping_dtypes(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+    """Load a state dict of torch's form, and undo the casts of its tensors to the dtypes of their parameters."""
+    state = dict(state_dict["state"])
+    optimizer.load_state_dict(state_dict)
+    for index, parameter in enumerate(_parameters_of(optimizer)):
+        if isinstance(state.get(index), dict):
+            _restore_dtypes(getattr(optimizer, "state", {}).get(parameter, {}), state[index])
 
 
 def optimizer_parts(optimizer: Optimizer) -> list[Optimizer]:
@@ -101,13 +113,13 @@ class _StateOfParts(Mapping[Tensor, Any]):
         self._owners = {each: part for part in parts for each in _parameters_of(part)}
 
     def __getitem__(self, parameter: Tensor) -> Any:
-        state = self._owners[parameter].state
+        state = getattr(self._owners[parameter], "state", {})
         if parameter not in state:  # a defaultdict would add it
             raise KeyError(parameter)
         return state[parameter]
 
     def __iter__(self) -> Iterator[Tensor]:
-        return (each for each, part in self._owners.items() if each in part.state)
+        return (each for each, part in self._owners.items() if each in getattr(part, "state", {}))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)

@@ -26,6 +26,13 @@ class OptimizerTraits:
     exchanged_state: tuple[str, ...] = ()
     """The keys of each parameter's state that travel with the weights, whenever ranks mix these."""
 
+    def manages_state_of(self, part: optim.Optimizer) -> bool:
+        """Return whether it prunes all state of a part in `restructure(cut)`, and loads it with the right strides."""
+        return False
+
+    def before_cut(self) -> None:
+        """Prepare for a cut, which has changed no weight yet."""
+
     def init_state(self) -> None:
         """Allocate that state now, also for the parameters that have had no gradient on this rank."""
 
@@ -53,6 +60,9 @@ class OptimizerTraits:
         for group, parameters in zip(self.param_groups, groups, strict=True):
             group["params"] = parameters
 
+    def after_reset(self) -> None:
+        """Start again, because the state of all parameters was reset."""
+
     def rank_state(self) -> dict[str, Tensor]:
         """Return a copy of the state that a rank keeps when it loads the optimizer's state of another rank."""
         return {}
@@ -70,3 +80,10 @@ def optimizer_traits(optimizer: optim.Optimizer) -> OptimizerTraits:
     traits.is_elementwise = type(optimizer) in _ELEMENTWISE_OPTIMIZERS  # a subclass may have another rule
     traits.decays_like_adamw = isinstance(optimizer, optim.AdamW)
     return traits
+
+
+def is_other_rate(now: Any, before: Any) -> bool:
+    """Return whether an optimizer has replaced a group's learning rate. This does not wait for a device."""
+    if isinstance(now, Tensor) or isinstance(before, Tensor):
+        return now is not before
+    return bool(now != before)

@@ -30,6 +30,7 @@ Purpose = Literal[
     "landscape",
     "spectrum",
     "teacher",
+    "optimizer",
 ]
 PURPOSES = get_args(Purpose)
 

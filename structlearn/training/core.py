@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -175,7 +176,8 @@ class TrainingCore:
         return self._first_lr(self._optimizer) * optimizer_traits(self._optimizer).scale
 
     def _first_lr(self, optimizer: Optimizer) -> float:
-        return float(optimizer.param_groups[0]["lr"])
+        lr = optimizer.param_groups[0].get("lr")
+        return math.nan if lr is None else float(lr)
 
     @property
     def strengths(self) -> dict[str, float]:
@@ -532,6 +534,8 @@ class TrainingCore:
                 self.copies.keep(decision.head)
             else:
                 assert self.structure is not None
+                if self._optimizer is not None:
+                    optimizer_traits(self._optimizer).before_cut()
                 shifts = decision.shift(self.structure)
                 apply = self.structure.apply if self.pruner is None else self.pruner.cut
                 with nullcontext() if self.shards is None else self.shards.changing_shapes():

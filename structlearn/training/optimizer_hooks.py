@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from structlearn.torch_utils.optimizer_traits import is_other_rate
 from structlearn.training.compatibility import regularizers_needing_loss
 
 if TYPE_CHECKING:
@@ -45,6 +46,8 @@ class OptimizerHooks:
         self._regularizers, self.pruner, self.acting = regularizers, pruner, list(acting)
         self.before_methods: Callable[[], None] = lambda: None
         self._saved_lrs: list[Any] = []
+        self._scaled_lrs: list[Any] = []
+        self._lr_factor = 1.0
         self.is_step_empty: Callable[[], bool] = lambda: False
         self._is_empty_step = False
         first = _parameters(optimizer)[0]
@@ -95,8 +98,9 @@ class OptimizerHooks:
         if self._saved_lrs:  # the optimizer has called its closure before
             return
         self._saved_lrs = [group["lr"] for group in optimizer.param_groups]
-        for group in optimizer.param_groups:
-            group["lr"] = group["lr"] * factor
+        self._scaled_lrs, self._lr_factor = [rate * factor for rate in self._saved_lrs], factor
+        for group, rate in zip(optimizer.param_groups, self._scaled_lrs, strict=True):
+            group["lr"] = rate
 
     def _follow_move(self, optimizer: Optimizer) -> None:
         """Let all state follow a model that was moved or cast."""
@@ -138,8 +142,9 @@ class OptimizerHooks:
             for hook in self._hooks:
                 hook.after_step(optimizer)
         if self._saved_lrs:
-            for group, rate in zip(optimizer.param_groups, self._saved_lrs, strict=False):
-                group["lr"] = rate
+            for group, rate, scaled in zip(optimizer.param_groups, self._saved_lrs, self._scaled_lrs, strict=False):
+                is_adapted = self._lr_factor > 0 and is_other_rate(group["lr"], scaled)
+                group["lr"] = group["lr"] / self._lr_factor if is_adapted else rate
             self._saved_lrs = []
 
 

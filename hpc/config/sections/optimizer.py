@@ -338,6 +338,12 @@ class CustomOptimizer(CustomSection, OptimizerSection):
     ``base_optimizer: "torch.optim:SGD"``, is then passed as that class. A step waits for the device once, unless the
     optimizer changes a parameter in place before it calls the closure. Not with PowerSGD, or a group that has a
     `name`. If the constructor has a parameter `closure`, that gets the value, unless `options` gives it one."""
+    create_graph: Flag | None = None
+    """Give the gradients a graph, so that the optimizer can differentiate them, as AdaHessian and Sophia-H do. It gets
+    the Hessian of the step's loss, over all batches of `accumulate` and all ranks of `sync`, without the terms of
+    `penalties`. null: true if the optimizer fails its trial step without a graph, and passes with one. Not with
+    `compute.compile`, or a group that has a `name`. If the constructor has a parameter `create_graph`, that gets the
+    value, unless `options` gives it one."""
 
     @property
     def takes_closure(self) -> bool:

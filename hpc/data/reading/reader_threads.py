@@ -7,15 +7,16 @@ imports MPI by accident ends the run. Reading and decoding images releases the G
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 
 import torch
 
-from structlearn.hpc.data.reading.rng import ThreadLocalRng
+from structlearn.hpc.data.reading.rng import PYTHON_RNG_TURNS, ThreadLocalRng
 from structlearn.hpc.runtime.errors import ReadTimeoutError
 from structlearn.hpc.runtime.stack_activity import find_user_line, thread_stacks
 from structlearn.torch_utils.restore_state import (
@@ -51,7 +52,8 @@ class ReaderThreads:
         self.count, self.exclusive = count, False
         self._name, self._deadline_s, self._has_progressed = name, deadline_s, False
         self._tasks: _Tasks = SimpleQueue()
-        arguments = self._tasks, runs_user_code and count == 1, gpu_initializer()
+        context = partial(_drawing, deadline_s, restores=count == 1) if runs_user_code else nullcontext
+        arguments = self._tasks, context, gpu_initializer()
         threads = [
             threading.Thread(target=_work, args=arguments, name="structlearn-read", daemon=True) for _ in range(count)
         ]
@@ -129,10 +131,17 @@ def gpu_initializer() -> Callable[[], None]:
     return initialize
 
 
-def _work(tasks: _Tasks, restores: bool, initialize: Callable[[], None]) -> None:
+@contextmanager
+def _drawing(deadline_s: float, *, restores: bool) -> Iterator[None]:
+    """Let a task draw from the generators of Python and numpy."""
+    with PYTHON_RNG_TURNS.reading(deadline_s), preserve_python_rng_state() if restores else nullcontext():
+        yield
+
+
+def _work(tasks: _Tasks, context: Callable[[], AbstractContextManager[None]], initialize: Callable[[], None]) -> None:
     initialize()
     while (item := tasks.get()) is not None:
-        _run(*item, preserve_python_rng_state() if restores else nullcontext())
+        _run(*item, context())
         del item  # it refers to the owner of this thread, which could then never be collected
 
 

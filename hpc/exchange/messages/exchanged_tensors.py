@@ -132,9 +132,9 @@ def averages_of(optimizer: Optimizer, parameter: torch.Tensor, *, required_only:
 
 def init_optimizer_state(optimizer: Optimizer) -> None:
     """Make the optimizer allocate its state, as zeros, if it has not stepped yet."""
-    if all(part.state for part in optimizer_parts(optimizer)):
+    if all(getattr(part, "state", None) for part in optimizer_parts(optimizer)):
         return
-    rates = [group["lr"] for group in optimizer.param_groups]
+    rates = [group.get("lr") for group in optimizer.param_groups]
     for group in optimizer.param_groups:
         group["lr"] = 0.0
         for parameter in group["params"]:

@@ -8,14 +8,15 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
+from structlearn.hpc.methods.optim.custom_part import CustomPart
+from structlearn.hpc.methods.optim.run_optimizer import Draws, RunOptimizer
 
 Closure = Callable[[], Any]
 
 _WRAPPER_PREFIX: Final = "wrapper_"
 
 
-class ClosureOptimizer(CombinedOptimizer):
+class ClosureOptimizer(RunOptimizer):
     """Steps its only part with a closure.
 
     Implementations of SAM often wrap a base optimizer, whose momentum is in neither their `state` nor their
@@ -24,16 +25,13 @@ class ClosureOptimizer(CombinedOptimizer):
     because Adam initializes only an empty one.
     """
 
-    def __init__(self, parts: Sequence[Optimizer]) -> None:
-        super().__init__(parts)
-        (self._part,) = parts
+    def __init__(self, parts: Sequence[Optimizer | CustomPart], draws: Draws) -> None:
+        (custom,) = parts
+        assert isinstance(custom, CustomPart)
+        self._part = custom.optimizer
         self._base = _find_unsaved_base(self._part)
-        self._merge_states()
-
-    @property
-    def parameters(self) -> list[Tensor]:
-        """The parameters of all groups."""
-        return [parameter for group in self.param_groups for parameter in group["params"]]
+        self._merge_states([parameter for group in self._part.param_groups for parameter in group["params"]])
+        super().__init__(parts, draws)
 
     def step(  # type: ignore[override]
         self, closure: Closure | None = None, make_closure: Callable[[Closure], Closure] | None = None
@@ -44,13 +42,18 @@ class ClosureOptimizer(CombinedOptimizer):
             closure: `OptimizerHooks` wraps it, so that a call lets the methods act on the present gradients.
             make_closure: takes that wrapped function, and returns the closure for the part.
         """
-        evaluate = make_closure(closure) if make_closure and closure else _quadratic_loss(self.parameters)
-        self._split_states()
-        try:
-            with _keeping_memory(self.parameters):
-                self._part.step(evaluate)
-        finally:
-            self._merge_states()
+        evaluate = make_closure(closure) if make_closure and closure else _quadratic_loss(self)
+        with self._stepping():
+            self._part.step(evaluate)
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        with super()._running():
+            self._split_states()
+            try:
+                yield
+            finally:
+                self._merge_states(self.parameters)
 
     def _split_states(self) -> None:
         if self._base is None:
@@ -61,10 +64,10 @@ class ClosureOptimizer(CombinedOptimizer):
                 owner = self._part if key.startswith(_WRAPPER_PREFIX) else self._base
                 owner.state[parameter][key.removeprefix(_WRAPPER_PREFIX)] = value
 
-    def _merge_states(self) -> None:
+    def _merge_states(self, parameters: Sequence[Tensor]) -> None:
         if self._base is None:
             return
-        for parameter in self.parameters:
+        for parameter in parameters:
             state = {_WRAPPER_PREFIX + key: value for key, value in self._part.state.pop(parameter, {}).items()}
             state |= self._base.state.pop(parameter, {})
             if state:
@@ -73,7 +76,7 @@ class ClosureOptimizer(CombinedOptimizer):
 
 def _find_unsaved_base(wrapper: Optimizer) -> Optimizer | None:
     """Return an optimizer among the attributes that has the same groups, unless the wrapper looks after its state."""
-    if type(wrapper).state_dict is not Optimizer.state_dict:
+    if getattr(type(wrapper), "state_dict", None) is not Optimizer.state_dict:
         return None
     for base in vars(wrapper).values():
         if isinstance(base, Optimizer) and base.param_groups[0] is wrapper.param_groups[0]:
@@ -81,30 +84,23 @@ def _find_unsaved_base(wrapper: Optimizer) -> Optimizer | None:
     return None
 
 
-@contextmanager
-def _keeping_memory(parameters: Sequence[Tensor]) -> Iterator[None]:
-    """Move weights back into their memory after ``parameter.data = ...``: exchanges and averages hold views of it."""
-    memories = [parameter.data for parameter in parameters]
-    yield
-    for parameter, memory in zip(parameters, memories, strict=True):
-        if parameter.data_ptr() != memory.data_ptr():
-            parameter.data = memory.copy_(parameter.data)
-
-
-def _quadratic_loss(parameters: Sequence[Tensor]) -> Closure:
+def _quadratic_loss(optimizer: RunOptimizer) -> Closure:
     """Return the closure of a loss with curvature 1, which has the present gradients at the present weights."""
     starts = [
         (parameter, parameter.detach().clone(), parameter.grad.clone())
-        for parameter in parameters
+        for parameter in optimizer.parameters
         if parameter.grad is not None
     ]
 
     def closure() -> Tensor:
         squares = []
         for parameter, weight, first_gradient in starts:
-            gradient = parameter.detach() - weight + first_gradient
+            with torch.set_grad_enabled(optimizer.graph is not None):
+                gradient = parameter - weight + first_gradient
             parameter.grad = gradient.to_sparse(1) if first_gradient.is_sparse else gradient
-            squares.append(gradient.abs().float().square().sum())
+            squares.append(gradient.detach().abs().float().square().sum())
         return torch.stack(squares).sum() / 2
 
+    if optimizer.graph is not None:
+        optimizer.graph.attach()
     return closure

@@ -1,85 +1,66 @@
 """Try out, before the first step, all that a run will ask of a custom optimizer.
 
-The trial uses small stand-ins for the parameters, one for each shape in each group, so that it takes little time and
-memory with any model. It knows no classes: an optimizer passes if it does the right thing.
+The trial knows no classes: an optimizer passes if it does the right thing. A remedy that it names is one that it has
+tried, or one that removes the need.
 """
 
-import json
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from typing import Any, Final
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any, Final, get_args
 
-import numpy as np
-import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.exchange import Gossip
+from structlearn.hpc.config.sections.exchange import Gossip, Sync
+from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state, zero_optimizer_state
-from structlearn.hpc.methods.optim.closure_optimizer import ClosureOptimizer
-from structlearn.hpc.methods.optim.parameter_groups import OptimizerPart
-from structlearn.hpc.methods.torch_state import load_optimizer_state
+from structlearn.hpc.methods.optim.custom_part import Findings, Saving
+from structlearn.hpc.methods.optim.pruning_trial import find_weight_copies, try_cut
+from structlearn.hpc.methods.optim.stand_ins import Candidate, StepsInBackwardError, Trial
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.sparsity import ticket
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.pruning.rescale_after_cut import scaled_layers
-from structlearn.scala.scaled_layers import check_optimizer_state
 from structlearn.sparse.sparsifier import reset_optimizer_state
-from structlearn.structure import Cut, Plan
-from structlearn.structure.coupled_sets import Axis
-from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
-from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
-from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
-from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
+from structlearn.torch_utils.restore_state import preserve_rng_state
 
-_MAX_SIDES: Final = (130, 132)
-"""Longest first axis and other axes of a stand-in. Some optimizers factor their state from a length of 128 on."""
 _STEPS: Final = 2
+_STEPS_AFTER_LOADING: Final = 11
+_OTHER: Final = "take another optimizer"
 
-OptimizerBuilder = Callable[[OptimizerPart], Optimizer]
 
-
-def try_optimizer(config: Config, model: nn.Module, part: OptimizerPart, build: OptimizerBuilder) -> None:
+def try_optimizer(
+    config: Config,
+    candidate: Candidate,
+    ranks: int,
+    forward: Callable[[nn.Module], Tensor],
+    warn: Callable[[str], None],
+) -> Findings:
     """Check that a custom optimizer steps, resumes bit for bit, and suits the run's pruning and exchange.
+
+    Args:
+        config: the run.
+        candidate: the optimizer.
+        ranks: the number of ranks.
+        forward: returns a loss of a copy of the model.
+        warn: called with what the trial cannot rule out.
 
     Raises:
         ConfigError: it does not.
     """
-    subject, other = f"{part.key}.name: {part.section.name}", "take another optimizer"
-
-    def begin(steps: int = _STEPS) -> _Trial:
-        return _Trial.begin(model, part, build).run(steps)
-
-    closure = "" if part.section.takes_closure else "set optimizer.closure: true if it needs a closure, "
-    with preserve_rng_state(model):
-        with _refusing(f"{subject} fails in a trial step", f"check its options, {closure}or {other}"):
-            trial = begin()
-        with _refusing(f"{subject} cannot be resumed from a checkpoint", "keep tensors and plain values in self.state"):
-            resumed = begin(0)
-            resumed.load_checkpoint_of(trial)
-            _check_same_steps(trial, resumed, "it takes other steps after load_state_dict(state_dict())")
-        if isinstance(config.pruning, UnitRemoval) or (config.sparsity and config.sparsity.remove_units):
-            remedy = "set sparsity.remove_units: false" if config.sparsity else "leave pruning out"
-            with _refusing(f"{subject} cannot follow the removal of units", f"{other}, or {remedy}"):
-                trial.cut(scaled=bool(scaled_layers(model)))
-        for key, restart, remedy in _restarts(config, part):
-            with _refusing(f"{subject} cannot be restarted as {key} needs", f"{other}, or {remedy}"):
-                trial = begin(0 if restart is init_optimizer_state else _STEPS)
-                restart(trial.optimizer)
-                _check_same_steps(trial, begin(0), "it then takes other steps than a new one")
-
-
-def _restarts(config: Config, part: OptimizerPart) -> Iterator[tuple[str, Callable[[Optimizer], None], str]]:
-    """Yield each way in which the run resets optimizer state: the key that asks for it, the function, and a remedy."""
-    momentum, keep = getattr(config.exchange, "momentum", "keep"), "set exchange.momentum: keep"
-    if momentum == "reset":
-        yield "exchange.momentum: reset", zero_optimizer_state, keep
-    if momentum == "mix" and isinstance(config.exchange, Gossip):
-        yield "exchange.momentum: mix", init_optimizer_state, keep
-    if isinstance(config.sparsity, ticket) and part.section.name != "prodigy":  # it keeps its estimate of the rate
-        yield "sparsity.name: ticket", reset_optimizer_state, "another sparsity"
+    subject = f"{candidate.part.key}.name: {candidate.part.section.name}"
+    candidate = candidate.having(draws=True)  # until the steps have shown that it does not
+    with preserve_rng_state(candidate.model):
+        candidate = _try_steps(subject, candidate, forward)
+        _check_group_options(candidate)
+        candidate = _try_resuming(subject, candidate, warn)
+        candidate = _try_changes_of_weights(subject, config, candidate, ranks, warn)
+        for key, restart, remedy in _restarts(config, candidate):
+            with _refusing(f"{subject} cannot be restarted as {key} needs", f"{_OTHER}, or {remedy}"):
+                _try_restart(candidate, restart)
+    return candidate.findings
 
 
 @contextmanager
@@ -88,90 +69,176 @@ def _refusing(problem: str, remedy: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        reason = str(error) or type(error).__name__
-        raise ConfigError(f"{problem} ({reason}); {remedy}") from error
+        raise ConfigError(f"{problem} ({_reason(error)}); {remedy}") from error
 
 
-def _check_same_steps(one: "_Trial", other: "_Trial", problem: str) -> None:
-    """Raise ValueError unless two optimizers take the same steps from the same weights."""
-    pairs = list(zip(one.weights.parameters(), other.weights.parameters(), strict=True))
-    for source, target in pairs:
-        target.detach().copy_(source)
-    one.run(_STEPS)
-    other.run(_STEPS)
-    if not all(torch.allclose(*pair, rtol=0, atol=0, equal_nan=True) for pair in pairs):
-        raise ValueError(problem)
+def _reason(error: Exception) -> str:
+    return str(error) if str(error) and not isinstance(error, KeyError) else repr(error)
 
 
-@dataclass
-class _Trial:
-    """An optimizer on stand-ins, which have the names of the parameters that they stand for."""
-
-    weights: nn.Module
-    optimizer: CombinedOptimizer
-    sparse: set[str]
-    """Names of the parameters with sparse gradients."""
-
-    @classmethod
-    def begin(cls, model: nn.Module, part: OptimizerPart, build: OptimizerBuilder) -> "_Trial":
-        """Return a new optimizer for new stand-ins."""
-        embeddings = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
-        with_sparse_gradients = {each.weight for each in embeddings if each.sparse}
-        weights, groups, sparse = nn.Module(), [], set()
-        for group in part.groups:
-            stand_ins: dict[tuple[Any, ...], tuple[str, nn.Parameter]] = {}
-            for name, each in group.parameters.items():
-                shape = [min(size, _MAX_SIDES[axis > 0]) for axis, size in enumerate(each.shape)]
-                if (kind := (*shape, each.dtype, each in with_sparse_gradients)) not in stand_ins:
-                    stand_ins[kind] = name, nn.Parameter(each.new_full(shape, 0.1))
-                    _register_nested(weights, *stand_ins[kind])
-                    sparse |= {name} if each in with_sparse_gradients else set()
-            groups.append(replace(group, parameters=dict(stand_ins.values())))
-        combine = ClosureOptimizer if part.section.takes_closure else CombinedOptimizer
-        return cls(weights, combine([build(replace(part, groups=groups))]), sparse)
-
-    def run(self, steps: int) -> "_Trial":
-        """Take steps. Gradients, and random numbers that the optimizer draws, are the same in each call."""
-        seed_generators(self.weights, 0)
-        for _ in range(steps):
-            for name, each in self.weights.named_parameters():
-                gradient = torch.randn_like(each)
-                each.grad = gradient.to_sparse(1) if name in self.sparse else gradient
-            self.optimizer.step()
-            self.optimizer.zero_grad()
-        return self
-
-    def load_checkpoint_of(self, other: "_Trial") -> None:
-        """Load another optimizer's state by way of a checkpoint's format."""
-        skeleton, tensors = flatten_state(other.optimizer.state_dict())
-        copies = {name: each.to("cpu", copy=True) for name, each in tensors.items()}
-        load_optimizer_state(self.optimizer, unflatten_state(json.loads(json.dumps(skeleton)), copies))
-
-    def cut(self, *, scaled: bool) -> None:
-        """Remove the last entry of the first two axes of each stand-in, as pruning does, and continue to step."""
-        parameters, (part,) = dict(self.weights.named_parameters()), self.optimizer.parts
-        state = collect_optimizer_state(part, parameters)
-        axes, sets, start = list[Axis](), dict[str, range](), 0
-        for name, each in parameters.items():
-            if scaled and each.dim() > 1:
-                layer: Any = nn.ParameterDict({"weight": each})
-                check_optimizer_state(layer, part)
-            for axis, size in enumerate(each.shape[:2]):
-                sets[f"{name}:{axis}"] = range(start, start + size)
-                axes.append(Axis(name, axis, "in" if axis else "out", np.arange(start, start + size)))
-                start += size
-        plan = Plan({name: tuple(range(len(units) - 1)) for name, units in sets.items() if len(units) > 2})
-        cut = Cut(plan, 1, axes, sets, parameters)
-        cut_tensors(self.weights, cut, state)
-        self.optimizer.restructure(cut)
-        self.run(_STEPS)
+# --- steps -------------------------------------------------------------------------------------------------
 
 
-def _register_nested(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
-    """Register a parameter under a dotted name, with empty modules on the way."""
-    *path, leaf = name.split(".")
-    for word in path:
-        if word not in dict(module.named_children()):
-            module.add_module(word, nn.Module())
-        module = module.get_submodule(word)
-    module.register_parameter(leaf, parameter)
+def _try_steps(subject: str, candidate: Candidate, forward: Callable[[nn.Module], Tensor]) -> Candidate:
+    """Return the candidate with what its steps need."""
+    section = candidate.part.section
+    create_graph = section.create_graph if isinstance(section, CustomOptimizer) else False
+    candidate = candidate.having(needs_graph=bool(create_graph))
+    ways = [candidate]
+    if create_graph is None:
+        ways.append(candidate.having(needs_graph=True))
+    if candidate.copies_model:
+        ways += [replace(way, forward=forward) for way in ways]
+    errors = []
+    for way in ways:
+        try:
+            way.begin().run(_STEPS).evaluated_weights()
+        except Exception as error:  # noqa: BLE001  the user's code
+            errors.append(error)
+        else:
+            return way
+    if isinstance(errors[0], StepsInBackwardError):
+        raise ConfigError(
+            f"{subject} updates the weights during the backward pass, before a run has accumulated, exchanged and "
+            f"clipped the gradients; take an optimizer with the same rule in its step(), such as sgd"
+        ) from errors[0]
+    raise ConfigError(f"{subject} fails in a trial step ({_reason(errors[0])}); {_remedy(candidate)}") from errors[0]
+
+
+def _remedy(candidate: Candidate) -> str:
+    """Return the keys with which an optimizer does step, if there are any."""
+    part, section = candidate.part, candidate.part.section
+    if isinstance(section, CustomOptimizer):
+        start = "set" if part.key == "optimizer" else "make it the optimizer of all weights, and set"
+        for closure, graph in ((section.closure, True), (True, False), (True, True)):
+            changed = replace(part, section=replace(section, closure=closure))
+            with suppress(Exception):
+                replace(candidate, part=changed).having(needs_graph=graph).begin().run(_STEPS)
+                keys = ["optimizer.closure: true"] if closure != section.closure else []
+                keys += ["optimizer.create_graph: true"] if graph else []
+                return f"{start} {' and '.join(keys)}, with which it steps"
+    return f"check its options, give it only the parameters that it is made for by optimizer.groups, or {_OTHER}"
+
+
+class _WatchedGroup(dict[str, Any]):
+    """A parameter group that notes which of its keys are read."""
+
+    def __init__(self, group: dict[str, Any], read: set[str]) -> None:
+        super().__init__(group)
+        self._read = read
+
+    def __getitem__(self, key: str) -> Any:
+        self._read.add(key)
+        return super().__getitem__(key)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        self._read.add(key)
+        return super().get(key, default)
+
+
+def _check_group_options(candidate: Candidate) -> None:
+    """Raise ConfigError if a group has an option that is not among the optimizer's defaults, and that it ignores."""
+    part, read = candidate.part, set[str]()
+    if not any(group.options for group in part.groups):
+        return
+    trial = candidate.begin(watch=lambda group: _WatchedGroup(group, read)).run(_STEPS_AFTER_LOADING)
+    known = [*trial.optimizer.defaults, *sorted(read - {"params", *trial.optimizer.defaults})]
+    for group in part.groups:
+        for option in sorted(group.options.keys() - set(known)):
+            if not _has_effect(candidate, option, trial):  # it may read copies of its groups
+                raise ConfigError(
+                    f"{group.key}.{option}: {part.section.name} has no such option for a group; allowed: match, ndim, "
+                    f"name, decay, {', '.join(known)}"
+                )
+
+
+def _has_effect(candidate: Candidate, option: str, with_option: Trial) -> bool:
+    try:
+        without = candidate.begin(watch=lambda group: {key: value for key, value in group.items() if key != option})
+        return not without.run(with_option.optimizer.steps).has_weights_of(with_option)
+    except Exception:  # noqa: BLE001  it needs the option
+        return True
+
+
+# --- checkpoints -------------------------------------------------------------------------------------------
+
+
+def _try_resuming(subject: str, candidate: Candidate, warn: Callable[[str], None]) -> Candidate:
+    """Return the candidate with a way of saving it after which it takes the same steps."""
+    errors = []
+    savings: tuple[Saving, ...] = get_args(Saving)
+    lost: list[str] = []
+    for saving in savings:
+        way = candidate.having(saving=saving)
+        try:
+            whole, resumed = way.begin().run(_STEPS), way.begin()
+            resumed.load_checkpoint_of(whole)
+            lost = lost or resumed.part.lost
+            if not resumed.run(_STEPS_AFTER_LOADING).has_weights_of(whole.run(_STEPS_AFTER_LOADING)):
+                raise ValueError("it takes other steps after loading")  # noqa: TRY301
+        except Exception as error:  # noqa: BLE001  the user's code
+            errors.append(error)
+            continue
+        if lost or saving == "state_dict":
+            what = ", ".join(dict.fromkeys(lost)) or "its attributes"
+            warn(
+                f"{subject}: a checkpoint cannot restore {what}. The next {_STEPS_AFTER_LOADING} steps do not depend "
+                f"on that; if later ones do, a resumed run differs, so keep it as tensors and plain values"
+            )
+        return way.having(draws=whole.optimizer.has_drawn)
+    cause = f"a checkpoint cannot hold {lost[0]}" if lost else _reason(errors[0])
+    raise ConfigError(
+        f"{subject} cannot be resumed from a checkpoint ({cause}); keep all its state in self.state or in its "
+        f"attributes, as tensors and plain values, and not in globals, closures or iterators; or {_OTHER}"
+    ) from errors[0]
+
+
+# --- pruning and exchanges ---------------------------------------------------------------------------------
+
+
+def _try_changes_of_weights(
+    subject: str, config: Config, candidate: Candidate, ranks: int, warn: Callable[[str], None]
+) -> Candidate:
+    """Return the candidate with what it needs to follow the run's cuts, masks and mixing of weights."""
+    cuts = isinstance(config.pruning, UnitRemoval) or (config.sparsity is not None and config.sparsity.remove_units)
+    mixes = ranks > 1 and not isinstance(config.exchange, Sync)
+    follows_shifts = True
+    if isinstance(candidate.part.section, CustomOptimizer) and (cuts or mixes or config.sparsity):
+        with _refusing(f"{subject} fails in a trial step", f"check its options, or {_OTHER}"):
+            candidate, follows_shifts = find_weight_copies(candidate)
+    undoes = "it undoes a change of the weights between steps, from state that is not a plain copy of each parameter"
+    if cuts:
+        without = "set sparsity.remove_units: false" if config.sparsity else "leave pruning out"
+        scaled = bool(scaled_layers(candidate.model))
+        own = "" if scaled else "prune that state in a method restructure(cut) of a subclass, "
+        with _refusing(f"{subject} cannot follow the removal of units", f"{own}{_OTHER}, or {without}"):
+            candidate = try_cut(candidate, scaled=scaled)
+        if not follows_shifts and isinstance(config.pruning, UnitRemoval):
+            raise ConfigError(
+                f"{subject} cannot follow the removal of units ({undoes}, and a cut shifts the remaining weights); "
+                f"keep such copies in self.state[p], {_OTHER}, or {without}"
+            )
+    if mixes and not follows_shifts:
+        warn(f"{subject}: {undoes}, so an exchange of weights has less effect; take exchange.name: sync")
+    return candidate
+
+
+def _restarts(config: Config, candidate: Candidate) -> Iterator[tuple[str, Callable[[Optimizer], None], str]]:
+    """Yield each way in which the run resets optimizer state: the key that asks for it, the function, and a remedy."""
+    momentum, keep = getattr(config.exchange, "momentum", "keep"), "set exchange.momentum: keep"
+    if momentum == "reset":
+        yield "exchange.momentum: reset", zero_optimizer_state, keep
+    if momentum == "mix" and isinstance(config.exchange, Gossip):
+        yield "exchange.momentum: mix", init_optimizer_state, keep
+    if isinstance(config.sparsity, ticket) and candidate.part.section.name != "prodigy":  # it keeps its estimate
+        yield "sparsity.name: ticket", reset_optimizer_state, "another sparsity"
+
+
+def _try_restart(candidate: Candidate, restart: Callable[[Optimizer], None]) -> None:
+    """Raise ValueError unless a restarted optimizer takes the steps of a new one."""
+    trial = candidate.begin().run(0 if restart is init_optimizer_state else _STEPS)
+    restart(trial.optimizer)
+    new = candidate.begin(lambda weights: weights.load_state_dict(trial.weights.state_dict()))
+    new.optimizer.steps = trial.optimizer.steps  # for the same random numbers
+    if not trial.run(_STEPS).has_weights_of(new.run(_STEPS)):
+        raise ValueError("it then takes other steps than a new one")

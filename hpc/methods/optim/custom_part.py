@@ -1,0 +1,218 @@
+"""One custom optimizer of a run, with what the run does around its steps, cuts and checkpoints."""
+
+import copy
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from structlearn.hpc.methods.optim.object_graph import (
+    Label,
+    ObjectGraph,
+    attributes_of,
+    describe_label,
+    is_parameter_state,
+    outermost_with,
+)
+from structlearn.hpc.methods.optim.state_decoding import StateDecoder
+from structlearn.hpc.methods.optim.state_encoding import PLAIN_TYPES, StateEncoder
+from structlearn.hpc.methods.optim.weight_copies import WeightCopies
+from structlearn.hpc.methods.torch_state import match_parameter_strides
+from structlearn.structure import Cut
+from structlearn.structure.surgery import cut_state, like_shape
+from structlearn.torch_utils.combined_optimizer import load_keeping_dtypes
+
+Saving = Literal["both", "state_dict", "attributes"]
+
+_OURS: Final = "structlearn"
+"""The key, beside those of the optimizer's `state_dict`, of what the run adds."""
+
+
+@dataclass(frozen=True)
+class Findings:
+    """What the trial has found out about an optimizer.
+
+    Attributes:
+        saving: what a checkpoint stores, so that it resumes exactly.
+        needs_graph: whether it differentiates the gradients.
+        draws: whether it has drawn from the global generator of numpy or Python.
+        weight_copies: the state that holds weights.
+        tried_state: all state that was examined for that; None if the run changes weights only in steps.
+        own_state: the state that its `restructure` prunes, each with its parameter's number of dimensions.
+    """
+
+    saving: Saving = "both"
+    needs_graph: bool = False
+    draws: bool = False
+    weight_copies: tuple[Label, ...] = ()
+    tried_state: frozenset[Label] | None = None
+    own_state: frozenset[tuple[Label, int]] = frozenset()
+
+
+class CustomPart:
+    """Saves, loads and prunes all state of a custom optimizer, wherever it keeps it.
+
+    Args:
+        optimizer: the new optimizer.
+        findings: those of its trial.
+        modules: those of the model, if the optimizer was given it.
+
+    Attributes:
+        averaging: the optimizer, or those within it, whose `eval()` loads the weights to evaluate.
+        lost: what the last checkpoint that was loaded could not hold.
+    """
+
+    def __init__(self, optimizer: Optimizer, findings: Findings, modules: Sequence[nn.Module] = ()) -> None:
+        self.optimizer, self.findings, self.modules = optimizer, findings, modules
+        self.averaging = outermost_with(optimizer, "train", "eval")
+        for averaging in self.averaging:
+            averaging.train()
+        self.copies = WeightCopies(optimizer, findings.weight_copies, findings.tried_state)
+        self.lost: list[str] = []
+        attributes = attributes_of(optimizer)
+        self._options = {name: copy.deepcopy(value) for name, value in attributes.items() if _is_plain(value)}
+        self._initial_lrs = [group.get("lr") for group in optimizer.param_groups]
+        self._shapes = {parameter: parameter.shape for parameter in self.graph().parameters}
+
+    def graph(self) -> ObjectGraph:
+        """Return the optimizer's objects as they are now."""
+        return ObjectGraph(self.optimizer, self.modules)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Return the context in which the optimizer's `step`, `train` and `eval` are called."""
+        memories = [(parameter, parameter.data) for parameter in self._shapes]
+        self.copies.to_values()
+        yield
+        # Undo `parameter.data = ...`, since exchanges and averages hold views of the weights.
+        for parameter, memory in memories:
+            if parameter.data_ptr() != memory.data_ptr() and parameter.dtype == memory.dtype:
+                parameter.data = memory.copy_(parameter.data)
+        self.copies.to_differences()
+
+    def reset(self) -> None:
+        """Give counters and rates their first values again."""
+        vars(self.optimizer).update(copy.deepcopy(self._changed_options()))
+        for group, lr in zip(self.optimizer.param_groups, self._initial_lrs, strict=True):
+            if lr is not None:
+                group["lr"] = lr
+
+    def _changed_options(self) -> dict[str, Any]:
+        """Return the first values of the plain attributes that have others now."""
+        now = vars(self.optimizer)
+        return {
+            name: first
+            for name, first in self._options.items()
+            if not _is_plain(now.get(name)) or now.get(name) != first
+        }
+
+    # --- checkpoints -----------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state in the form of torch's optimizers. A `state_dict` of another form is stored as `own`."""
+        encoder, saving = StateEncoder(self.graph()), self.findings.saving
+        ours: dict[str, Any] = {"copies": self.copies.state_dict()}
+        state = None if saving == "attributes" else self.optimizer.state_dict()
+        if self._has_torch_form(state):
+            encoded = encoder.encode_state_dict(state)
+        else:
+            encoded = {"state": {}, "param_groups": [{"params": []} for _ in self.optimizer.param_groups]}
+            ours["own"] = encoder.encode_state_dict(state, (_OURS, "own"))
+        if saving != "state_dict":
+            # What the constructor has set and no step has changed is left to the constructor.
+            constants = self._options.keys() - self._changed_options().keys()
+            attributes = {name: value for name, value in attributes_of(self.optimizer).items() if name not in constants}
+            ours["attributes"] = encoder.encode_attributes(attributes)
+        return {**encoded, _OURS: ours}
+
+    def _has_torch_form(self, state: Any) -> bool:
+        if not isinstance(state, dict) or not isinstance(state.get("state"), dict):
+            return False
+        groups = state.get("param_groups")
+        if not isinstance(groups, list | tuple) or len(groups) != len(self.optimizer.param_groups):
+            return False
+        if not all(isinstance(key, str) for entries in (state, *groups) for key in entries):
+            return False
+        indices = [index for group in groups for index in group.get("params", [None])]
+        return all(type(index) is int and index < len(self._shapes) for index in indices)
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        """Restore what :meth:`state_dict` returned, or an earlier version has saved."""
+        ours, decoder = saved.get(_OURS, {}), StateDecoder(self.graph(), saved)
+        if "own" not in ours:
+            encoded = {key: value for key, value in saved.items() if key != _OURS}
+            with _keeping_groups_shared(self.optimizer):
+                load_keeping_dtypes(self.optimizer, decoder.decode_state_dict(encoded, self._new_state_dict()))
+        elif ours["own"] is not None:
+            with _keeping_groups_shared(self.optimizer):
+                self.optimizer.load_state_dict(decoder.decode_state_dict(ours["own"], self._new_state_dict()))
+        if "attributes" in ours:
+            decoder.restore_attributes(ours["attributes"])
+        else:
+            match_parameter_strides(self.optimizer)
+        self.copies.load_state_dict(ours.get("copies", {"relative": []}))
+        self.lost = decoder.lost
+
+    def _new_state_dict(self) -> Any:
+        with suppress(Exception):  # an optimizer need not have one before its first step
+            return self.optimizer.state_dict()
+        return None
+
+    # --- cuts ------------------------------------------------------------------------------------------
+
+    def unlike_state(self) -> dict[tuple[Label, int], str]:
+        """Describe the state that a cut cannot prune with its parameter, by its label and the parameter's `ndim`."""
+        found = {}
+        for label, parameter, value in self.graph().tensors():
+            if parameter is not None and value.numel() > 1 and like_shape(value, self._shapes[parameter]) is None:
+                shapes = f"{tuple(value.shape)} for a parameter of shape {tuple(self._shapes[parameter])}"
+                found[label, parameter.dim()] = f"it keeps {describe_label(label)} of shape {shapes}"
+        return found
+
+    @torch.no_grad()
+    def restructure(self, cut: Cut) -> None:
+        """Prune the state after the parameters were pruned.
+
+        An optimizer with a `restructure` of its own gets only `state[parameter][key]` pruned for it.
+
+        Raises:
+            ValueError: it has none, and some of its state does not have the axes of its parameter.
+        """
+        pruning_itself, unlike = outermost_with(self.optimizer, "restructure"), self.unlike_state()
+        if unlike and not pruning_itself:
+            raise ValueError(f"{type(self.optimizer).__name__}: {next(iter(unlike.values()))}")
+        own_state = self.findings.own_state | unlike.keys()
+        for label, parameter, value in self.graph().tensors():
+            if parameter is None or parameter not in cut.name_of:
+                continue
+            if not pruning_itself or (is_parameter_state(label) and (label, parameter.dim()) not in own_state):
+                pruned = cut_state(value, cut, cut.name_of[parameter], self._shapes[parameter])
+                if pruned is not value:
+                    value.data = pruned  # in place, since it may be in a tuple, or in several places
+        self._shapes = {parameter: parameter.shape for parameter in self._shapes}
+        for optimizer in pruning_itself:
+            optimizer.restructure(cut)
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) in {list, tuple}:
+        return all(map(_is_plain, value))
+    return type(value) in PLAIN_TYPES
+
+
+@contextmanager
+def _keeping_groups_shared(wrapper: Optimizer) -> Iterator[None]:
+    """Let a wrapper and the optimizer within it share their groups after loading, which gives one of them new ones."""
+    before = list(wrapper.param_groups)
+    inner = [value for value in vars(wrapper).values() if isinstance(value, Optimizer)]
+    sharing = [each for each in inner if list(map(id, each.param_groups)) == list(map(id, before))]
+    yield
+    for optimizer in sharing:
+        if wrapper.param_groups[0] is not before[0]:
+            optimizer.param_groups = wrapper.param_groups
+        elif optimizer.param_groups[0] is not before[0]:
+            wrapper.param_groups = optimizer.param_groups

@@ -1,0 +1,173 @@
+"""The optimizer of a run that has a custom one among its parts."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from structlearn.hpc.data.reading.rng import python_rng_position, seeded_beside_readers
+from structlearn.hpc.methods.optim.adapted_rates import AdaptedRates
+from structlearn.hpc.methods.optim.custom_part import CustomPart
+from structlearn.hpc.methods.optim.gradient_graph import GradientGraph
+from structlearn.structure import Cut
+from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
+from structlearn.torch_utils.optimizer_traits import OptimizerTraits
+from structlearn.torch_utils.seeding import seed_for
+
+
+class Draws(NamedTuple):
+    """Where the random numbers of a run's custom optimizers come from.
+
+    Attributes:
+        seed: the run's.
+        rank: this rank if it takes steps of its own; 0 if the ranks must draw the same numbers.
+        deadline_s: how long a step may wait for threads that read data.
+    """
+
+    seed: int = 0
+    rank: int = 0
+    deadline_s: float = 600.0
+
+
+class RunOptimizer(CombinedOptimizer, OptimizerTraits):
+    """Steps its parts, of which the custom ones get what a plain loop would give them.
+
+    Args:
+        parts: the optimizers.
+        draws: the source of their random numbers.
+
+    Attributes:
+        graph: the graph of the gradients, if a part differentiates them.
+        rates: the learning rates that the parts set themselves.
+        steps: the steps since the start, or since a lottery ticket's last rewind.
+        has_drawn: whether a part that may draw from the global generator of Python or numpy has done so.
+    """
+
+    def __init__(self, parts: Sequence[Optimizer | CustomPart], draws: Draws) -> None:
+        super().__init__([part.optimizer if isinstance(part, CustomPart) else part for part in parts])
+        self.custom_parts = [part for part in parts if isinstance(part, CustomPart)]
+        self._custom_by_id = {id(part.optimizer): part for part in self.custom_parts}
+        self._draws, self.steps, self.has_drawn = draws, 0, False
+        needs_graph = any(part.findings.needs_graph for part in self.custom_parts)
+        self.graph = GradientGraph(self.parameters) if needs_graph else None
+        self.rates = AdaptedRates(self)
+        for part in self.custom_parts:
+            part.copies.to_differences()
+
+    @property
+    def parameters(self) -> list[Tensor]:
+        """The parameters of all groups."""
+        return [parameter for group in self.param_groups for parameter in group["params"]]
+
+    @property
+    def has_average(self) -> bool:
+        """Whether a part has other weights for evaluation than for training."""
+        return any(part.averaging for part in self.custom_parts)
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        """Return the context in which the parts' code runs. Its random numbers depend only on the seed and the step."""
+        seed = seed_for(self._draws.seed, "optimizer", self._draws.rank, self.steps)
+        draws = any(part.findings.draws for part in self.custom_parts)
+        with ExitStack() as stack:
+            device = self.param_groups[0]["params"][0].device
+            stack.enter_context(seeded_beside_readers(seed, device, self._draws.deadline_s if draws else None))
+            for part in self.custom_parts:
+                stack.enter_context(part.running())
+            position = python_rng_position() if draws and not self.has_drawn else None
+            yield
+            if position is not None:
+                self.has_drawn = position != python_rng_position()
+
+    @contextmanager
+    def _stepping(self) -> Iterator[None]:
+        rates = [group.get("lr") for group in self.param_groups]
+        with self._running():
+            yield
+        self.param_groups = [group for part in self.parts for group in part.param_groups]  # a step may replace them
+        self.rates.note_step(rates)
+        if self.graph is not None:
+            self.graph.release()
+        self.steps += 1
+        if self.steps.bit_count() == 1:  # ever more rarely
+            self._adopt_late_copies()
+
+    def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
+        """Evaluate the closure once, if there is one, and step each part."""
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        if self.graph is not None:
+            self.graph.attach()
+        with self._stepping():
+            for part in self.parts:
+                part.step()
+        return loss
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clear the gradients. A custom part may clear more than these."""
+        for part in self.custom_parts:
+            if getattr(type(part.optimizer), "zero_grad", Optimizer.zero_grad) is not Optimizer.zero_grad:
+                part.optimizer.zero_grad()
+        super().zero_grad(set_to_none)
+
+    @torch.no_grad()
+    def evaluation_weights(self) -> dict[Tensor, Tensor]:
+        """Return the weights that `eval()` gives the parameters. These keep their bits, which `train()` may round."""
+        averaging = [optimizer for part in self.custom_parts for optimizer in part.averaging]
+        training = {parameter: parameter.clone() for parameter in self.parameters}
+        with self._running():
+            for optimizer in averaging:
+                optimizer.eval()
+            evaluated = {parameter: parameter.clone() for parameter in training}
+            for optimizer in averaging:
+                optimizer.train()
+            for parameter, weights in training.items():
+                parameter.copy_(weights)
+        return evaluated
+
+    def _adopt_late_copies(self) -> None:
+        for part in self.custom_parts:
+            part.copies.adopt_late_copies()
+
+    def before_cut(self) -> None:
+        """Let all copies of the weights follow the cut's shifts."""
+        self._adopt_late_copies()
+
+    def restructure(self, cut: Cut) -> None:
+        """Prune the state of the custom parts. That of the others was pruned with the parameters."""
+        for part in self.custom_parts:
+            part.restructure(cut)
+
+    def manages_state_of(self, part: Optimizer) -> bool:
+        """Return whether a part is a custom one."""
+        return id(part) in self._custom_by_id
+
+    def after_reset(self) -> None:
+        """Return counters, rates and random numbers to those of the first step."""
+        self.steps = 0
+        self.rates.reset()
+        for part in self.custom_parts:
+            part.reset()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the parts, the adapted rates and the number of steps."""
+        return {**super().state_dict(), "rates": self.rates.state_dict(), "steps": self.steps}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`, or that of a plain `CombinedOptimizer`."""
+        super().load_state_dict(state_dict)
+        self.steps = state_dict.get("steps", 0)
+        if "rates" in state_dict:
+            self.rates.load_state_dict(state_dict["rates"])
+
+    def _part_state(self, part: Optimizer) -> dict[str, Any]:
+        return self._custom_by_id.get(id(part), part).state_dict()
+
+    def _load_part(self, part: Optimizer, state_dict: dict[str, Any]) -> None:
+        if self.manages_state_of(part):
+            self._custom_by_id[id(part)].load_state_dict(state_dict)
+        else:
+            super()._load_part(part, state_dict)
