@@ -378,7 +378,9 @@ def _build_empty(kind: Any, values: Any) -> Any:
     _check_depth(values)
     config = kind.config_class.from_dict(values)
     with torch.device("meta"):
-        return kind(config)
+        model = kind(config)
+    model.tie_weights()  # on this device, transformers 5.0 leaves that to from_pretrained
+    return model
 
 
 def _check_size(empty: nn.Module, folder: Path) -> None:
