@@ -218,6 +218,9 @@ def _check_optimizer(use: CodeUse, named: Any) -> None:
     if isinstance(named, type) and issubclass(named, OptimizerMethod):
         _check_call(use, named)
         return
+    with suppress(TypeError, ValueError):  # it may have no signature
+        if next(iter(inspect.signature(named).parameters), None) in use.options:
+            raise NotCheckedError("only a run builds the optimizer that it wraps")
     with suppress(NotCheckedError):
         _check_options(use, named)
     import torch

@@ -83,7 +83,7 @@ class Callback:
         """Act on a step's gradients: they are complete and exchanged, and not yet clipped or penalized."""
 
     def on_step_end(self, context: CallbackContext) -> None:
-        """Act after the optimizer's step."""
+        """Act after the optimizer's step, and before an exchange mixes the weights."""
 
     def on_epoch_end(self, context: CallbackContext) -> None:
         """Act after the evaluation of an epoch.

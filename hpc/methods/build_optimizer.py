@@ -309,6 +309,12 @@ def _build_custom(
             f"{part.key}.name: {part.section.name} takes the model and trains all its parameters, so no other "
             f"optimizer can have some; make it optimizer.name, and leave out the groups that have a name"
         )
+    if not given.issubset(held):
+        raise ConfigError(
+            f"{part.key}.name: {part.section.name} does not have all the parameters that it was given in its "
+            f"param_groups, so a run cannot see what it trains; name the optimizer that it wraps, if it keeps copies "
+            f"of the weights for that, and leave 16-bit training to compute.precision; or freeze the others"
+        )
     if isinstance(optimizer, torch.optim.SparseAdam):
         optimizer.register_step_pre_hook(_make_gradients_sparse)
     return CustomPart(_apply_layer_decay(part, optimizer), findings, list(model.modules()) if has_model else [])

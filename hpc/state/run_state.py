@@ -32,6 +32,7 @@ In each rank's file:
 | key | content |
 |---|---|
 | `network` | `parameters` by their names, and the `optimizer`'s `state_dict`; under `sync`, in `shared.h5` instead |
+| `network/optimizer/parts` | under `structlearn`, a custom optimizer's attributes, and its `own` form of state |
 | `buffers` | buffers, such as BatchNorm statistics |
 | `average` | the average of `ema` or `swa`; under `sync`, that of the parameters is in `shared.h5` |
 | `exchange` | counters, and the state of the exchange |

@@ -35,7 +35,8 @@ class ParamGroup:
     decay: Literal["all", "weights"] | None = None
     """As `optimizer.decay`; null: that key's value."""
     options: dict[str, JsonValue] = Field(default_factory=dict)
-    """Other options of the optimizer, such as `momentum`. They may also stand beside `match`."""
+    """Other options of the optimizer, such as `momentum`, or a flag that it reads from its groups, such as `use_muon`.
+    They may also stand beside `match`."""
 
     @model_validator(mode="before")
     @classmethod
@@ -308,21 +309,25 @@ class Prodigy(OptimizerSection):
 class CustomOptimizer(CustomSection, OptimizerSection):
     """Any optimizer class or factory, such as `torch.optim:NAdam`. It is called with the parameters and all other keys.
 
-    Options that are not given keep the defaults of the class. `closure`, `decay`, `clip_norm`, `clip_proximal`,
-    `groups` and `layer_decay` are the run's keys; put an option with such a name under `options`.
+    Options that are not given keep the defaults of the class. `closure`, `create_graph`, `decay`, `clip_norm`,
+    `clip_proximal`, `groups` and `layer_decay` are the run's keys; put an option with such a name under `options`.
+
+    A constructor gets the model, or the named parameters, if it asks for these. For a wrapper, give its first argument
+    as a key that names the optimizer to wrap. If the optimizer has `train()` and `eval()`, the run evaluates, selects
+    and exports the weights of `eval()`.
 
     Before the first step, the run tries the optimizer on small stand-ins, and refuses it unless:
 
-    - It has an `lr` in each group, and needs no `eval()`. This excludes the package `schedulefree`.
-    - Its `state_dict` holds all its state, as tensors and plain values.
-    - If units are removed: its state has the shape of the parameters, is flattened, or broadcasts to them. This
-      excludes Shampoo and LBFGS.
+    - It updates the weights in `step`, and takes the same 11 steps after a checkpoint as without one.
+    - With a schedule, `layer_decay`, or a pruning method that has a penalty: it has an `lr` in each group.
+    - If units are removed: its state has the shape of the parameters, is flattened, or broadcasts to them, or its
+      method `restructure(cut)` prunes it. And it does not undo a shift of the weights.
     - With ``exchange.momentum: reset``, or gossip with `mix`: it can restart from a state of zeros. This excludes NAdam
       and Rprop.
     - With lottery tickets: it can restart from an empty state.
 
-    On a resume with another number of ranks, state in the shape of a parameter is averaged; other state is that of the
-    last rank.
+    On a resume with another number of ranks, what `state_dict()["state"]` has in the shape of a parameter is averaged;
+    other state is that of the last rank.
 
     A subclass of `structlearn.methods.optimizer_method.OptimizerMethod` is called with the options alone. It is not
     tried, but checked by the facts that it declares.

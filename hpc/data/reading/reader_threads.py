@@ -84,6 +84,7 @@ class ReaderThreads:
         while running:
             if silent_s >= self._deadline_s:
                 line = find_user_line(stack for thread, stack in thread_stacks().items() if thread in self._thread_ids)
+                PYTHON_RNG_TURNS.release(self._thread_ids)
                 raise ReadTimeoutError(
                     f"{self._name} gave no sample for {self._deadline_s:g} s{line}; find out what it waits for or, if "
                     f"it is that slow, raise compute.deadline_s"
@@ -168,3 +169,4 @@ def _stop(tasks: _Tasks, threads: list[threading.Thread], owner: int) -> None:
         end = time.monotonic() + _EXIT_WAIT_S
         for thread in threads:
             thread.join(max(0.0, end - time.monotonic()))
+    PYTHON_RNG_TURNS.release({thread.ident for thread in threads if thread.is_alive()})

@@ -45,24 +45,30 @@ def seeded_global_rngs(seed: int) -> Iterator[None]:
 
 
 class _Turns:
-    """Lets reading threads and an optimizer's step take turns with Python's and numpy's generators, which they share."""
+    """Lets reading threads and an optimizer's step take turns with the generators of Python and numpy."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._readers = self._steps = 0
+        self._readers: set[int | None] = set()
+        """The threads that are in a task."""
+        self._steps = 0
 
     @contextmanager
     def reading(self, deadline_s: float) -> Iterator[None]:
         """Wait until no step has or wants the generators, and keep steps from them within the block."""
         with self._changed:
             self._changed.wait_for(lambda: not self._steps, deadline_s)  # after that, the step itself has failed
-            self._readers += 1
+            self._readers.add(threading.get_ident())
         try:
             yield
         finally:
-            with self._changed:
-                self._readers -= 1
-                self._changed.notify_all()
+            self.release({threading.get_ident()})
+
+    def release(self, threads: set[int | None]) -> None:
+        """Let no step wait for these threads: their tasks have ended, or were given up."""
+        with self._changed:
+            self._readers -= threads
+            self._changed.notify_all()
 
     @contextmanager
     def stepping(self, wait_s: float) -> Iterator[bool]:

@@ -71,7 +71,7 @@ class CustomExchange:
         """
 
     def after_step(self) -> None:
-        """Change the weights after the optimizer's step."""
+        """Change the weights after the optimizer's step, and after the callbacks' `on_step_end`."""
 
     def on_message(self, message: Any, source: int) -> None:
         """Apply what the rank `source` has passed to :meth:`send`. It is called between steps, and may send a reply.

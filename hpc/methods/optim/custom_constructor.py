@@ -1,4 +1,4 @@
-"""Call the class or factory of a custom optimizer: with the parameters, with the model, or with an optimizer to wrap."""
+"""Call the class or factory of a custom optimizer: with the parameters, the model, or an optimizer to wrap."""
 
 import inspect
 from collections.abc import Callable
@@ -116,7 +116,9 @@ class _Call:
             )
         for shared in ("lr", "weight_decay"):
             if shared in options and shared not in _arguments_of(factory):
-                inner_options.setdefault(shared, options.pop(shared))
+                if shared in inner_options:
+                    raise ConfigError(f"{key}.{shared}: {self._part.key}.{shared} is given too; keep one of them")
+                inner_options[shared] = options.pop(shared)
         inner = self.construct(name if callable(name) else load_user_object(key, name), inner_options)
         return Constructed(factory(inner.optimizer, **options), has_model or inner.has_model)
 

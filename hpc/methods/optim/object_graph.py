@@ -108,7 +108,7 @@ class ObjectGraph:
         return isinstance(value, Optimizer | LRScheduler | SimpleNamespace) or self.is_own_class(type(value))
 
     def is_address(self, value: Any) -> bool:
-        """Return whether a value is a view of a parameter's memory, or its address, and so valid only in this process."""
+        """Return whether a value is a view of a parameter's memory, or its address: valid only in this process."""
         if isinstance(value, Tensor):
             return _storage(value) in self._storages
         return type(value) is int and value in self._addresses

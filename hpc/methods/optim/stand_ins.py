@@ -29,7 +29,8 @@ class PartBuilder(Protocol):
 
     def __call__(
         self, part: OptimizerPart, model: nn.Module, findings: Findings, watch: Callable[[Any], Any] = dict
-    ) -> Any: ...
+    ) -> Any:
+        """Return the optimizer, as a `CustomPart` if it is the user's."""
 
 
 class StepsInBackwardError(ValueError):

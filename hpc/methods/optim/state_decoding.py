@@ -89,30 +89,23 @@ class StateDecoder:
         kind = node[KIND]
         if kind in LEAF_DECODERS:
             return LEAF_DECODERS[kind](node["content"])
-        match kind:
-            case "complex":
-                value: Any = complex(*node["content"])
-            case "anchor":
-                value = self._graph.anchors[node["position"]]
-            case "id":
-                value = id(self._graph.anchors[node["position"]])
-            case "same":
-                value = self._objects.get(node["number"], _MISSING)
-            case "kept":
-                value = self._keep(node, current, place)
-            case "enum":
-                value = self._enum(node, current, place)
-            case "tensor":
-                value = self._tensor(node, current)
-            case "generator":
-                value = self._generator(node, current, place)
-            case "dict":
-                value = self._dict(node, current, place)
-            case "object":
-                value = self._object(node, current, place)
-            case _:
-                value = self._collection(node, current, place)
-        return value
+        if kind in {"anchor", "id"}:
+            anchor = self._graph.anchors[node["position"]]
+            return anchor if kind == "anchor" else id(anchor)
+        if kind == "same":
+            return self._objects.get(node["number"], _MISSING)
+        if kind == "complex":
+            return complex(*node["content"])
+        if kind == "tensor":
+            return self._tensor(node, current)
+        decoders = {
+            "kept": self._keep,
+            "enum": self._enum,
+            "generator": self._generator,
+            "dict": self._dict,
+            "object": self._object,
+        }
+        return decoders.get(kind, self._collection)(node, current, place)
 
     def _keep(self, node: _Node, current: Any, place: str) -> Any:
         if current is None:  # the constructor's placeholder for what a step creates
@@ -223,7 +216,7 @@ class StateDecoder:
     def _generator(self, node: _Node, current: Any, place: str) -> Any:
         library, state = node["library"], self._decode(node["state"], _MISSING, place)
         if library == "random":
-            generator: Any = current if self._can_reuse(current, random.Random) else random.Random()
+            generator: Any = current if self._can_reuse(current, random.Random) else random.Random()  # noqa: S311
             generator.setstate(state)
         elif library == "numpy.RandomState":
             generator = current if self._can_reuse(current, np.random.RandomState) else np.random.RandomState()

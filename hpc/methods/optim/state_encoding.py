@@ -6,7 +6,7 @@ other value is a node: a dict whose key `$kind` says what it is.
 
 | kind | value |
 |---|---|
-| `dict`, `list`, `tuple`, `deque`, `set`, `frozenset`, `Size` | a container with its `items`; those of a dict are pairs |
+| `dict`, `list`, `tuple`, `deque`, `set`, `frozenset`, `Size` | a container with its `items`; pairs in a dict |
 | `ndarray`, `scalar`, `bytes`, `Path`, `dtype`, `device`, `complex` | that value, from its `content` |
 | `enum`, `object` | a member of the `class`, or an instance with its attributes as `items` |
 | `generator` | the state of a random generator of torch, numpy or Python |
@@ -105,12 +105,13 @@ class StateEncoder:
             return {KIND: "anchor", "position": graph.positions[id(value)]}
         if type(value) is int and value in graph.positions:
             return {KIND: "id", "position": graph.positions[value]}
-        if not self._in_state_dict and graph.is_address(value):
+        return self._encode_saved(value) if self._in_state_dict else self._encode_attribute(value)
+
+    def _encode_attribute(self, value: Any) -> Any:
+        if self._graph.is_address(value):
             return {KIND: "kept", "lost": ""}
         if type(value) in PLAIN_TYPES:
             return value
-        if self._in_state_dict:
-            return self._encode_saved(value)
         if isinstance(value, tuple | frozenset | bytes | Enum | torch.dtype):
             return self._node(value)
         if id(value) in self._numbers:
@@ -120,8 +121,8 @@ class StateEncoder:
         return {**self._node(value), "number": number}
 
     def _encode_saved(self, value: Any) -> Any:
-        """Encode a value of the `state_dict`. What a checkpoint can hold stays as it is, as earlier versions wrote it."""
-        if isinstance(value, Tensor):
+        """Encode a value of the `state_dict`. What a checkpoint can hold stays as it is."""
+        if isinstance(value, Tensor) or type(value) in PLAIN_TYPES:
             return value
         if isinstance(value, dict) and all(self._is_plain_key(key) for key in value):
             return {key: self._encode(item) for key, item in value.items()}
@@ -149,11 +150,12 @@ class StateEncoder:
             return self._tensor_node(value)
         if isinstance(value, dict | list | deque | set | tuple | frozenset):
             return self._container_node(value)
-        leaf = encode_leaf(value)
+        leaf = ("complex", [value.real, value.imag]) if type(value) is complex else encode_leaf(value)
         if leaf is not None:
             return {KIND: leaf[0], "content": leaf[1]}
-        if isinstance(value, complex):
-            return {KIND: "complex", "content": [value.real, value.imag]}
+        return self._object_node(value)
+
+    def _object_node(self, value: Any) -> dict[str, Any]:
         generator = _generator_state(value)
         if generator is not None:
             return {KIND: "generator", "library": generator[0], "state": self._encode(generator[1])}

@@ -33,7 +33,8 @@ def trait_problems(
         if custom.averaging:
             for method in training.methods:
                 if method.averages_weights:
-                    yield f"{subject} has an eval() that gives the weights to evaluate, as {method.name} does; leave {method.name} out"
+                    name = method.name
+                    yield f"{subject} has an eval() that averages the weights, as {name} does; leave {name} out"
         if custom.findings.needs_graph and config.compute.compile:
             yield f"{subject} differentiates the gradients, which a compiled model cannot; set compute.compile: false"
         if custom.findings.needs_graph and len(parts) > 1:

@@ -79,7 +79,7 @@ class WeightCopies:
         return {"relative": list(self._relative)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what :meth:`state_dict` returned. The next step converts the state, if this run needs another form."""
+        """Restore what :meth:`state_dict` returned. The next step gives the state the form that this run needs."""
         self._relative = list(state["relative"])
         if self._tried is not None:
             self._labels = list(dict.fromkeys([*self._labels, *self._relative]))

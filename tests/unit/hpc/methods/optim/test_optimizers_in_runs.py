@@ -1,6 +1,7 @@
 """Custom optimizers, groups, frozen parameters and float16 in a run, against plain loops and interrupted runs."""
 
 import copy
+import itertools
 import math
 import sys
 from itertools import islice
@@ -47,10 +48,12 @@ class Twice(optim.Adam):
 
 
 class Forgetful(optim.SGD):
+    """Counts its steps in its class."""
+
     steps = 0
 
     def step(self, closure=None):
-        self.steps += 1
+        Forgetful.steps += 1
         for group in self.param_groups:
             for each in group["params"]:
                 each.detach().sub_(each.grad, alpha=0.1 / self.steps)
@@ -58,7 +61,9 @@ class Forgetful(optim.SGD):
 
 class Unstorable(optim.SGD):
     def step(self, closure=None):
-        self.state["seen"] = {1, 2}
+        count = next(self.state.setdefault("counter", itertools.count()))
+        for each in self.param_groups[0]["params"]:
+            each.detach().add_(count)
 
 
 @section
@@ -77,13 +82,13 @@ class AveragedAdamax(OptimizerMethod):
 
 
 class Listed(optim.SGD):
-    """Keeps its state in a list, which pruning does not look into."""
+    """Keeps its state in a list, with an axis that its parameter does not have."""
 
     def step(self, closure=None):
         for group in self.param_groups:
             for each in group["params"]:
-                (last,) = self.state[each].setdefault("last", [torch.zeros_like(each)])
-                each.detach().sub_(last.add_(each.grad), alpha=0.01)
+                (last,) = self.state[each].setdefault("last", [torch.zeros_like(each)[None]])
+                each.detach().sub_(last.add_(each.grad)[0], alpha=0.01)
 
 
 def plain_model(input_shape, outputs):
@@ -243,7 +248,7 @@ REFUSALS = [
     (named("builtins:list"), "returned list"),
     (named("torch.optim:SparseAdam"), "fails in a trial step .*dense gradients"),
     (named("mine:Forgetful"), "cannot be resumed from a checkpoint .*other steps"),
-    (named("mine:Unstorable"), "cannot be resumed from a checkpoint .*set cannot be written"),
+    (named("mine:Unstorable"), "cannot be resumed from a checkpoint .*counter"),
     (
         {"optimizer": {"name": "prodigyopt:Prodigy", "slice_p": 2}, "pruning": PRUNING},
         "cannot follow the removal of units .*keeps",
@@ -261,7 +266,7 @@ REFUSALS = [
         ),
         "which ticket discards",
     ),
-    (named("schedulefree:AdamWScheduleFree"), "take optimizer.name: schedule_free or auto"),
+    (named("schedulefree:AdamWScheduleFree", swa={}), "leave swa out"),
     (named("alrao", compute=FLOAT16), "take bfloat16"),
     (named("alrao", model={**MLP, "freeze": ["head"]}), "includes the output layer"),
     ({"optimizer": {**NADAM, "momentun": 0.9}}, "refused .*momentun"),
