@@ -21,6 +21,8 @@ class OptimizerTraits:
     """Whether weight decay is decoupled, and the state has Adam's `exp_avg_sq` and `step`."""
     has_unit_rates = False
     """Whether each unit has a learning rate, on which `lr` is a factor."""
+    may_adapt_lr = False
+    """Whether a step may set the `lr` of a group, to be kept for the next one."""
     scale = 1.0
     """A factor on all learning rates, which a step hook may set."""
     exchanged_state: tuple[str, ...] = ()
@@ -78,6 +80,7 @@ def optimizer_traits(optimizer: optim.Optimizer) -> OptimizerTraits:
     traits = OptimizerTraits()
     traits.param_groups = optimizer.param_groups
     traits.is_elementwise = type(optimizer) in _ELEMENTWISE_OPTIMIZERS  # a subclass may have another rule
+    traits.may_adapt_lr = not traits.is_elementwise
     traits.decays_like_adamw = isinstance(optimizer, optim.AdamW)
     return traits
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from structlearn.torch_utils.optimizer_traits import is_other_rate
+from structlearn.torch_utils.optimizer_traits import is_other_rate, optimizer_traits
 from structlearn.training.compatibility import regularizers_needing_loss
 
 if TYPE_CHECKING:
@@ -142,8 +142,9 @@ class OptimizerHooks:
             for hook in self._hooks:
                 hook.after_step(optimizer)
         if self._saved_lrs:
+            may_adapt = self._lr_factor > 0 and optimizer_traits(optimizer).may_adapt_lr
             for group, rate, scaled in zip(optimizer.param_groups, self._saved_lrs, self._scaled_lrs, strict=False):
-                is_adapted = self._lr_factor > 0 and is_other_rate(group["lr"], scaled)
+                is_adapted = may_adapt and is_other_rate(group["lr"], scaled)
                 group["lr"] = group["lr"] / self._lr_factor if is_adapted else rate
             self._saved_lrs = []
 

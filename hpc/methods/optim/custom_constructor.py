@@ -9,7 +9,6 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.user_code import (
-    describe_user_error,
     load_user_function,
     load_user_object,
     user_error_location,
@@ -134,13 +133,9 @@ def _describe_refusal(
     part: OptimizerPart, factory: Callable[..., Any], options: dict[str, Any], error: Exception
 ) -> str:
     name, first = part.section.name, next(iter(_arguments_of(factory)), "")
-    reason = (
-        f"{error}{user_error_location(error)}"
-        if isinstance(error, TypeError | ValueError)
-        else describe_user_error(error)
-    )
-    if name.startswith("torch."):
-        reason = str(error)
+    reason = str(error) if isinstance(error, TypeError | ValueError | RuntimeError) else repr(error)
+    if not name.startswith("torch."):
+        reason += user_error_location(error)
     if "optim" in first and first not in options:
         remedy = f'name the optimizer that it wraps, as in {first}: {{name: "torch.optim:SGD", momentum: 0.9}}'
     else:

@@ -187,7 +187,7 @@ class CustomPart:
             raise ValueError(f"{type(self.optimizer).__name__}: {next(iter(unlike.values()))}")
         own_state = self.findings.own_state | unlike.keys()
         for label, parameter, value in self.graph().tensors():
-            if parameter is None or parameter not in cut.name_of:
+            if not isinstance(parameter, nn.Parameter) or parameter not in cut.name_of:
                 continue
             if not pruning_itself or (is_parameter_state(label) and (label, parameter.dim()) not in own_state):
                 pruned = cut_state(value, cut, cut.name_of[parameter], self._shapes[parameter])

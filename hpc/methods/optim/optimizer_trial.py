@@ -131,6 +131,10 @@ class _WatchedGroup(dict[str, Any]):
         self._read.add(key)
         return super().__getitem__(key)
 
+    def __contains__(self, key: object) -> bool:
+        self._read.add(str(key))
+        return super().__contains__(key)
+
     def get(self, key: str, default: Any = None) -> Any:
         self._read.add(key)
         return super().get(key, default)

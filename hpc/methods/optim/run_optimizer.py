@@ -46,6 +46,8 @@ class RunOptimizer(CombinedOptimizer, OptimizerTraits):
         has_drawn: whether a part that may draw from the global generator of Python or numpy has done so.
     """
 
+    may_adapt_lr = True
+
     def __init__(self, parts: Sequence[Optimizer | CustomPart], draws: Draws) -> None:
         super().__init__([part.optimizer if isinstance(part, CustomPart) else part for part in parts])
         self.custom_parts = [part for part in parts if isinstance(part, CustomPart)]

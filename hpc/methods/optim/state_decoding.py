@@ -161,7 +161,7 @@ class StateDecoder:
         return target if self._fill(vars(target), node["items"], place) or is_same_class else _MISSING
 
     def _can_create(self, kind: type) -> bool:
-        is_plain = not hasattr(kind, "__del__") and kind.__new__ is object.__new__
+        is_plain = not hasattr(kind, "__del__") and not any("__new__" in vars(base) for base in kind.__mro__[:-1])
         return kind is SimpleNamespace or (is_plain and self._graph.is_own_class(kind))
 
     def _enum(self, node: _Node, current: Any, place: str) -> Any:

@@ -180,7 +180,7 @@ def test_scores_and_the_final_model_have_the_weights_of_eval_and_their_own_stati
 
 def test_the_weights_of_eval_keep_their_masks(tmp_path, monkeypatch):
     monkeypatch.setattr(tiny.Averaged, "begin", _move_all)
-    sparsity = {"name": "random", "sparsity": 0.5, "remove_units": False}
+    sparsity = {"name": "random", "share": 0.5, "remove_units": False}
     engine = finish(start(tmp_path, **run_with("Averaged", {"sparsity": sparsity})))
     trained = engine.components.model.features[1].weight.cpu()
     assert (trained == 0).any()
@@ -309,7 +309,7 @@ def test_state_that_no_checkpoint_holds_is_named_even_if_the_trial_does_not_need
 
 
 def test_a_checkpoint_creates_no_object_of_another_package(tmp_path):
-    optimizer = finish(start(tmp_path, **run_with("Varied", {"epochs": 1}))).components.optimizer
+    optimizer = finish(start(tmp_path, **run_with("Dual", {"epochs": 1}))).components.optimizer
     state = optimizer.state_dict()
     state["state"][0]["foreign"] = {"$kind": "object", "class": "argparse:Namespace", "items": []}
     state["state"][0]["unimported"] = {"$kind": "object", "class": "this:Zen", "items": []}
