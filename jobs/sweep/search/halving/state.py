@@ -1,0 +1,241 @@
+"""The persistent state of successive halving, in ``sweep/halving.json``: the rule, and each run's scores at the rungs.
+
+It is modified under the sweep's lock, and replaced atomically. Scores are cached from the runs' records, so that a
+decision reads one file instead of thousands. Scores that a killed job did not copy are copied by the next command.
+"""
+
+import hashlib
+import json
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Final
+
+from structlearn._compat.run_states import has_outdated_result
+from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.restarts import PAUSED_RECORD_LOST, is_paused_without_record
+from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.script_results import script_answer
+from structlearn.jobs.sweep.search.halving.promotion import HalvingDecision, Trial, apply_halving_rule
+from structlearn.jobs.sweep.search.results import read_epoch_scores, read_progress
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+_UNLIMITED_EPOCHS: Final = 2**31
+
+
+@dataclass
+class HalvingState:
+    """The trials of a sweep under halving, by run id. Changes stay in memory until :meth:`save`."""
+
+    folder: SweepFolder
+    rule: Halving
+    trials: dict[str, Trial] = field(default_factory=dict)
+    parallel: dict[str, int] = field(default_factory=dict)
+    """The most runs that train at a time, for each :func:`resources_key`."""
+    growing: bool = False
+    """Whether a search has settings left to draw."""
+
+    @classmethod
+    def read(cls, folder: SweepFolder) -> "HalvingState | None":
+        """Load a sweep's halving state; None if it does not use halving. Raises ConfigError if the file is damaged."""
+        try:
+            values = json.loads(folder.halving_file.read_bytes())
+            trials = {each["id"]: Trial(**each) for each in values["trials"]}
+            rule, growing = Halving(**values["rule"]), values.get("growing", False)
+            return cls(folder, rule, trials, values["parallel"], growing) if trials else None
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise ConfigError(
+                f"{folder.halving_file}: cannot be read ({error}); submit the sweep again with this file moved away: "
+                f"it is rebuilt from the runs' records"
+            ) from None
+
+    def save(self) -> None:
+        """Write the file. The caller must hold the sweep's lock."""
+        trials = list(map(vars, self.trials.values()))
+        values = {"rule": asdict(self.rule), "parallel": self.parallel, "trials": trials, "growing": self.growing}
+        write_atomically(self.folder.halving_file, json.dumps(values, separators=(",", ":")) + "\n")
+
+    def decide(self) -> HalvingDecision:
+        """Apply the halving rule to the trials as they are in memory."""
+        return apply_halving_rule(self.rule, self.trials.values(), growing=self.growing)
+
+    def enroll(
+        self, rule: Halving, runs: Sequence[Run], states: Sequence[RunStatus], loss_columns: Mapping[str, str] | None
+    ) -> None:
+        """Let exactly these runs compete, under a possibly new rule. Raises ConfigError if there are too many."""
+        named = {run.id for run in runs}
+        check_trial_count(len(self.trials.keys() | named))
+        differ, columns = loss_columns is not None, loss_columns or dict.fromkeys(named, "valid_loss")
+        other_rungs = replace(rule, metric=self.rule.metric) != self.rule or rule.column != self.rule.column
+        for old in self.trials.values():
+            other_loss = old.loss_column != columns.get(old.id, old.loss_column) or (differ and rule != self.rule)
+            if other_rungs or other_loss:  # its scores are read again
+                self.trials[old.id] = Trial(old.id, old.setting, old.epochs, old.needs, until=min(old.until, 1))
+        self.rule, live = rule, {state.id for state in states if state.kind in {"pending", "running"}}
+        for run in runs:
+            if run.id not in self.trials:
+                setting = _short_hash(run.identity() | {"seed": None, "ranks": run.resources.ranks})
+                self.trials[run.id] = Trial(run.id, setting, run.epochs, until=int(run.id in live))
+            needs = self.trials[run.id].needs = resources_key(run.resources)
+            self.trials[run.id].loss_column = columns[run.id]
+            self.parallel[needs] = run.resources.parallel * run.resources.side_by_side
+        for trial in self.trials.values():
+            trial.aside = trial.id not in named
+
+    def add_trials(self, runs: Sequence[Run], loss_columns: Mapping[str, str] | None) -> None:
+        """Let further runs compete under the same rule."""
+        added = HalvingState(self.folder, self.rule, parallel=self.parallel)
+        added.enroll(self.rule, runs, (), loss_columns)
+        for run, trial in added.trials.items():
+            known = self.trials.setdefault(run, trial)
+            known.aside, known.needs = False, trial.needs
+
+    def refresh_trial(self, trial: Trial) -> None:
+        """Update a trial from its run folder. Its job releases it if it is at its rung, done, failed or cancelled."""
+        run_dir = self.folder.run_dir(trial.id)
+        progress, status = read_progress(run_dir)
+        done, paused = progress == "done", paused_epoch(status)
+        trial.done, trial.out = done, progress in {"failed", "given up", "interrupted"}
+        if done or trial.out or paused >= trial.until:
+            scores, selected_epoch, trial.incomparable, trial.minimized = read_epoch_scores(
+                run_dir, trial.loss_column, self.rule
+            )
+            trial.until, trial.epoch = 0, int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
+            trial.unread = bool(trial.epoch) and not scores
+            rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs or trial.epoch + 1))
+            trial.scores = [scores.get(rung) for rung in rungs]
+            if done:
+                trial.answer = script_answer(run_dir, self.rule.column) if self.rule.mode else ""
+                trial.scores.append(None if status.get("ended_by") == "diverged" else scores.get(selected_epoch))
+            elif trial.epochs:  # it may have died between its last epoch and its end
+                trial.epoch = min(trial.epoch, trial.epochs - 1)
+
+    def refresh_changed(self, states: Sequence[RunStatus]) -> None:
+        """Refresh the trials whose run folders may have changed."""
+        for state in states:
+            if (trial := self.trials.get(state.id)) is None:
+                continue
+            moved = (trial.epoch, trial.done) != (state.epoch, state.kind == "done")
+            is_outdated = has_outdated_result(trial, is_script=bool(self.rule.mode))
+            if moved or is_outdated or trial.out or state.cancelled or state.error or trial.unread:
+                self.refresh_trial(trial)
+
+    def refresh_and_decide(self, states: Sequence[RunStatus]) -> HalvingDecision:
+        """Refresh the trials and apply the rule. If the whole sweep is cancelled, its runs keep their ranking."""
+        self.refresh_changed(states)
+        back = {state.id for state in states if state.cancelled} if self.folder.is_halted else set()
+        trials = (replace(run, out=False) if run.id in back else run for run in self.trials.values())
+        return apply_halving_rule(self.rule, trials, growing=self.growing)
+
+    def adjust_states(self, states: Sequence[RunStatus], *, live: bool) -> list[RunStatus]:
+        """Return the run states adjusted for halving. `live` is whether any job of the sweep is pending or running.
+
+        A promoted run that the next free job will take is pending, and has no job.
+        """
+        due, live = self.refresh_and_decide(states).due, live and not self.folder.is_halted
+
+        def refined(state: RunStatus) -> RunStatus:
+            trial = self.trials.get(state.id)
+            if trial is None or trial.until or trial.out or trial.done or not trial.scores or state.kind == "running":
+                return state
+            if state.id not in due and is_paused_without_record(self.folder.run_dir(state.id)):
+                return replace(state, kind="lost", error=PAUSED_RECORD_LOST)
+            if state.id not in due:
+                return replace(state, kind="paused", error="")
+            return replace(state, kind="pending" if live else "stopped", job="")
+
+        return list(map(refined, states))
+
+    def claim_runs(self, states: Sequence[RunStatus], wanted: Collection[str], *, promote: bool = True) -> list[str]:
+        """Return the runs that need a new job, most urgent first, and mark them as assigned.
+
+        Args:
+            states: the states of all runs.
+            wanted: runs without a job that the user wants trained, even if they failed or were cancelled.
+            promote: also return other promoted runs that no job has taken.
+        """
+        self.refresh_changed(states)
+        wanted = dict.fromkeys(wanted)
+        active = {state.id for state in states if state.is_active}
+        for trial in self.trials.values():
+            if trial.aside and trial.id not in active and trial.id not in wanted:  # nothing will train it to its rung
+                trial.until = 0
+        for run in self.trials.keys() & wanted:
+            trial = self.trials[run]
+            trial.out = False
+            if trial.unread:  # it trains again if it has lost its record, and else its job reads the scores
+                trial.epoch, trial.scores, trial.unread = 0, [], False
+            if trial.aside and not trial.scores:
+                trial.until = self.rule.from_epochs
+        idle = {state.id for state in states if promote and state.kind != "running"}
+        free = {*wanted, *(run for run, trial in self.trials.items() if run in idle and not trial.until)}
+        chosen = {run: rung for run, rung in self.decide().due.items() if run in free}
+        for run, rung in chosen.items():
+            self.trials[run].until = rung
+        return [*chosen, *(run for run in wanted if run not in self.trials)]
+
+
+def plan_halving(
+    folder: SweepFolder,
+    rule: Halving | None,
+    runs: Sequence[Run],
+    states: Sequence[RunStatus],
+    missing: Sequence[str],
+    loss_columns: Mapping[str, str] | None = None,
+    *,
+    growing: bool = False,
+    restarted: Collection[str] = (),
+    is_partial: bool = False,
+) -> tuple[HalvingState | None, list[str]]:
+    """Return the halving state after a submission (None if no run is under halving), and the runs that need a job.
+
+    Args:
+        folder: the sweep's folder, which is not modified.
+        rule: the submission's rule; None trains its runs to the end, even if they are paused.
+        runs: the submission's runs.
+        states: the states of all runs in the folder.
+        missing: the submission's runs that have no job, and are neither done nor failed.
+        loss_columns: the loss by which each run is compared, if their losses differ.
+        growing: whether a search will add more runs.
+        restarted: the runs that start over, and so lose their scores.
+        is_partial: whether the folder's other runs go on competing.
+    """
+    halving, named = HalvingState.read(folder), {run.id for run in runs}
+    if halving:
+        for run in restarted:
+            halving.trials.pop(run, None)
+    if rule is not None:
+        halving = halving or HalvingState(folder, rule)
+        halving.growing = growing
+        competing = [run for run, trial in halving.trials.items() if is_partial and not trial.aside]
+        halving.enroll(rule, runs, states, loss_columns)
+        for run in competing:
+            halving.trials[run].aside = False
+        return halving, halving.claim_runs(states, missing)
+    if halving is None or halving.trials.keys() <= named:
+        return None, list(missing)
+    halving.growing = False
+    halving.claim_runs(states, missing, promote=False)
+    for trial in halving.trials.values():
+        if trial.id in named and not (trial.done or trial.out):
+            trial.until = trial.epochs or _UNLIMITED_EPOCHS
+    return halving, list(missing)
+
+
+def resources_key(resources: Resources) -> str:
+    """Return a hash of resources. A job can train any run whose resources have the same key as its own."""
+    values = asdict(resources)
+    for name in ("gpu_type", "side_by_side", "python", "srun"):  # keys are stored, so these count only where set
+        if values[name] == getattr(Resources, name):
+            del values[name]
+    return _short_hash(values)
+
+
+def _short_hash(values: dict[str, Any]) -> str:
+    return hashlib.blake2b(json.dumps(values, sort_keys=True).encode(), digest_size=6).hexdigest()
