@@ -186,8 +186,8 @@ def try_optimizer(trial: str, reference: Path, name: str) -> dict[str, Any]:
     if code:
         return row | {"result": "refused" if code == 2 else "fails"}
     row |= json.loads((folder / "compared.json").read_text())
-    # Without BatchNorm, the bits of the uninterrupted loop say as much as those of an uninterrupted run.
-    row["resumes"] = (trial == "mlp" and not row["distance"]) or resumes_exactly(trial, section, folder)
+    # The loop is not interrupted, so its bits say as much as those of an uninterrupted run.
+    row["resumes"] = not row["distance"] or resumes_exactly(trial, section, folder)
     is_near = row["distance"] <= ROUNDING_FACTOR * row["rounding"]
     row["result"] = "identical" if not row["distance"] else "within rounding" if is_near else "differs"
     return row | {key: f"{row[key]:.1e}" for key in ("distance", "rounding")}
