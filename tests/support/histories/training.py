@@ -1,10 +1,9 @@
 """The process of a run: the product's supervisor writes status and record, for a script that is only a formula."""
 
-import json
 import os
 from pathlib import Path
 
-from structlearn.hpc.code_copy.overlay import STARTED
+from structlearn.hpc.code_copy.overlay import Journal
 from structlearn.hpc.code_copy.run_code import submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.config.halving_rung import requested_rung
@@ -103,5 +102,5 @@ class FabricatedRun:
         snapshot = store.load(identifier) if identifier else None
         copy = store.copy_of(snapshot, SCRIPT) if snapshot else None
         if copy:
-            (self._run_dir / CODE_READS_LOG).write_text(f"{json.dumps(STARTED)}\n{json.dumps(SCRIPT)}\n")
+            Journal(str(self._run_dir / CODE_READS_LOG)).add("copy", file=SCRIPT)
         return int((copy or directory / SCRIPT).read_text().split()[-1])
