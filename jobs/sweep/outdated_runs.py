@@ -103,7 +103,7 @@ class CodeReview:
                 active[run.id] = changed
             elif _has_trained(state) or (self._retrain and state.starts):
                 trained[run.id] = changed
-        self._report(trained, active)
+        self._report(trained, active, {run.variant.name for run in runs if run.variant and run.id in trained})
         if not self._retrain:
             return list(states)
         self.restarted = list(trained)
@@ -146,12 +146,16 @@ class CodeReview:
             if run.obsolete and is_searched and self.is_outdated(run.id):
                 yield run.id
 
-    def _report(self, trained: dict[str, set[str]], active: dict[str, set[str]]) -> None:
+    def _report(self, trained: dict[str, set[str]], active: dict[str, set[str]], variants: set[str]) -> None:
         if trained:
             advice = "submit --outdated trains only these again, and keeps their results aside"
+            # A package's __init__.py loads a fixed optimizer for the baselines, too.
+            choice = (
+                "; add --only variant=NAME to keep the variants that do not use the change" if len(variants) > 1 else ""
+            )
             print_notice(
                 f"{_describe_change(trained)} since it trained {format_count(len(trained), 'run')}; "
-                f"{'--outdated starts these over' if self._retrain else advice}"
+                f"{'--outdated starts these over' if self._retrain else advice}{choice}"
             )
         if active:
             print_notice(
