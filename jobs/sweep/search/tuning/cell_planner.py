@@ -205,8 +205,12 @@ class CellPlanner:
 
     def _build(self, cell: Cell, combination: Combination, links: Links) -> Run:
         run = build_run(self._source, combination, cell.defaults_version)
-        if self._is_taken(run, cell):
-            run = build_run(self._source, combination, cell.defaults_version, salt=cell.variant)
+        listed = self._around.listed.get(run.id)
+        if self._is_taken(run, cell) or (listed and listed.variant and listed.variant.name != cell.variant):
+            # Two variants have reached the same values. The one that came second keeps the run that it got then.
+            own = build_run(self._source, combination, cell.defaults_version, salt=cell.variant)
+            if self._is_taken(run, cell) or own.id in self._around.listed:
+                run = own
         if model := links.model_for(combination.chosen.get("seed")):
             cell.sources[run.id] = model.run
         return run.with_resources(self._around.place(run.resources))

@@ -114,9 +114,9 @@ def plan_study(
     plain = _find_plain_runs(submitted, listed, searched)
     study.untuned = sorted(plain - {run for cell in going_on for run in cell.runs})
 
-    names = {*sweep.variants, *(cell.variant for cell in going_on)}
-    owners = {run.id: run.variant.name for run in listed.values() if run.variant and not run.obsolete}
-    owners = {run: name for run, name in owners.items() if name in names}
+    # What the submitted cells had before is free, because their variants may have other names now.
+    owners = {run.id: run.variant.name for run in submitted.runs if run.variant}
+    owners |= {run: cell.variant for cell in (*going_on, *submitted.other_cells) for run in cell.runs}
     around = Surroundings(listed, owners, restarting, place, adopt)
     derived = _advance_cells(study, submitted, earlier, around)
 

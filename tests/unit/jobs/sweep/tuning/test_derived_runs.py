@@ -53,6 +53,18 @@ def test_a_climb_finds_each_cells_best_value_in_any_order_of_jobs(tmp_path, monk
     assert (lab.jobs, lab.runs()) == ({}, [*seeds_of(0.1, "renamed"), *seeds_of(0.4, "renamed")])
 
 
+@pytest.mark.parametrize("second", [{"data.batch_size": 20}, {"optimizer.lr": 0.4}], ids=["apart", "overlapping"])
+def test_two_climbs_repeat_no_run_when_they_are_submitted_again_or_swap_their_names(lab, second):
+    first = CLIMB | {"optimizer.lr": 0.1}
+    lab.send(variants={"A": first, "B": first | second}, seeds=1)
+    lab.jobs = dict(reversed(lab.jobs.items()))
+    lab.finish()
+    names = "BA" if "data.batch_size" in second else "AB"
+    lab.send(variants=dict(zip(names, (first, first | second), strict=True)), seeds=1)
+    assert not lab.jobs
+    assert [name for name, _, _ in lab.runs()] == ["A", "B"]
+
+
 @pytest.mark.parametrize(
     ("variant", "start"),
     [
