@@ -259,8 +259,10 @@ Tuning: of a sweep with `tune`, only final runs are in cells and curves. `tuning
 that have ended, and their training hours. `tuned_values.tex` draws each trial's validation score against its values.
 `expected_best.tex` draws the mean of the best validation score among n trials that are drawn with replacement
 (Dodge 2019). A diverged trial uses up a draw, and counts as the worst score of its method on that data set. Open,
-failed and cancelled trials are left out. Each has a csv file, in which an untuned method has 0 trials. By default,
-these figures are 17 cm wide if they have more than two panels. More than 12 panels make several figures.
+failed and cancelled trials are left out. For a climb, it draws the best score so far after each round instead.
+Each has a csv file, in which an untuned method has 0 trials. Beside trials on a proxy, untuned methods are left out.
+By default, these figures are 17 cm wide if they have more than two panels. More than 12 panels make several figures.
+If runs start from another variant's models, each cost is shown again as a total that includes that first training.
 A tuned script's grid over `data`, `dataset` or `dataset.name` separates data sets; for another key, give `--columns`.
 
 Size: if variants differ in size, `size.tex` draws the test score against the parameters, or against `flops` or `units`
