@@ -133,9 +133,19 @@ def hide_tuned_values(runs: pd.DataFrame) -> pd.DataFrame:
         columns = [f"config.{key}" for key in str(keys).splitlines() if f"config.{key}" in runs]
         hidden.loc[runs[TUNED_KEYS] == keys, columns] = TUNED
     if WEIGHTS_COLUMN in runs:
-        is_variant_model = runs[WEIGHTS_COLUMN].astype(str).str.startswith("variant:", na=False)
-        hidden.loc[is_variant_model & hidden[WEIGHTS_COLUMN].isin([TUNED]), WEIGHTS_COLUMN] = VARIANT_MODEL
+        hidden.loc[_has_variant_model(runs) & hidden[WEIGHTS_COLUMN].isin([TUNED]), WEIGHTS_COLUMN] = VARIANT_MODEL
     return hidden
+
+
+def hide_variant_models(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the runs with `VARIANT_MODEL` for each such model."""
+    if WEIGHTS_COLUMN not in runs:
+        return runs
+    return runs.assign(**{WEIGHTS_COLUMN: runs[WEIGHTS_COLUMN].mask(_has_variant_model(runs), VARIANT_MODEL)})
+
+
+def _has_variant_model(runs: pd.DataFrame) -> pd.Series[bool]:
+    return runs[WEIGHTS_COLUMN].astype(str).str.startswith(("variant:", VARIANT_MODEL), na=False)
 
 
 def group_runs(runs: pd.DataFrame, groups: Sequence[str] | None = None) -> pd.DataFrame:

@@ -16,6 +16,7 @@ from structlearn.analysis.grouping import (
     final_runs,
     group_all_runs,
     group_runs,
+    hide_variant_models,
     is_averaged,
     is_trial,
     loss_identities,
@@ -46,6 +47,7 @@ _RANKING = "ranking"
 
 def run_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: the settings that differ, how it ended, and its results."""
+    runs = hide_variant_models(runs)
     frame = add_total(group_all_runs(runs), "seconds")
     chosen = varied_columns(runs)
     first = ["run", *(name for name in chosen if name != "world_size"), "world_size", "seed"]

@@ -235,4 +235,5 @@ def test_the_report_shows_both_costs(study, tmp_path) -> None:
     report(study, tmp_path, only="variant=Pruned", x="seconds", figure="learning_curves", panel="test_accuracy")
     assert len(list(tmp_path.glob("learning_curves*.png"))) == 2
     assert (pd.read_csv(tmp_path / "runs.csv")["seconds_with_first_training"] / 3600).tolist() == [6, 6, 10, 10]
-    assert "variant:" not in (tmp_path / "settings.csv").read_text() + (tmp_path / "results.md").read_text()
+    assert not [file.name for file in tmp_path.glob("*.md") if "variant:" in file.read_text()]
+    assert "| model.weights | another variant |" in (tmp_path / "config_shared.md").read_text()

@@ -115,7 +115,7 @@ def test_the_table_has_the_final_runs_and_every_point_of_a_variants_grid(records
     caption = (tmp_path / "t.tex").read_text()
     assert "best of" not in caption
     assert "selection" not in caption
-    for fact in ("range: SGD data=mnist", "diverged: SGD data=digits (1 of 3)", "replaced: 1"):
+    for fact in ("range: SGD data=mnist", "diverged: SGD data=digits (1 of 3)", "replaced them: 1"):
         assert fact in caption
     assert EDGE in caplog.text
 
