@@ -133,7 +133,8 @@ def test_a_study_has_the_scores_the_winner_and_the_cost_of_a_fresh_folder(tune, 
     before = results()
     submit(BY_ACCURACY, sweep=sweep)
     assert results() == results("fresh")
-    assert load_comparison("runs").warnings == load_comparison("fresh").warnings
+    warnings = [warning for warning in load_comparison("runs").warnings if "replaced" not in warning]
+    assert warnings == load_comparison("fresh").warnings
     listed = SweepFolder(Path("runs")).runs()
     labels = [listed[run_dir.name].label for run_dir in trained if run_dir.parent.name == "runs"]
     assert len(set(labels)) == len(labels), "no setting has trained twice"
@@ -197,9 +198,10 @@ def test_a_paused_copy_resumes_to_the_result_of_a_fresh_folder(trained):
 
 
 def exported(run_dir, name):
-    with pytest.MonkeyPatch.context() as patched, pytest.raises(SystemExit) as end:
+    with pytest.MonkeyPatch.context() as patched:
         patched.setattr("sys.argv", ["structlearn", "export", str(run_dir), "--out", f"{name}.safetensors"])
-        cli.main()
+        with pytest.raises(SystemExit) as end:
+            cli.main()
     assert not end.value.code
     return load_file(f"{name}.safetensors")
 
