@@ -43,6 +43,7 @@ KEYS: Final[dict[str, dict[str, Any]]] = {
         "groups": [{"ndim": 2, "name": "pytorch_optimizer:SpectralSphere"}],
     },
     "timm.optim.adahessian:Adahessian": GRAPH,
+    "timm.optim.sgdp:SGDP": {"lr": 0.1},
     "timm.optim.lookahead:Lookahead": {"base_optimizer": ADAMW},
     "schedulefree:ScheduleFreeWrapper": {"base": SGD},
     "schedulefree:ScheduleFreeWrapperReference": {"base": SGD},

@@ -22,7 +22,7 @@ import traceback
 import warnings
 from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -212,7 +212,8 @@ def main() -> None:
             sys.exit((Path(temporary) / "log").read_text())
         trying = partial(try_optimizer, arguments.trial, reference)
         with ProcessPoolExecutor(arguments.jobs, get_context("fork")) as workers:
-            for row in workers.map(trying, [name for name in names if not table.has(name)]):
+            for future in as_completed([workers.submit(trying, name) for name in names if not table.has(name)]):
+                row = future.result()
                 table.append(row)
                 print(*row.values(), sep="  ", flush=True)
     for (result, resumes), count in sorted(Counter((row["result"], row["resumes"]) for row in table).items()):
