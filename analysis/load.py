@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis.compare.training_costs import first_training_costs
 from structlearn.analysis.logged_values import add_logged_values
 from structlearn.analysis.records.config_columns import config_columns
 from structlearn.analysis.records.discovery import (
@@ -47,6 +46,7 @@ from structlearn.analysis.records.record_schema import (
 )
 from structlearn.analysis.records.run_summary import exchange_used, summarize_run
 from structlearn.analysis.records.sweep_files import FINAL, REPLACED, STAGE, TUNED_KEYS, TUNING, Study, parse_study
+from structlearn.analysis.run_costs import first_training_costs
 from structlearn.analysis.tuned_keys import find_tuned_keys
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
 

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.comparable_runs import USER_FILE_DATASETS, ComparableRuns, split_by_task
-from structlearn.analysis.compare.training_costs import total_bytes_sent
 from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.html_report.run_selection import arrange_records, label_runs, resolve_column
 from structlearn.analysis.load import Records, load
@@ -18,6 +17,7 @@ from structlearn.analysis.paper.tuning_notes import advise_on_final_runs, descri
 from structlearn.analysis.paper.unit_counts import add_unit_counts
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.run_costs import total_bytes_sent
 from structlearn.analysis.what_ran import (
     describe_custom_methods,
     describe_dropped_samples,
