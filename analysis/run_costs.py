@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 import pandas as pd
@@ -11,10 +11,35 @@ from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
 from structlearn.analysis.logged_values import logged_column
 
 if TYPE_CHECKING:
-    from structlearn.analysis.load import Records
+    from structlearn.analysis.records.sweep_files import Study
 
 
-def total_bytes_sent(records: Records) -> pd.Series[float]:
+class CostRecords(Protocol):
+    """The parts of `Records` that tell the costs. `load` imports this module, which therefore cannot name them."""
+
+    @property
+    def runs(self) -> pd.DataFrame: ...  # noqa: D102
+
+    @property
+    def epochs(self) -> pd.DataFrame: ...  # noqa: D102
+
+    @property
+    def steps(self) -> pd.DataFrame: ...  # noqa: D102
+
+    @property
+    def exchange(self) -> pd.DataFrame: ...  # noqa: D102
+
+    @property
+    def resized(self) -> pd.DataFrame: ...  # noqa: D102
+
+    @property
+    def changes(self) -> pd.DataFrame: ...  # noqa: D102
+
+    @property
+    def study(self) -> Study: ...  # noqa: D102
+
+
+def total_bytes_sent(records: CostRecords) -> pd.Series[float]:
     """Return what all ranks of each run have sent, by its name; NaN if its ranks changed, which loses counts."""
     runs = records.runs.set_index("run")
     totals = records.exchange.groupby("run")["bytes_sent"].sum().reindex(runs.index).astype("float64")
@@ -26,7 +51,7 @@ def total_bytes_sent(records: Records) -> pd.Series[float]:
     return totals
 
 
-def spent(records: Records, points: pd.DataFrame, cost: str) -> pd.Series[float]:
+def spent(records: CostRecords, points: pd.DataFrame, cost: str) -> pd.Series[float]:
     """Return a cost up to each of some runs' rows of `Records.epochs` or `Records.steps`; NaN where it is unknown."""
     values = pd.Series(np.nan, index=points.index)
     if cost == "samples":
@@ -46,7 +71,7 @@ def spent(records: Records, points: pd.DataFrame, cost: str) -> pd.Series[float]
     return points[recorded].fillna(values) if recorded in points else values
 
 
-def first_training_costs(records: Records) -> dict[str, list[float]]:
+def first_training_costs(records: CostRecords) -> dict[str, list[float]]:
     """Return the `FIRST_TRAINING_COLUMNS`. A model that itself began with another one counts with both trainings."""
     costs = records.runs.set_index("run")[["seconds", "steps", "epochs"]].astype("float64")
     costs["samples"] = spent(records, records.epochs, "samples").groupby(records.epochs["run"]).max()
