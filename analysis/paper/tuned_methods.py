@@ -101,9 +101,10 @@ def _label_rows(runs: pd.DataFrame, names: SettingLabels, cells: Sequence[TunedC
     on_proxy = runs["run"].isin([run for cell in cells if cell.proxy for run in cell.trial_runs])
     labels = pd.Series("", index=runs.index, dtype=object)
     if not on_proxy.all():
-        labels[~on_proxy] = label_runs(runs[~on_proxy], names, find_row_keys(runs[~on_proxy], names, ()))
+        others = runs[~on_proxy]
+        labels[~on_proxy] = pd.Series(label_runs(others, names, find_row_keys(others, names, ())), index=others.index)
     for index, run in runs[on_proxy].iterrows():
         cell = cells[run[_CELL]]
         alike = (runs[_CELL] >= 0) & (runs[VARIANT] == run[VARIANT]) & (runs[COLUMN] == run[COLUMN])
-        labels[index] = cell.label if alike.sum() > 1 else names.value(VARIANT, cell.variant)
+        labels.loc[runs.index == index] = cell.label if alike.sum() > 1 else names.value(VARIANT, cell.variant)
     return labels

@@ -135,7 +135,7 @@ def _value_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
 def _expected_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
     rows = []
     for panel in panels:
-        place = {"column": panel.column, "objective": panel.score}
+        place: dict[Any, Any] = {"column": panel.column, "objective": panel.score}
         for row, cell in panel.cells:
             rows += [{"setting": row, **place} | point for point in _best_scores(cell).to_dict("records")]
         rows += [{"setting": row, **place, "trials": 0, "expected": score} for row, score in panel.untuned.items()]

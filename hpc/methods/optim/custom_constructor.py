@@ -79,9 +79,9 @@ class _Call:
         return list(self._groups[0]["params"]) if self._are_alike else self._groups
 
     def construct(self, factory: Callable[..., Any], options: dict[str, Any]) -> Constructed:
-        arguments = _arguments_of(factory)
-        first, *others = list(arguments.values()) or [None]
-        missing = [each for each in others if each and each.default is each.empty and each.name not in options]
+        arguments = list(_arguments_of(factory).values())
+        first = arguments[0] if arguments else None
+        missing = [each for each in arguments[1:] if each.default is each.empty and each.name not in options]
         for_model = {argument.name: self._model for argument in missing if _is_for_model(argument)}
         options = {**options, **for_model}
         if first is not None and first.name in options:

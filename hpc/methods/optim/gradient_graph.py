@@ -41,7 +41,7 @@ class GradientGraph:
         with ExitStack() as stack:
             stack.enter_context(sdpa_kernel(SDPBackend.MATH))  # fused attention has no second derivative
             for parameter in self._parameters:
-                stack.enter_context(parameter.register_hook(partial(self._keep, parameter)))  # type: ignore[no-untyped-call]
+                stack.enter_context(parameter.register_hook(partial(self._keep, parameter)))
             yield
 
     def _keep(self, parameter: Tensor, gradient: Tensor) -> Tensor:

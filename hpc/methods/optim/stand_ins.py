@@ -145,7 +145,7 @@ class Trial:
         for parameter in trained:
             offset = parameter - parameter.detach()  # it is zero, and its square gives the loss the curvature 1
             loss = loss + (offset * (torch.randn_like(parameter) + offset / 2)).real.sum().cpu()
-        loss.backward(create_graph=self.optimizer.graph is not None)  # type: ignore[no-untyped-call]
+        loss.backward(create_graph=self.optimizer.graph is not None)
         if any(parameter.grad is None for parameter in trained):
             raise StepsInBackwardError("it takes the gradients during the backward pass")
         for parameter in self.sparse:
