@@ -95,7 +95,7 @@ def combine(
     """Return the combination with the `chosen` values. The `derived` ones come from other variants' results."""
     values = {key: value for key, value in chosen.items() if key != VARIANT_KEY}
     if variant:
-        values = _apply_variant(values, {**(sweep.variants[variant.name] or {}), **(derived or {})}, search)
+        values = _apply_variant(values, sweep.variants[variant.name] or {}, derived or {}, search)
     values |= {key: None for key in (*sweep.grid, *sweep.zip, *sweep.random, *search.inherited) if key not in values}
     is_trial = variant is not None and variant.stage == "tuning"
     return Combination(chosen, values, label, variant, sweep.tuning.proxy if is_trial and sweep.tuning else {})
@@ -119,12 +119,17 @@ def is_excluded(chosen: Mapping[str, Any], sweep: Sweep) -> bool:
     return any(all(key in chosen and chosen[key] == value for key, value in rule.items()) for rule in sweep.exclude)
 
 
-def _apply_variant(chosen: dict[str, Any], fixed: Mapping[str, Any], search: VariantSearch) -> dict[str, Any]:
-    """Add a variant's fixed values, except those that its own search replaces."""
-    own = search.varied_keys
+def _apply_variant(
+    chosen: dict[str, Any], fixed: Mapping[str, Any], derived: Mapping[str, Any], search: VariantSearch
+) -> dict[str, Any]:
+    """Add a variant's fixed and derived values, except those that its search or an inherited section replaces."""
+    own, kept = search.varied_keys, {*search.refinements, *search.climbed}
+    inherited = tuple(f"{key}." for key in search.inherited if key in derived)
     replaced = tuple(f"{key}." for key in own if key in chosen)
     values = {key: value for key, value in chosen.items() if key not in own}
-    values |= {key: value for key, value in fixed.items() if not f"{key}.".startswith(replaced)}
+    for key, value in {**fixed, **derived}.items():
+        if key in kept or not (f"{key}.".startswith(replaced) or key.startswith(inherited)):
+            values[key] = value
     values |= chosen  # its own keys come last, so they also replace those in another spelling
     return _sections_first(values) | {key: None for key in own if key not in values}
 

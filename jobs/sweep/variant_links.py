@@ -1,7 +1,7 @@
 """Variants that build on others: `extends: NAME`, and `model.weights: {variant: NAME}`."""
 
 import difflib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final
@@ -9,6 +9,7 @@ from typing import Any, Final
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.user_input import fold_spelling
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL
 from structlearn.jobs.sweep.variant_search import VariantSearch
 from structlearn.jobs.sweep.variants import normalize_name
 
@@ -39,13 +40,17 @@ def link_variants(
     linked = {name: searches.get(name, VariantSearch(f"sweep.variants.{name}")) for name in variants}
     for name, given in fixed.items():
         if _SOURCE_KEY in given and not is_script:
+            if given[_SOURCE_KEY] is EXPLICIT_NULL:
+                raise ConfigError(f"sweep.variants.{name}.{_SOURCE_KEY}: got null; give the name of another variant")
             linked[name] = replace(linked[name], starts_from=normalize_name(given.pop(_SOURCE_KEY)))
     for name in order_variants(linked):
         parent = linked[name].extends
         if parent:
             replaces = _Replacements(fixed[name], flatten_keys(values) | fixed[parent], is_script=is_script)
-            linked[name] = _extend_search(linked[name], linked[parent], replaces)
+            linked[name] = _extend_search(linked[name], fixed[name], linked[parent], replaces)
             fixed[name] = {key: value for key, value in fixed[parent].items() if key not in replaces} | fixed[name]
+        if linked[name].starts_from:
+            linked[name] = replace(linked[name], refinements=linked[name].refinements | {WEIGHTS_KEY})
     return fixed, {name: search for name, search in linked.items() if search.varied_keys or search.has_cells}
 
 
@@ -70,7 +75,8 @@ class _Replacements:
     """The dotted keys that a variant's fixed values replace, as overrides on the command line would."""
 
     def __init__(self, own: Mapping[str, Any], before: Mapping[str, Any], *, is_script: bool) -> None:
-        self._keys = set(own)
+        self._keys, self._is_script = set(own), is_script
+        self._custom = {key.partition(".")[0] for key, value in before.items() if _names_code(key, value)}
         if is_script:
             return
         for key, value in own.items():
@@ -81,10 +87,27 @@ class _Replacements:
                 self._keys.add(_OTHER_LENGTH[key])
 
     def __contains__(self, key: str) -> bool:
-        return any(f"{key}.".startswith(f"{own}.") for own in self._keys)
+        return _lies_in(self._spell(key), map(self._spell, self._keys))
+
+    def _spell(self, key: str) -> str:
+        """Return one spelling of a key. The options of custom code are case-sensitive."""
+        if self._is_script:
+            return key
+        return key.replace("-", "_") if key.partition(".")[0] in self._custom else fold_spelling(key)
 
 
-def _extend_search(own: VariantSearch, parent: VariantSearch, replaces: _Replacements) -> VariantSearch:
+def _names_code(key: str, value: Any) -> bool:
+    return key.endswith(".name") and ":" in str(value)
+
+
+def _lies_in(key: str, sections: Iterable[str]) -> bool:
+    """Return whether a dotted key is one of these, or lies below one."""
+    return any(f"{key}.".startswith(f"{section}.") for section in sections)
+
+
+def _extend_search(
+    own: VariantSearch, own_fixed: Collection[str], parent: VariantSearch, replaces: _Replacements
+) -> VariantSearch:
     """Return a variant's search with the rows of the variant that it extends, and with the keys of its winner."""
 
     def inherit(part: Mapping[str, Any], taken: Collection[str]) -> dict[str, Any]:
@@ -99,6 +122,10 @@ def _extend_search(own: VariantSearch, parent: VariantSearch, replaces: _Replace
     chosen = {key: stand_ins.get(key) for key in (*parent.inherited, *parent.tune)}
     # A key that climbs on starts from the winner. One with a list or a start of its own does not need it.
     own_values = [key for key in own.varied_keys if key not in own.climbed or "start" in own.climbed[key]]
+    # Nor does one in a section that the variant replaces in all its rows.
+    sections = [key for key in own_values if None not in (own.grid | own.zip).get(key, ())]
+    own_values += [key for key in chosen if _lies_in(key, sections)]
+    refinements = {*parent.refinements, *parent.tune, *own_fixed}
     return replace(
         own,
         grid=inherit(parent.grid, own.varied_keys) | own.grid,
@@ -107,4 +134,5 @@ def _extend_search(own: VariantSearch, parent: VariantSearch, replaces: _Replace
         runs=parent.runs if random else own.runs,
         inherited=inherit(chosen, own_values),
         starts_from=own.starts_from or ("" if WEIGHTS_KEY in replaces else parent.starts_from),
+        refinements=frozenset(key for key in refinements if not _lies_in(key, own.varied_keys)),
     )

@@ -61,6 +61,7 @@ class VariantSearch:
         inherited: the keys that get their values from that variant's winner, each with a value that stands in until
             then, or None.
         starts_from: the variant whose trained models it starts from; empty if there is none.
+        refinements: the fixed and derived keys that also apply inside a section which varies as a whole.
     """
 
     where: str = ""
@@ -75,6 +76,7 @@ class VariantSearch:
     extends: str = ""
     inherited: dict[str, Any] = field(default_factory=dict)
     starts_from: str = ""
+    refinements: frozenset[str] = frozenset()
 
     @property
     def has_cells(self) -> bool:

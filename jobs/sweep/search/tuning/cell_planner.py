@@ -10,7 +10,7 @@ from structlearn.jobs.sweep.climb import Axis, Outcome, make_axis, plan_climb
 from structlearn.jobs.sweep.combinations import Combination, combine, final_combinations, is_excluded
 from structlearn.jobs.sweep.expansion import SweepSource, build_run
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.run_kind import Run, all_dotted_values
 from structlearn.jobs.sweep.run_labels import make_labels
 from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial, stored_text
 from structlearn.jobs.sweep.search.tuning.edges import describe_edges
@@ -172,10 +172,10 @@ class CellPlanner:
         return winner, runs, list(climb.notes)
 
     def _make_axes(self, cell: Cell, links: Links) -> list[Axis]:
-        axes = []
+        axes, inherited = [], all_dotted_values(links.inherited)
         for key, options in self._source.searches[cell.variant].climbed.items():
-            if key in links.inherited:  # the winner of the variant that it extends, within its own bounds
-                start = links.inherited[key]
+            if key in inherited and "start" not in options:  # the extended variant's winner, within its own bounds
+                start = inherited[key]
                 if isinstance(start, int | float):
                     start = min(max(start, options.get("min", start)), options.get("max", start))
                 cell.starts[key] = float(start) if isinstance(cell.starts.get(key), float) else start

@@ -140,6 +140,56 @@ def test_a_variant_that_extends_and_tunes_climbs_from_the_winner(lab):
     assert lab.runs() == [("A", 0.1, 0), ("B", 0.4, 0), ("C", 0.4, 0)]
 
 
+def test_a_start_a_winner_and_a_change_apply_inside_a_zipped_section(lab):
+    sections = [{"name": "sgd", "lr": 5, "momentum": momentum} for momentum in (0.1, 0.2)]
+    first = {"zip": {"optimizer": sections}, "tune": {"optimizer.lr": {"start": 0.05}}}
+    second = {"extends": "A", "optimizer.nesterov": True}
+    lab.send(variants={"A": first, "B": second, "C": {"extends": "B", "epochs": 2}}, seeds=1)
+    lab.finish()
+    found = list(cells(lab).values())
+    assert [cell.starts for cell in found if cell.variant == "A"] == [{"optimizer.lr": 0.05}] * 2
+    for name in "BC":
+        finals = configs(lab, [cell.final[0] for cell in found if cell.variant == name])
+        optimizers = [[each["optimizer"][key] for key in ("lr", "momentum", "nesterov")] for each in finals]
+        assert optimizers == [[0.1, 0.1, True], [0.1, 0.2, True]]
+
+
+def test_runs_start_from_a_model_also_where_the_whole_section_varies(lab):
+    models = {"model": [{"name": "mlp", "widths": [width]} for width in (8, 9)]}
+    later = {"extends": "A", "model.weights": {"variant": "A"}}
+    lab.send(variants={"A": {"grid": models}, "B": later}, seeds=1)
+    lab.finish()
+    runs = configs(lab, [cell.final[0] for cell in cells(lab).values()])
+    origins = configs(lab, [Path(config["model"]["weights"]).name for config in runs])
+    assert [each["model"]["widths"] for each in (*runs, *origins)] == [[8], [9], [8], [9]]
+
+
+def test_a_winner_that_is_a_whole_section_is_taken_as_it_has_trained(lab):
+    sections = [{"name": "sgd", "lr": rate} for rate in (0.01, 0.1)]
+    variants = {
+        "A": {"optimizer.momentum": 0.3, "tune": {"optimizer": sections}},
+        "B": {"extends": "A", "optimizer.nesterov": True},
+        "C": {"extends": "A", "epochs": 2, "tune": ["optimizer.lr"]},
+    }
+    lab.send(variants=variants, seeds=1)
+    lab.finish()
+    first, second = configs(lab, [cells(lab)[name].final[0] for name in "AB"])
+    assert second["optimizer"] == first["optimizer"] | {"nesterov": True}
+    assert cells(lab)["C"].starts == {"optimizer.lr": 0.1}
+
+
+def test_a_variant_inherits_no_value_that_it_replaces(lab):
+    variants = {
+        "A": {"tune": {"optimizer.weight_decay": [0.01, 0.1]}},
+        "B": {"extends": "A", "optimizer.weight-decay": 0.5},
+        "C": {"extends": "A", "grid": {"optimizer": [{"name": "adam"}]}},
+    }
+    lab.send(variants=variants, seeds=1)
+    assert list(cells(lab)) == ["A"]
+    runs = configs(lab, [run.id for run in lab.folder.runs().values() if not run.is_trial])
+    assert sorted(each["optimizer"]["weight_decay"] for each in runs) == [0, 0.5]
+
+
 def test_extending_an_untuned_variant_is_an_override(tmp_path):
     variants = {
         "A": {"epochs": 3, "optimizer": {"name": "sgd", "lr": 0.5, "momentum": 0.1}},
@@ -216,6 +266,7 @@ def test_a_script_climbs_and_keeps_its_own_keys(lab):
         ({"variants": {"A": {"extends": "B"}, "B": {"model.weights": {"variant": "A"}}}}, "wait for each other"),
         ({"variants": {"Adam": {}, "B": {"extends": "Adan"}}}, "did you mean Adam"),
         ({"variants": {"A": {"model.weights": {"variant": "A"}}}}, "wait for each other"),
+        ({"variants": {"A": {"model.weights": {"variant": None}}}}, "got null"),
         ({"variants": {"A": {"extends": ["B"]}}}, "name of one other variant"),
         ({"variants": {"A": {"tune": ["optimizer.weight_decay"]}}}, "start above 0"),
         ({"variants": {"A": {"tune": ["optimizer.lrr"]}}}, "optimizer.lrr"),
