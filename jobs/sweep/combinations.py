@@ -22,6 +22,7 @@ class Combination(NamedTuple):
         variant: its variant and stage.
         proxy: what a trial sets after its values.
         template_salt: if it only stands for runs that results decide, what keeps its id apart from theirs.
+        tuned: the keys whose values tuning chooses, here or in the variant that it extends.
     """
 
     chosen: dict[str, Any]
@@ -30,10 +31,15 @@ class Combination(NamedTuple):
     variant: Variant | None
     proxy: Mapping[str, Any] = {}
     template_salt: str = ""
+    tuned: tuple[str, ...] = ()
 
     def values_with_proxy(self) -> dict[str, Any]:
         """Return all that it sets in the file, in order."""
-        return {key: value for key, value in self.values.items() if key not in self.proxy} | _sections_first(self.proxy)
+        # Another name in the proxy starts its section afresh, so the tuned keys of that section come after it.
+        named = tuple(f"{key.rpartition('.')[0]}." for key in self.proxy if _is_name(key))
+        last = {key: value for key, value in self.values.items() if key in self.tuned and key.startswith(named)}
+        first = {key: value for key, value in self.values.items() if key not in self.proxy and key not in last}
+        return first | _sections_first(self.proxy) | last
 
 
 def iter_combinations(
@@ -98,7 +104,8 @@ def combine(
         values = _apply_variant(values, sweep.variants[variant.name] or {}, derived or {}, search)
     values |= {key: None for key in (*sweep.grid, *sweep.zip, *sweep.random, *search.inherited) if key not in values}
     is_trial = variant is not None and variant.stage == "tuning"
-    return Combination(chosen, values, label, variant, sweep.tuning.proxy if is_trial and sweep.tuning else {})
+    proxy = sweep.tuning.proxy if is_trial and sweep.tuning else {}
+    return Combination(chosen, values, label, variant, proxy, tuned=(*search.tune, *search.inherited))
 
 
 def final_combinations(trial: Combination, sweep: Sweep) -> list[Combination]:

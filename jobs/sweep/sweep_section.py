@@ -10,7 +10,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.random_search import longest_draw
 from structlearn.jobs.sweep.variant_search import VariantSearch
-from structlearn.jobs.sweep.variants import VARIANT_KEY
+from structlearn.jobs.sweep.variants import VARIANT_KEY, comparable_key
 from structlearn.methods.options import Count, Natural, PathText, Text, section
 
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
@@ -194,7 +194,7 @@ def _tuning_problems(sweep: Sweep, searches: Mapping[str, VariantSearch], values
         if any(search.has_cells for search in searches.values()):
             yield from _waiting_problems(sweep, searches)
         return
-    yield from _proxy_problems(sweep, searches)
+    yield from _proxy_problems(sweep, searches, is_script="command" in values)
     if sweep.halving:
         yield "sweep.halving: it does not combine with tune, whose trials all train to their end; remove one of them"
     if sweep.sampler != "random":
@@ -220,14 +220,17 @@ def _waiting_problems(sweep: Sweep, searches: Mapping[str, VariantSearch]) -> It
         yield "sweep: where a variant starts from another's model, only sweep.seeds can vary the seed"
 
 
-def _proxy_problems(sweep: Sweep, searches: Mapping[str, VariantSearch]) -> Iterator[str]:
+def _proxy_problems(sweep: Sweep, searches: Mapping[str, VariantSearch], *, is_script: bool) -> Iterator[str]:
     """Yield a message for each key of the proxy that would undo what the trials are for."""
     for key in sweep.tuning.proxy if sweep.tuning else ():
         if key.partition(".")[0] in {"run_dir", "sweep", "seed", "monitor", "answer"} or key == "resources":
             yield f"sweep.tuning.proxy: {key} cannot differ between trials and winners; leave it out"
         for name, search in searches.items():
-            if any(f"{tuned}.".startswith(f"{key}.") or key.startswith(f"{tuned}.") for tuned in search.tune):
-                yield f"sweep.tuning.proxy: it sets {key}, which {name} tunes; remove one of them"
+            for tuned in search.tune:
+                one, other = (key, tuned) if is_script else (comparable_key(key), comparable_key(tuned))
+                if f"{other}.".startswith(f"{one}.") or one.startswith(f"{other}."):
+                    what = key if key == tuned else f"{key}, and so {tuned}"
+                    yield f"sweep.tuning.proxy: it sets {what}, which {name} tunes; remove one of them"
 
 
 def check_sweep(sweep: Sweep, searches: Mapping[str, VariantSearch], values: Mapping[str, Any]) -> None:

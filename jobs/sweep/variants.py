@@ -36,18 +36,18 @@ def normalize_overrides(
 
 def variant_problems(name: str, overrides: Mapping[str, Any], varied: Mapping[str, Sequence[Any]]) -> Iterator[str]:
     """Yield a message for each key that a variant must not set. `varied` has the values of the sweep's other parts."""
-    taken = {_comparable(key): key for key in varied}
+    taken = {comparable_key(key): key for key in varied}
     for key, column in varied.items():
         for value in column:
-            taken |= {_comparable(inner): key for inner, _ in _dotted_items({key: value})}
+            taken |= {comparable_key(inner): key for inner, _ in _dotted_items({key: value})}
     for key in overrides:
         if key == "resources":
             yield f"sweep.variants.{name}: resources needs keys, as in resources: {{ranks: 2}}"
         elif key.partition(".")[0] in {"run_dir", "sweep"}:
             yield f"sweep.variants.{name}: {key} cannot vary over the runs of a sweep; leave it out"
-        elif _comparable(key) in taken:
+        elif comparable_key(key) in taken:
             yield (
-                f"sweep.variants.{name}: it sets {key}, but the sweep also varies {taken[_comparable(key)]} for all "
+                f"sweep.variants.{name}: it sets {key}, but the sweep also varies {taken[comparable_key(key)]} for all "
                 f"variants; remove one of them"
             )
 
@@ -88,6 +88,6 @@ def _dotted_items(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple
             yield prefix + key, value
 
 
-def _comparable(key: str) -> str:
+def comparable_key(key: str) -> str:
     """Return one spelling for keys that replace each other."""
     return "epochs" if key == "steps" else fold_spelling(key)

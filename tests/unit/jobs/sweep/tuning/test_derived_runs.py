@@ -113,6 +113,12 @@ def test_only_trials_get_the_proxy_and_cells_share_equal_ones(lab, variant):
     assert set(lab.starts.values()) == {1}
 
 
+def test_trials_keep_their_values_under_a_proxy_with_another_name(lab):
+    lab.send(tuning={"proxy": {"optimizer.name": "adam"}}, rates=[0.01, 0.1])
+    trials = [each["optimizer"] for each in configs(lab, cells(lab)["SGD"].trial_runs)]
+    assert [(each["name"], each["lr"]) for each in trials] == [("adam", 0.01), ("adam", 0.1)]
+
+
 def test_a_variant_that_extends_another_follows_its_winner_in_each_cell(lab, capsys):
     def send(rates):
         parent = {"optimizer.momentum": 0.5, "grid": {"data.batch_size": [10, 100]}, "tune": {"optimizer.lr": rates}}
@@ -273,6 +279,8 @@ def test_a_script_climbs_and_keeps_its_own_keys(lab):
         ({"variants": {"A": {"tune": {"optimizer.lr": {"begin": 1}}}}}, "start, factor, min and max"),
         ({"variants": {"A": {"tune": []}}}, "name each key once"),
         ({"variants": {"A": CLIMB}, "tuning": {"proxy": {"optimizer.lr": 1}}}, "which A tunes"),
+        ({"variants": {"A": CLIMB}, "tuning": {"proxy": {"optimizer.LR": 1}}}, "which A tunes"),
+        ({"variants": {"A": {"tune": ["epochs"]}}, "tuning": {"proxy": {"steps": 5}}}, "which A tunes"),
         ({"variants": {"A": CLIMB}, "tuning": {"proxy": {"stepz": 1}}}, "stepz"),
         ({"variants": {"A": CLIMB}, "halving": {}}, "does not combine"),
         (
