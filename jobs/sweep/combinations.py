@@ -134,9 +134,9 @@ def _apply_variant(
     inherited = tuple(f"{key}." for key in search.inherited if key in derived)
     replaced = tuple(f"{key}." for key in own if key in chosen)
     values = {key: value for key, value in chosen.items() if key not in own}
-    for key, value in {**fixed, **derived}.items():
-        if key in kept or not (f"{key}.".startswith(replaced) or key.startswith(inherited)):
-            values[key] = value
+    given = {**fixed, **derived}
+    dropped = {key for key in given if f"{key}.".startswith(replaced) or key.startswith(inherited)} - kept
+    values |= {key: value for key, value in given.items() if key not in dropped}
     values |= chosen  # its own keys come last, so they also replace those in another spelling
     return _sections_first(values) | {key: None for key in own if key not in values}
 

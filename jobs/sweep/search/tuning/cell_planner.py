@@ -1,7 +1,7 @@
 """Derive a cell's runs from its sweep file and the results on disk. ``submit`` and the jobs use the same code."""
 
 import functools
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -158,18 +158,35 @@ class CellPlanner:
 
         axes = self._make_axes(cell, links)
         climb = plan_climb(axes, search.candidates, outcome, is_valid)
+        self._check_untried(cell, axes, [values for values, _ in climb.trials], links)
         cell.trials = []
         for values, number in climb.trials:
             outcome(values)
             cell.trials.append(known[self._key(cell, values)])
             cell.trials[-1].round = number if axes else 0
         if not cell.trials:
-            raise ConfigError(f"sweep.variants.{cell.variant}: tune: its start is excluded or invalid; give another")
+            raise ConfigError(f"sweep.variants.{cell.variant}: tune: sweep.exclude leaves it no trial; remove a rule")
         cell.winner = next((index for index, trial in enumerate(cell.trials) if trial is earlier_winner), None)
         cell.final = [] if cell.winner is None else cell.final
         runs = [run for trial in cell.trials for run in built.get(stored_text(trial.values), ())]
         winner = None if climb.winner is None else cell.trials.index(known[self._key(cell, climb.winner)])
         return winner, runs, list(climb.notes)
+
+    def _check_untried(
+        self, cell: Cell, axes: Sequence[Axis], tried: Sequence[Mapping[str, Any]], links: Links
+    ) -> None:
+        """Raise the ConfigError that has kept a listed setting from having any trial, unless it is excluded."""
+        starts, seed = {axis.key: axis.start for axis in axes}, (self._sweep.tuning or Tuning()).trial_seeds[0]
+        begun = {self._key(cell, {**values, **starts}) for values in tried}
+        for candidate in self._source.searches[cell.variant].candidates:
+            if self._key(cell, candidate | starts) in begun:
+                continue
+            combination = self._combine(cell, candidate | starts, seed, links, is_trial=True)
+            if not is_excluded(combination.chosen, self._sweep):
+                try:
+                    build_run(self._source, combination, cell.defaults_version)
+                except ConfigError as error:
+                    raise ConfigError([f"{problem} (in {combination.label})" for problem in error.problems]) from None
 
     def _make_axes(self, cell: Cell, links: Links) -> list[Axis]:
         axes, inherited = [], all_dotted_values(links.inherited)

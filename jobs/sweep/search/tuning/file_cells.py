@@ -138,15 +138,23 @@ def find_starts(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Ce
     for cell, key in climbs:
         if key in _REAL_KEYS and type(cell.starts[key]) is int and not isinstance(expanded.runs[0], ScriptRun):
             cell.starts[key] = float(cell.starts[key])
-        if key in source.searches[cell.variant].inherited:  # only the winner will tell
-            continue
+        search = source.searches[cell.variant]
         try:
-            assumptions.append(axis_of(cell, key).assumption)
+            if key in search.inherited:  # only the winner will tell the start, but the options can be checked
+                axis_of(replace(cell, starts={key: _value_within(search.climbed[key])}), key)
+            else:
+                assumptions.append(axis_of(cell, key).assumption)
         except ConfigError as error:
             problems += error.problems
     if problems:
         raise ConfigError(list(dict.fromkeys(problems)))
     return list(dict.fromkeys(filter(None, assumptions)))
+
+
+def _value_within(options: Mapping[str, Any]) -> float:
+    """Return a start that suits the bounds of a climb, if they are valid."""
+    bounds = (options.get("max"), options.get("min"))
+    return next((bound for bound in bounds if isinstance(bound, int | float) and bound > 0), 1.0)
 
 
 def sample_finals(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Cell]) -> dict[str, Run]:
