@@ -1,8 +1,10 @@
 """Custom optimizers that draw, average, differentiate the gradients or copy the weights, on two ranks."""
 
 import json
+import shutil
 
 import pytest
+import tiny_optimizers
 import torch
 
 from tests.parallel.custom.test_custom_optimizers import read_checkpoint
@@ -14,6 +16,8 @@ LOCAL_SGD = {"name": "persyn", "tau": 3}
 
 @pytest.fixture
 def run(train, tmp_path):
+    shutil.copy(tiny_optimizers.__file__, tmp_path)
+
     def run(folder, ranks, optimizer, **sections):
         values = {
             "run_dir": folder, "epochs": 2, "answer": "last", "optimizer": {"name": f"tiny_optimizers:{optimizer}"},
