@@ -32,6 +32,7 @@ from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import SchedulerState, newest_jobs
 from structlearn.jobs.sweep.search.proposal import Proposal, Site
 from structlearn.jobs.sweep.search.revision import Revision
+from structlearn.jobs.sweep.submitted_code import list_copy
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
@@ -72,13 +73,12 @@ def submit_sweep(
         _check_torch(expanded.runs, dry_run=dry_run)
     launches = _describe_launches(expanded.runs, cluster)
     check_custom_code(expanded.runs, only_new=not outdated, may_refuse=not proposal.continues_sampling)
-    names = {name for run in (*proposal.whole.runs, *expanded.runs) for name in run.code_names()}.union(
-        names_in_values(source.sections)
-    )
-    code = CodeReview(folder, expanded.kind, names, copy=copy_code, retrain=outdated)
+    names = {name for run in (*proposal.whole.runs, *expanded.runs) for name in run.code_names()}
+    names.update(names_in_values(source.sections.get("sweep")))
+    code = CodeReview(folder, expanded.kind, names, source.file.code, copy=copy_code, retrain=outdated)
     if dry_run:
         revision = Revision(proposal, code, *query_schedulers(folder), dry_run=True)
-        _print_preview(folder, revision, cluster, launches, as_json=as_json)
+        _print_preview(folder, revision, code, cluster, launches, as_json=as_json)
         return 0
     with folder.locked():
         follow_move(folder)
@@ -100,16 +100,23 @@ def submit_sweep(
 
 
 def _print_preview(
-    folder: SweepFolder, revision: Revision, cluster: ClusterName, launches: Sequence[str], *, as_json: bool
+    folder: SweepFolder,
+    revision: Revision,
+    code: CodeReview,
+    cluster: ClusterName,
+    launches: Sequence[str],
+    *,
+    as_json: bool,
 ) -> None:
     """Print what a submission would do."""
     missing = revision.missing
     warn_of_several_arrays(folder, revision.remaining_states, [(run.id, run.resources) for run in missing], cluster)
     # Also for --json: it finds what the cluster refuses.
     preview = [*preview_lines(folder, revision.expanded, missing, cluster), *(launches if missing else ())]
-    print_summary(submission_summary(revision, cluster), as_json=as_json)
+    summary = submission_summary(revision, cluster) | {"copied_files": sorted(code.current.contents)}
+    print_summary(summary, as_json=as_json)
     if not as_json:
-        for text in preview:
+        for text in (*preview, *list_copy(code.current)):
             print_line(text, sys.stdout)
 
 
