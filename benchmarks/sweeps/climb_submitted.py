@@ -18,7 +18,8 @@ from structlearn.jobs.sweep.climb import Climb, ClimbTrial
 from structlearn.jobs.sweep.search.tuning.state import Study
 from tests.support.stepped_cluster import SteppedCluster
 
-KEYS = {"lr": "optimizer.lr", "batch_size": "data.batch_size"}
+KEYS = {"lr": "optimizer.lr", "batch_size": "model.widths.0"}
+"""A width stands in for the batch size, since `submit` leaves out batches that are larger than the built-in data."""
 
 
 class TableCluster(SteppedCluster):
@@ -35,7 +36,7 @@ class TableCluster(SteppedCluster):
 
 def read_values(run_dir: Path) -> Values:
     config = yaml_io.load_yaml(run_dir / "config.yaml")
-    return {"lr": config["optimizer"]["lr"], "batch_size": config["data"]["batch_size"]}
+    return {"lr": config["optimizer"]["lr"], "batch_size": config["model"]["widths"][0]}
 
 
 def submit_climb(problem: Problem, seed: int) -> Climb:
@@ -51,6 +52,7 @@ def submit_climb(problem: Problem, seed: int) -> Climb:
         cluster.loss = lambda values: problem.outcome(values).value
         study = {
             "run_dir": str(cluster.folder.path),
+            "model": {"name": "mlp", "widths": [32]},
             "optimizer": {"name": "adamw"},
             "monitor": "valid_loss",
             "sweep": {"seeds": 1, "variants": {"AdamW": {"tune": tune}}},
