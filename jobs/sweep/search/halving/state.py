@@ -106,7 +106,10 @@ class HalvingState:
             scores, selected_epoch, trial.incomparable, trial.minimized = read_epoch_scores(
                 run_dir, trial.loss_column, self.rule
             )
-            trial.until, trial.epoch = 0, int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
+            trial.until = 0
+            if self.rule.mode and not (done or paused) and 0 < max(scores, default=0) < trial.epoch:
+                return  # a script without checkpoints has begun again, and keeps the rungs that it had reached
+            trial.epoch = int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
             trial.unread = bool(trial.epoch) and not scores
             rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs or trial.epoch + 1))
             trial.scores = [scores.get(rung) for rung in rungs]

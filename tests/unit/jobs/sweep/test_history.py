@@ -40,6 +40,10 @@ def test_a_winner_that_stays_follows_a_rule_that_changes_while_its_trials_train_
     check(25, ["end_runs:25", "start_jobs:51", "end_runs:18", "purge:96", "change_rule:75"])
 
 
+def test_a_script_that_begins_again_and_fails_keeps_its_rungs():
+    check(144, ["end_runs:7", "end_runs:8", "fail_run:65"])
+
+
 def test_a_table_with_another_winner_is_a_fault(monkeypatch):
     read_table = tables.read_table
 
