@@ -32,6 +32,10 @@ class OptimizerTraits:
         """Return whether it prunes all state of a part in `restructure(cut)`, and loads it with the right strides."""
         return False
 
+    def can_average_state(self) -> bool:
+        """Return whether ranks may average the state that has its parameter's shape."""
+        return True
+
     def before_cut(self) -> None:
         """Prepare for a cut, which has changed no weight yet."""
 

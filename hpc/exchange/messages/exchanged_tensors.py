@@ -15,7 +15,7 @@ from structlearn.hpc.comm.flat_buffer import storage_address, transfer_dtype
 from structlearn.torch_utils.averaging_rules import averaged_buffers, is_averaged, keeping_constants, real_view
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.model_traits import ModelTraits
-from structlearn.torch_utils.optimizer_traits import optimizer_traits
+from structlearn.torch_utils.optimizer_traits import OptimizerTraits, optimizer_traits
 from structlearn.torch_utils.shards import local_shard
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
@@ -126,6 +126,8 @@ def averages_of(optimizer: Optimizer, parameter: torch.Tensor, *, required_only:
     state = optimizer.state.get(parameter, {})
     if required_only or parameter.dim() == 0:  # a scalar's other state cannot be told from a step count
         return [real_view(state[key]) for key in optimizer_traits(optimizer).exchanged_state if key in state]
+    if isinstance(optimizer, OptimizerTraits) and not optimizer.can_average_state():
+        return []
     averages = [value for value in state.values() if isinstance(value, torch.Tensor) and value.shape == parameter.shape]
     return [real_view(value) for value in averages if is_averaged(value)]
 

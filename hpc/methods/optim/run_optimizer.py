@@ -143,6 +143,10 @@ class RunOptimizer(CombinedOptimizer, OptimizerTraits):
         for part in self.custom_parts:
             part.restructure(cut)
 
+    def can_average_state(self) -> bool:
+        """Return False if a mean would reach a copy of the weights, but not all the state that goes with it."""
+        return not any(part.copies.has_nested_state for part in self.custom_parts)
+
     def manages_state_of(self, part: Optimizer) -> bool:
         """Return whether a part is a custom one."""
         return id(part) in self._custom_by_id

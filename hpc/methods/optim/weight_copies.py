@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from structlearn.hpc.methods.optim.object_graph import Label, ObjectGraph, find_tensor
+from structlearn.hpc.methods.optim.object_graph import Label, ObjectGraph, find_tensor, is_parameter_state
 
 _MAX_DISTANCE: Final = 0.5
 """State is a copy if it is nearer to the weights than this share of their norm. No momentum is that by chance."""
@@ -31,10 +31,14 @@ class WeightCopies:
         optimizer: the optimizer.
         labels: the state that its trial has shown to be such a copy.
         tried: all state that the trial has seen; None if the weights change only in steps.
+
+    Attributes:
+        has_nested_state: whether there are copies, and state of their shape that a mean over ranks does not reach.
     """
 
     def __init__(self, optimizer: Optimizer, labels: Iterable[Label], tried: Collection[Label] | None) -> None:
         self._optimizer, self._labels, self._tried = optimizer, list(labels), tried
+        self.has_nested_state = bool(self._labels) and not all(map(is_parameter_state, tried or ()))
         self._relative: list[Label] = []
         """The state that holds differences now."""
 
@@ -76,10 +80,11 @@ class WeightCopies:
 
     def state_dict(self) -> dict[str, Any]:
         """Return which state holds differences."""
-        return {"relative": list(self._relative)}
+        return {"relative": list(self._relative), "nested": self.has_nested_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what :meth:`state_dict` returned. The next step gives the state the form that this run needs."""
         self._relative = list(state["relative"])
+        self.has_nested_state |= bool(state.get("nested"))  # the trial of a single rank does not look for copies
         if self._tried is not None:
             self._labels = list(dict.fromkeys([*self._labels, *self._relative]))
