@@ -49,6 +49,7 @@ from structlearn.jobs.sweep.attempts import (
 from structlearn.jobs.sweep.log_tail import read_last_line
 from structlearn.jobs.sweep.provenance import code_version
 from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 DONE: Final = 0
 FAILED: Final = 1
@@ -207,6 +208,8 @@ class JobController:
             return DONE
         if has_given_up(attempts):
             return FAILED
+        if SweepFolder(run_dir.parent).has_removed(run_dir.name):  # a requeued job still has it on its list
+            return DONE
         return DONE if is_cancelled(attempts) or not self._owns_run(run_dir) else None
 
     def _start_attempt(self, run_dir: Path, rung: int, stop: StopRequest) -> Attempt | None:

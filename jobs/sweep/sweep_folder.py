@@ -213,6 +213,10 @@ class SweepFolder:
         """Take runs off the list. Their folders stay."""
         self._save_runs([run for run in self.runs().values() if run.id not in identifiers])
 
+    def has_removed(self, identifier: str) -> bool:
+        """Return whether a run is off the list and its folder is gone, as after ``submit --outdated``."""
+        return not self.run_dir(identifier).exists() and self.metadata.is_dir() and identifier not in self.runs()
+
     def _save_runs(self, runs: Collection[PlannedRun]) -> None:
         ordered = sorted(runs, key=lambda run: run.variant.position if run.variant else math.inf)
         entries = {run.id: _write_entry(run) for run in ordered}

@@ -44,6 +44,10 @@ def test_a_script_that_begins_again_and_fails_keeps_its_rungs():
     check(144, ["end_runs:7", "end_runs:8", "fail_run:65"])
 
 
+def test_a_requeued_job_skips_an_obsolete_trial_that_was_set_aside():
+    check(181, ["end_runs:55", "change_grid:44", "preempt_job:86", "fix_code_outdated:46"])
+
+
 def test_a_table_with_another_winner_is_a_fault(monkeypatch):
     read_table = tables.read_table
 
