@@ -192,4 +192,4 @@ class Comparison:
 def note_outputs(project: SubmittedProject, written: Collection[str]) -> None:
     """Tell later runs how an attempt has left the files that it has written, so that they can tell an edit from it."""
     for name in sorted(filter(project.may_be_shared, written)):
-        project.outputs.add("written", file=name, stamp=stamp_of(stat_original(project.path(name))))
+        project.outputs.add("written", file=name, run=project.run, stamp=stamp_of(stat_original(project.path(name))))

@@ -159,7 +159,7 @@ class Observer:
         if name and (is_folder or is_certain or project.is_watched(name)):
             self._journal.add("write", file=name)
             if self._journal.path and not is_folder and project.may_be_shared(name):
-                project.outputs.add("write", file=name, snapshot=project.identifier)
+                project.outputs.add("write", file=name, run=project.run, snapshot=project.identifier)
 
     def _on_spawn(self, program: Any, arguments: Any, env: Any) -> None:
         self._on_program(program, arguments, None, env)

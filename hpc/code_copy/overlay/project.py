@@ -50,6 +50,7 @@ class SubmittedProject:
         self.stamps: dict[str, list[Any]] = snapshot.get("stamps") or _without_stamps(snapshot)
         self.modules: dict[str, list[str]] = snapshot.get("modules", {})
         self.journal, self.outputs = Journal(journal_file), Journal(os.path.join(self._store, OUTPUTS_FILE))
+        self.run = os.path.basename(os.path.dirname(os.path.dirname(journal_file)))
         self._has_stamps = bool(snapshot.get("stamps"))
         self._links = {self.path(link): self.path(target) for link, target in snapshot.get("links", {}).items()}
         self._folder_names: dict[str, str | None] = {}
@@ -203,12 +204,13 @@ class SubmittedProject:
         entries = [entry for entry in self.outputs.events("write", "written", "name") if entry["file"] == name]
         if not entries:
             return False
+        for entry in {entry.get("run"): entry for entry in entries}.values():
+            if entry["event"] == "write" and entry["snapshot"] == self.identifier:
+                return True  # that run is still going, or was killed
         last = entries[-1]
         if last["event"] == "name":
             return not self._has_stamps
-        if last["event"] == "write":  # that run is still going, or was killed
-            return bool(last["snapshot"] == self.identifier)
-        return bool(last["stamp"] == stamp_of(about))
+        return bool(last.get("stamp") == stamp_of(about))
 
     def _is_updated(self, name: str) -> bool:
         return name in self.journal.files("update")

@@ -6,6 +6,7 @@ import shlex
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -57,8 +58,9 @@ class Project:
         self.identifier = self.store.save(code.snapshot, code.contents)
         return self.store.load(self.identifier)
 
-    def run(self, meanwhile=None):
-        """Run the command. The edits `meanwhile` are made once it has printed a line, and then it gets one."""
+    @contextmanager
+    def start(self):
+        """Start the command, and give it lines of input after the block. Then the process has `printed`."""
         self._count += 1
         run_dir = Path("runs", f"{self._count:012x}")
         (run_dir / "logs").mkdir(parents=True)
@@ -70,12 +72,19 @@ class Project:
         launch, env = code.apply(self.env)
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         with subprocess.Popen(launch.words, env=env, text=True, **pipes) as process:
+            process.code, process.run_dir = code, run_dir
+            yield process
+            process.printed, errors = process.communicate("\n" * 9, timeout=120)
+        assert (process.returncode, errors) == (0, "")
+
+    def run(self, meanwhile=None):
+        """Run the command. The edits `meanwhile` are made once it has printed a line, and then it gets one."""
+        with self.start() as process:
             if meanwhile is not None:
                 process.stdout.readline()
-                code.note_pythons(process.pid)
+                process.code.note_pythons(process.pid)
                 self.write(meanwhile)
-            printed, errors = process.communicate("\n" * 9, timeout=120)
-        assert (process.returncode, errors) == (0, "")
+        run_dir, printed = process.run_dir, process.printed
         record = update_run_code(run_dir, has_ended=True)
         warnings, notes = map(" ".join, read_warnings_and_notes(run_dir))
         return SimpleNamespace(

@@ -1,0 +1,25 @@
+"""The copy changes nothing for a project's outputs, its data and its shell scripts."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from structlearn.hpc.run_folder import CODE_READS_LOG
+
+WAIT = "print(flush=True); input()\n"
+
+
+def test_a_file_that_runs_share_is_read_as_it_is_while_one_of_them_is_going(project):
+    train = "import sys\nold = open('results.json').read()\nopen('results.json', 'w').write(old + 'a')\n"
+    train += f"{WAIT}old = open('results.json').read()\nopen('results.json', 'w').write(old + 'b')\n{WAIT}"
+    project.write({"train.py": train, "results.json": ""})
+    project.submit("python train.py")
+    with project.start() as first:
+        first.stdout.readline()
+        project.run()
+        first.stdin.write("\n")
+        first.stdin.flush()
+        first.stdout.readline()
+        assert project.run().warnings == ""
+    assert Path("results.json").read_text() == "aabbab"
