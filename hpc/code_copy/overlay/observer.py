@@ -156,6 +156,10 @@ class Observer:
     def _note_write(self, path: Any, *, is_folder: bool = False, is_certain: bool = False) -> None:
         project = self._project
         name = project.folder_name(os.fsdecode(path)) if is_folder else project.name_of(path)
+        if name and is_folder and project.copied_entries(name):  # other runs would still find these
+            for file in project.copies:
+                if file.startswith(name + os.sep):
+                    self._note_write(project.path(file))
         if name and (is_folder or is_certain or project.is_watched(name)):
             self._journal.add("write", file=name)
             if self._journal.path and not is_folder and project.may_be_shared(name):

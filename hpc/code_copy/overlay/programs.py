@@ -30,6 +30,7 @@ _LAUNCHERS = frozenset({"env", "nice", "time", "uv", "poetry", "pixi", "srun", "
 _COMPILERS = frozenset({"cc", "c++", "gcc", "g++", "clang", "clang++", "nvcc", "hipcc", "ptxas", "ninja"})
 _PYTHON = r"(python|pypy)[\d.]*"
 _SHELL_TARGET = r"> *([^\s;|&)]+)|\b(?:cp|mv|ln|tee|(?:sed|yq|perl)(?= [^\n]*-\w*i))(?: [^\n;|&>]*)? ([^\s;|&)>]+)"
+_SHELL_REMOVAL = r"\brm ([^\n;|&)>]+)"
 
 
 def describe_program(words: Sequence[str], env: Mapping[str, str], text: str = "") -> dict[str, Any] | None:
@@ -42,7 +43,8 @@ def describe_program(words: Sequence[str], env: Mapping[str, str], text: str = "
 
     Returns:
         `words` has the possible paths in the command and the scripts, and `targets` those that a shell would write.
-        `lost` says that no Python in or below this program gets the overlay, and `compiles` that it reads no settings.
+        `removes` has those after `rm`. `lost` says that no Python in or below this program gets the overlay, and
+        `compiles` that it reads no settings.
     """
     program = os.path.basename(words[0])
     if program in _PROBES:
@@ -55,7 +57,8 @@ def describe_program(words: Sequence[str], env: Mapping[str, str], text: str = "
     text = re.sub(r"(?m)(^|\s)#.*", "", f"{' '.join(words)}\n{text}")
     return {
         "words": possible_paths(text),
-        "targets": sorted(set(_shell_targets(text))),
+        "targets": sorted(set(_shell_targets(text, _SHELL_TARGET))),
+        "removes": sorted({word for line in _shell_targets(text, _SHELL_REMOVAL) for word in line.split()}),
         "lost": lost and program not in _COMPILERS,
         "compiles": program in _COMPILERS,
     }
@@ -94,12 +97,12 @@ def _loses_overlay(words: Sequence[str], env: Mapping[str, str]) -> bool:
     return not (has_structlearn and STARTUP_VARIABLE in env)
 
 
-def _shell_targets(text: str) -> Iterator[str]:
-    """Yield the files that a shell redirects into, copies onto or edits in place.
+def _shell_targets(text: str, pattern: str) -> Iterator[str]:
+    """Yield the files that a shell redirects into, copies onto, edits in place or removes, as a pattern finds them.
 
     The kernel does not say who has changed a file. This settles that for a file that has changed while the shell ran.
     """
     unquoted = re.sub(r"""(["'])(.*?)\1""", lambda match: re.sub(r"[;|&>]", "_", match[2]), text.replace("\\\n", " "))
     variables = {"PWD": ".", **dict(re.findall(r"\b(\w+)=([^\s;]+)", unquoted))}
-    for match in re.finditer(_SHELL_TARGET, unquoted):
+    for match in re.finditer(pattern, unquoted):
         yield re.sub(r"\$\{?(\w+)\}?", lambda name: variables.get(name[1], name[0]), match[1] or match[2])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+from fnmatch import fnmatchcase
 
 from .files import (
     PROGRAM_SUFFIXES,
@@ -185,7 +186,7 @@ class SubmittedProject:
         if self._is_output_of_other_run(name, about):
             return RUN
         if about is None:
-            return USER
+            return RUN if self._is_removed_by_shell(name) else USER
         author = USER
         for program, waits_for_python in self.journal.programs_at(about.st_ctime_ns):
             if name in map(self._name_from_root, program["targets"]):
@@ -196,6 +197,14 @@ class SubmittedProject:
                     return RUN
                 author = PROGRAM
         return author
+
+    def _is_removed_by_shell(self, name: str) -> bool:
+        for program in self.journal.events("program"):
+            for word in program["removes"]:
+                pattern = self._name_from_root(word.rstrip(os.sep))
+                if pattern and (fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}/*")):
+                    return not name.endswith(".py")  # the pattern may be meant for another directory
+        return False
 
     def _name_from_root(self, word: str) -> str | None:
         return self.name_of(os.path.join(self.root, word))

@@ -23,3 +23,18 @@ def test_a_file_that_runs_share_is_read_as_it_is_while_one_of_them_is_going(proj
         first.stdout.readline()
         assert project.run().warnings == ""
     assert Path("results.json").read_text() == "aabbab"
+
+
+@pytest.mark.parametrize(
+    ("command", "remove"),
+    [("python train.py", "shutil.rmtree('out')"), ("sh -c 'OUT=out; rm -rf $OUT/ other; python train.py'", "pass")],
+    ids=["python", "shell"],
+)
+def test_outputs_that_a_run_has_removed_stay_gone(project, command, remove):
+    train = f"import os, shutil\nif os.path.exists('out'): {remove}\nprint(os.path.exists('out/a.yaml'))\n"
+    train += "try: open('out/b.json')\nexcept FileNotFoundError: print('gone')"
+    project.write({"train.py": train, "out/a.yaml": "", "out/b.json": ""})
+    project.submit(command)
+    for _ in range(2):
+        run = project.run()
+        assert (run.printed, run.warnings) == ("False gone", "")
