@@ -30,6 +30,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `logs/output.log` | what the run has printed; each logger also has a file in `logs/` |
 | `logs/rank-0000.json`, `logs/rank-0000.err` | a rank's last heartbeat; its traceback if it crashed |
 | `logs/code_reads.jsonl` | in a sweep: what the last attempt has read and written of your project, and has started |
+| `logs/overwritten/` | in a sweep: newer files of your project that the run has replaced after reading their copies |
 | `logs/script.sh` | in a sweep: the submitted text of a shell script that uses `BASH_SOURCE`, with `$0` for that |
 | `logs/hosts/` | on several hosts: an empty file for each rank that runs, or was lost with its host |
 | `logs/address-STEP.json` | while the tasks of srun connect without MPI: where rank 0 listens |

@@ -10,6 +10,7 @@ from structlearn.arguments.code_versions import list_files
 from structlearn.hpc.code_copy.checksums import version_checksum
 from structlearn.hpc.code_copy.other_programs import OtherPrograms
 from structlearn.hpc.code_copy.overlay.files import MISSING, PROGRAM_SUFFIXES, hash_original, stamp_of, stat_original
+from structlearn.hpc.code_copy.overlay.observer import OVERWRITTEN_DIR
 from structlearn.hpc.code_copy.overlay.project import PROGRAM, RUN, SubmittedProject
 from structlearn.hpc.code_copy.snapshot import Snapshot
 
@@ -97,6 +98,7 @@ class Comparison:
         maybe_outputs = {name for name in from_disk - journal.files("update") if project.stored_copy(name)}
         also_copied = {name for name in self._maybe_read & self._copies_read if not name.endswith(PROGRAM_SUFFIXES)}
         way_out = "if the run writes it, add it to code.exclude"
+        kept = f"that version is in the run's logs/{OVERWRITTEN_DIR}; add such outputs to code.exclude"
         messages = [
             (from_disk - uncopied - maybe_outputs, "since submit, and this run has read it from the disk"),
             (uncopied, "since submit, and this run has read it from the disk; to copy it, add it to code.include"),
@@ -104,6 +106,7 @@ class Comparison:
             (journal.files("doubt"), f"during this run, which has read the submitted copy; {way_out}"),
             (self._maybe_read - also_copied, "since submit, and a program of this run may have read it from the disk"),
             (also_copied, "since submit; Python has read the copy, but another program may have read the edit"),
+            (journal.files("overwrote"), f"since submit, and this run has read the copy and replaced the file; {kept}"),
             (journal.files("missed"), "since submit: it was gone when this run looked for it"),
         ]
         return [f"the code of {list_files(files)} has changed {text}" for files, text in messages if files]

@@ -13,6 +13,7 @@
 | `write` | `file` | the run has written, renamed or removed a file or a folder |
 | `update` | `file` | it has opened the file to read and write |
 | `doubt` | `file` | it has read the copy, although it may have written the original itself |
+| `overwrote` | `file` | it has read the copy, and then replaced a newer original |
 | `missed` | `file` | it has looked for a submitted file that is gone |
 
 Times are nanoseconds on the clock of the file system, because they are compared with those of files.

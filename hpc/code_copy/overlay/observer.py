@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import io
 import os
 import stat
 import sys
 import weakref
 
-from .files import MAX_TEXT_BYTES, hash_original, read_original, stamp_of, stat_original, unobserved
+from .files import MAX_TEXT_BYTES, hash_original, read_original, short_hash, stamp_of, stat_original, unobserved
 from .programs import describe_program
 from .project import PROGRAM, RUN
 
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
     from .project import SubmittedProject
 
+OVERWRITTEN_DIR = "overwritten"
+"""Beside the journal."""
 _WRITING_FLAGS = os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_CREAT
 _MAX_PROGRAMS = 100
 """A process that starts more, such as one for each sample, counts as running a program from then on."""
@@ -123,6 +126,8 @@ class Observer:
         name = self._project.name_of(path)
         if name is None or not self._project.is_watched(name):
             return
+        if flags & os.O_TRUNC:
+            self._keep_newer_version(name)
         if flags & _WRITING_FLAGS:
             self._note_write(path)
             return
@@ -142,6 +147,7 @@ class Observer:
 
     def _on_rename(self, source: Any, target: Any, source_folder: int, target_folder: int) -> None:
         if source_folder < 0 and target_folder < 0:
+            self._keep_newer_version(self._project.name_of(target) or "")
             for path in (source, target):
                 self._note_write(path, is_folder=os.path.isdir(source))
 
@@ -152,6 +158,21 @@ class Observer:
     def _on_remove(self, path: Any, folder: int) -> None:
         if folder < 0:
             self._note_write(path)
+
+    def _keep_newer_version(self, name: str) -> None:
+        """Save a file that the run is about to replace after reading its copy. It may hold another sweep's results."""
+        project = self._project
+        if not self._journal.path or name not in project.copies or not project.copy_for(name)[0]:
+            return
+        path = project.path(name)
+        if name not in self._journal.files("copy") or hash_original(path) == project.stamps[name][2]:
+            return
+        with contextlib.suppress(OSError):  # the write must be noted in any case
+            content, folder = read_original(path), os.path.join(os.path.dirname(self._journal.path), OVERWRITTEN_DIR)
+            os.makedirs(folder, mode=0o700, exist_ok=True)  # a private file stays private
+            with io.FileIO(os.path.join(folder, f"{short_hash(content)}-{os.path.basename(name)}"), "w") as stream:
+                stream.write(content)
+            self._journal.add("overwrote", file=name)
 
     def _note_write(self, path: Any, *, is_folder: bool = False, is_certain: bool = False) -> None:
         project = self._project

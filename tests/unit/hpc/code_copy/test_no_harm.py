@@ -38,3 +38,15 @@ def test_outputs_that_a_run_has_removed_stay_gone(project, command, remove):
     for _ in range(2):
         run = project.run()
         assert (run.printed, run.warnings) == ("False gone", "")
+
+
+@pytest.mark.parametrize(
+    "write", ["open('all.json', 'w').write(old)", "open('new', 'w').write(old); os.replace('new', 'all.json')"]
+)
+def test_a_newer_file_that_a_run_overwrites_after_reading_the_copy_is_kept(project, write):
+    project.write({"train.py": f"import os\nold = open('all.json').read()\n{write}", "all.json": "1"})
+    project.submit("python train.py")
+    project.write({"all.json": "from another sweep"})
+    assert "all.json" in project.run().warnings
+    assert project.run().warnings == ""
+    assert [file.read_text() for file in Path("runs").glob("*/logs/overwritten/*")] == ["from another sweep"]
