@@ -26,7 +26,7 @@ import io
 import json
 import os
 
-from .files import stat_original, unobserved
+from .files import read_original, stat_original, unobserved
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -50,6 +50,8 @@ class Journal:
         self._events: list[dict[str, Any]] = []
         self._position = 0
         self._added: set[str] = set()
+        self._skipping_in = 0
+        """The process that has last taken over the lines of the others."""
 
     def add(self, event: str, **fields: Any) -> None:
         """Append an event, unless this process has done so before."""
@@ -62,6 +64,14 @@ class Journal:
             self._append(line)
         else:
             self._events.append(entry)
+
+    def add_once(self, event: str, **fields: Any) -> None:
+        """Like :meth:`add`, but skip what earlier processes have appended. A loader's workers are new in each epoch."""
+        if self.path and self._skipping_in != os.getpid():
+            self._skipping_in = os.getpid()
+            with contextlib.suppress(OSError):
+                self._added.update(read_original(self.path).decode(errors="replace").splitlines())
+        self.add(event, **fields)
 
     def add_timed(self, event: str, **fields: Any) -> None:
         """Append an event of this process, with the present time."""

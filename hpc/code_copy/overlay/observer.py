@@ -112,7 +112,7 @@ class Observer:
         else:
             content = hash_original(path) if is_module or submitted or about.st_size <= MAX_TEXT_BYTES else ""
         is_changed = is_touched and (not content or content != submitted)
-        self._journal.add("disk", file=name, hash=content, changed=is_changed, module=is_module)
+        self._journal.add_once("disk", file=name, hash=content, changed=is_changed, module=is_module)
 
     def follow_update(self, stream: Any, name: str) -> None:
         """Note a write if a file that is open for reading and writing has changed by the time it is closed."""

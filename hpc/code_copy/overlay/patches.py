@@ -124,7 +124,7 @@ class Overlay:
         self.observer.note_ended_work()
         copy, is_doubtful = self.project.copy_for(name)
         if copy:
-            self.project.journal.add("copy", file=name)
+            self.project.journal.add_once("copy", file=name)
             if is_doubtful and self._differs(file):
                 self.project.journal.add("doubt", file=name)
         return copy
