@@ -32,6 +32,7 @@ from structlearn.jobs.scripts.program_check import find_module, find_script
 _POSIX_SHELLS: Final = frozenset({"sh", "bash", "dash", "ksh", "zsh"})
 _SHELL_SUFFIXES: Final = (".sh", ".bash", ".zsh", ".slurm", ".sbatch", ".mk")
 _BASH_SOURCE: Final = re.compile(rb"(\$\{?)BASH_SOURCE(\[0\]|\b(?!\[))")
+_STARTS_ITSELF: Final = re.compile(rb'(?m)(^\s*|\b(exec|bash|sh|zsh|source|srun) [^\n#()]*)"?\$\{?0\}?"?(\s|;|$)')
 _WEIGHTS_SUFFIXES: Final = frozenset({".pt", ".pth", ".ckpt", ".safetensors"})
 
 
@@ -74,8 +75,6 @@ class ScriptCode:
         snapshot_file = str(self._store.snapshot_file(self._identifier))
         env = {**env, **overlay_variables(env, snapshot_file, self._journal.path)}
         inlined, words = self._inline_shell_script() or ("", self._launch.words)
-        if inlined:
-            self._journal.add("inline", file=inlined)
         assignments = [f"{name}={value}" for name, value in self._launch.variables.items()]
         text = "\n".join([*assignments, *self._shell_texts(inlined)])
         if fields := describe_program(self._launch.words, env, text):
@@ -128,12 +127,14 @@ class ScriptCode:
             return None
         text, position = copy.read_bytes(), words.index(script)
         shell = words[:position]
-        if shell[-1:] == ["--"]:
-            shell.pop()
         if not shell and text.startswith(b"#!"):
             shell = shlex.split(text[2:].partition(b"\n")[0].decode(errors="replace"))
+        if shell[-1:] in (["--"], ["-"]):  # they would end the options before -c
+            shell.pop()
         if not any(Path(word).name in _POSIX_SHELLS for word in shell):
             return None
+        # A script that starts itself again is then read from the disk, like one that it calls.
+        self._journal.add("copy" if _STARTS_ITSELF.search(_BASH_SOURCE.sub(rb"\g<1>0", text)) else "inline", file=name)
         if _BASH_SOURCE.search(text):  # after -c, only $0 has the script's path, by which it may find its folder
             mode, copy = copy.stat().st_mode, self._run_dir.absolute() / SHELL_SCRIPT_LOG
             with open_atomically(copy, durable=False) as stream:

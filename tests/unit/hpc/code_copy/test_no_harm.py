@@ -58,3 +58,26 @@ def test_the_workers_of_each_epoch_do_not_note_the_data_again(project):
     project.submit("python train.py")
     assert project.run().warnings == ""
     assert next(Path("runs").glob(f"*/{CODE_READS_LOG}")).read_text().count("a.txt") == 1
+
+
+@pytest.mark.parametrize("first_line", ["#!/bin/sh -", "#!/bin/bash --", "#!/usr/bin/env bash"])
+def test_a_shell_script_keeps_its_options_its_input_and_its_helpers(project, first_line):
+    script = f'{first_line}\nset -eu\n. "$(dirname "$0")/lib.sh"\nread line\n[ -n "$line" ] && exit 3\necho "$V" "$0"'
+    project.write({"run.sh": script, "lib.sh": "V=1"})
+    Path("run.sh").chmod(0o755)
+    expected = subprocess.check_output("./run.sh", input="\n", text=True).split()
+    project.submit("./run.sh")
+    run = project.run()
+    assert (run.printed.split(), run.warnings) == (expected, "")
+
+
+@pytest.mark.parametrize("again", ['exec "$0" again', 'exec bash "${BASH_SOURCE[0]}" again'])
+def test_a_shell_script_that_starts_itself_again_is_named_after_an_edit(project, again):
+    script = f'#!/bin/bash\n[ -n "$1" ] || {again}\necho 1'
+    project.write({"run.sh": script})
+    Path("run.sh").chmod(0o755)
+    project.submit("bash run.sh")
+    assert project.run().warnings == ""
+    project.write({"run.sh": script.replace("echo 1", "echo 9")})
+    run = project.run()
+    assert (run.printed, "run.sh" in run.warnings) == ("9", True)
