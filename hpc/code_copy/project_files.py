@@ -184,7 +184,8 @@ class ProjectFiles:
             is_small = size <= MAX_TEXT_BYTES or entry.name.endswith(".py")
             is_data = entry.name.endswith(_TABLE_SUFFIXES) or (self.is_data(entry.path) and not is_declared)
             if is_wanted and is_small and not is_data and not is_secret(entry.path):
-                self.add_file(entry.path, size)
+                if not _is_binary(entry.path):
+                    self.add_file(entry.path, size)
             elif len(self.watched) < MAX_FILES:
                 self.watched.add(entry.path)
 
@@ -213,6 +214,14 @@ def is_secret(file: str) -> bool:
 
 def _is_code(name: str) -> bool:
     return name.endswith((*SOURCE_SUFFIXES, *SETTINGS_SUFFIXES))
+
+
+def _is_binary(file: str) -> bool:
+    """Return whether a file begins like binary data. It gets no copy, so it must not count towards the limits."""
+    if _is_code(file):
+        return False
+    with open(file, "rb") as stream:
+        return b"\0" in stream.read(1024)
 
 
 def _is_folder(entry: os.DirEntry[str]) -> bool:

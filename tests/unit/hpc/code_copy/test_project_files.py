@@ -85,3 +85,12 @@ def test_the_data_of_a_configured_run_is_not_copied():
 def test_runs_with_only_installed_code_copy_nothing():
     assert copied(["yaml:", "structlearn.models:"]) == set()
     assert copied(["found_only_by_a_job:"]) >= CODE
+
+
+@pytest.mark.needs("git")
+def test_binary_data_does_not_count_towards_the_limit(project, monkeypatch):
+    project.commit()
+    before = copied()
+    project.write({f"scans/{index}.dcm": "\0" for index in range(30)})
+    monkeypatch.setattr(project_files, "MAX_FILES", 30)
+    assert copied() == before
