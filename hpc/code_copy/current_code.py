@@ -90,7 +90,9 @@ class CurrentCode:
 
     def _list_project(self) -> ProjectFiles:
         repository = Repository.around(self._root)
-        top = repository.top if repository else self._root
+        # A repository of dotfiles would bring all the user's documents.
+        is_wider = repository and str(repository.top) != os.path.realpath(os.path.expanduser("~"))
+        top = repository.top if repository and is_wider else self._root
         files = self._no_files()
         files.add_folder(self._root, repository)
         if top != self._root:

@@ -94,3 +94,10 @@ def test_binary_data_does_not_count_towards_the_limit(project, monkeypatch):
     project.write({f"scans/{index}.dcm": "\0" for index in range(30)})
     monkeypatch.setattr(project_files, "MAX_FILES", 30)
     assert copied() == before
+
+
+@pytest.mark.needs("git")
+def test_a_repository_of_the_home_folder_is_not_the_project(project, monkeypatch):
+    project.git("init", "-q")
+    monkeypatch.setenv("HOME", str(Path.cwd()))
+    assert copied(root="conf") == {"keys.yaml"}
