@@ -71,6 +71,7 @@ class ProjectFiles:
         self.watched: set[str] = set()
         self.links: dict[str, str] = {}
         self.is_complete = True
+        self._binary: set[str] = set()
         self._root, self._bytes, self._listed = root, 0, 0
         self._exclude = [self._relative_pattern(pattern) for pattern in exclude]
         self._data = tuple(os.path.realpath(path) + os.sep for path in data)
@@ -105,7 +106,8 @@ class ProjectFiles:
         found = iter([typed]) if is_literal else glob.iglob(typed, root_dir=self._root, recursive=True)
         paths = [os.path.join(self._root, path) for path in islice(found, _MAX_LISTED)]
         if not is_literal and os.sep not in typed:  # as in .gitignore, it matches in any folder
-            paths += [file for file in (*self.copied, *self.watched) if fnmatchcase(os.path.basename(file), typed)]
+            listed = (*self.copied, *self.watched, *self._binary)
+            paths += [file for file in listed if fnmatchcase(os.path.basename(file), typed)]
         if not paths:
             raise ConfigError(f"code.include: {pattern} matches nothing from {self._root}; give a folder or a pattern")
         for path in paths:
@@ -184,7 +186,9 @@ class ProjectFiles:
             is_small = size <= MAX_TEXT_BYTES or entry.name.endswith(".py")
             is_data = entry.name.endswith(_TABLE_SUFFIXES) or (self.is_data(entry.path) and not is_declared)
             if is_wanted and is_small and not is_data and not is_secret(entry.path):
-                if not _is_binary(entry.path):
+                if _is_binary(entry.path):
+                    self._binary.add(entry.path)
+                else:
                     self.add_file(entry.path, size)
             elif len(self.watched) < MAX_FILES:
                 self.watched.add(entry.path)

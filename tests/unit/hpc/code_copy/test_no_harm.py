@@ -53,7 +53,8 @@ def test_a_newer_file_that_a_run_overwrites_after_reading_the_copy_is_kept(proje
 
 
 def test_the_workers_of_each_epoch_do_not_note_the_data_again(project):
-    train = "import os\nfor epoch in range(5):\n    if not os.fork():\n        open('data/a.txt'); os._exit(0)\n    os.wait()"
+    train = "import os\nfor epoch in range(5):\n"
+    train += "    if not os.fork():\n        open('data/a.txt'); os._exit(0)\n    os.wait()"
     project.write({"train.py": train, "data/a.txt": ""})
     project.submit("python train.py")
     assert project.run().warnings == ""

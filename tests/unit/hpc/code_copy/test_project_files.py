@@ -94,6 +94,7 @@ def test_binary_data_does_not_count_towards_the_limit(project, monkeypatch):
     project.write({f"scans/{index}.dcm": "\0" for index in range(30)})
     monkeypatch.setattr(project_files, "MAX_FILES", 30)
     assert copied() == before
+    assert copied(include=["7.dcm"]) == before | {"scans/7.dcm"}
 
 
 @pytest.mark.needs("git")
