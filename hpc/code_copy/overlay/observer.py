@@ -98,6 +98,8 @@ class Observer:
         if about is None or not stat.S_ISREG(about.st_mode) or project.is_foreign(name):
             return
         is_touched, submitted = project.is_touched(name, about), project.stamps.get(name, [0, 0, None])[2]
+        if submitted is None and not is_touched and name.endswith(".json") and not name.startswith(os.pardir):
+            return  # `submit` has passed it over as data, such as one of many annotations
         if is_touched:
             author = project.author(name, about)
             if author == RUN:

@@ -218,7 +218,7 @@ class Overlay:
 
     def _list(self, original: Callable[..., Any], path: Any) -> tuple[Any, set[str], list[str]]:
         """Return a folder's listing, and the names to leave out of it and to add to it."""
-        is_named = self._is_active() and (path is None or isinstance(path, (str, os.PathLike)))
+        is_named = self._is_active() and (path is None or isinstance(path, (str, os.PathLike))) and path != ""
         folder = self.project.folder_name(os.fsdecode(path or os.curdir)) if is_named else None
         if folder is None or folder not in self.project.modules:
             return original(path), set(), []

@@ -82,3 +82,11 @@ def test_a_shell_script_that_starts_itself_again_is_named_after_an_edit(project,
     project.write({"run.sh": script.replace("echo 1", "echo 9")})
     run = project.run()
     assert (run.printed, "run.sh" in run.warnings) == ("9", True)
+
+
+def test_annotations_beside_a_script_are_no_code(project):
+    train = "import glob\nfor file in glob.glob('labels/*.json'): open(file)"
+    project.write({f"labels/{index}.json": "" for index in range(201)} | {"labels/make.py": "", "train.py": train})
+    project.submit("python train.py")
+    run = project.run()
+    assert (run.files.keys(), run.warnings) == ({"train.py"}, "")
