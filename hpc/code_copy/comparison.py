@@ -146,7 +146,8 @@ class Comparison:
 
     def _written_by_programs(self) -> set[str]:
         mentioned = filter(self._others.mentions, self._project.stamps) if self._others else ()
-        return {name for name in mentioned if self._author(name) == RUN}
+        gone = [name for name, now in self._early.items() if now == MISSING]  # an earlier run's shell may remove them
+        return {name for name in (*mentioned, *gone) if self._author(name) == RUN}
 
     def _add_disk_read(self, entry: Mapping[str, Any]) -> None:
         name, content_hash = entry["file"], entry["hash"]

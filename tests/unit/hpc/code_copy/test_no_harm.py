@@ -77,7 +77,7 @@ def test_a_shell_script_that_starts_itself_again_is_named_after_an_edit(project,
     script = f'#!/bin/bash\n[ -n "$1" ] || {again}\necho 1'
     project.write({"run.sh": script})
     Path("run.sh").chmod(0o755)
-    project.submit("bash run.sh")
+    project.submit("bash ./run.sh")
     assert project.run().warnings == ""
     project.write({"run.sh": script.replace("echo 1", "echo 9")})
     run = project.run()
