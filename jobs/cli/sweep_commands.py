@@ -31,7 +31,11 @@ def submit(
         ),
     ] = None,
     no_code_copy: Annotated[
-        bool, typer.Option("--no-code-copy", help="Let runs read your files as they are when they start.")
+        bool,
+        typer.Option(
+            "--no-code-copy",
+            help="Let runs read your files as they are when they start. They keep their ids, and retry keeps this.",
+        ),
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be submitted, and exit.")] = False,
     as_json: JsonFlag = False,

@@ -14,7 +14,8 @@ _PLACEHOLDER: Final = re.compile(r"(?<![{$])\{(--)?code(\.[^{}\s]+)?\}")
 class Code:
     """What the [copy of your code](../guides/editing-code.md) has beside the project's files, and what it leaves out.
 
-    The project is the git repository around the directory of `submit`, or else that directory. These stay out:
+    The project is the git repository around the directory of `submit`, or else that directory. A repository of your
+    whole home folder counts only below that directory. These stay out:
 
     - **Data:** files above 1 MB that are not Python, binary files, tables, logs, and what is no source file in `data/`,
       `datasets/` or `data.root`. So do more than 200 untracked files in one folder, except source files and YAML.
