@@ -124,7 +124,7 @@ class Overlay:
         self.observer.note_ended_work()
         copy, is_doubtful = self.project.copy_for(name)
         if copy:
-            self.project.journal.add("copy", file=name)
+            self.project.journal.add_once("copy", file=name)
             if is_doubtful and self._differs(file):
                 self.project.journal.add("doubt", file=name)
         return copy
@@ -218,7 +218,7 @@ class Overlay:
 
     def _list(self, original: Callable[..., Any], path: Any) -> tuple[Any, set[str], list[str]]:
         """Return a folder's listing, and the names to leave out of it and to add to it."""
-        is_named = self._is_active() and (path is None or isinstance(path, (str, os.PathLike)))
+        is_named = self._is_active() and (path is None or isinstance(path, (str, os.PathLike))) and path != ""
         folder = self.project.folder_name(os.fsdecode(path or os.curdir)) if is_named else None
         if folder is None or folder not in self.project.modules:
             return original(path), set(), []
