@@ -1,0 +1,92 @@
+"""The copy changes nothing for a project's outputs, its data and its shell scripts."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from structlearn.hpc.run_folder import CODE_READS_LOG
+
+WAIT = "print(flush=True); input()\n"
+
+
+def test_a_file_that_runs_share_is_read_as_it_is_while_one_of_them_is_going(project):
+    train = "import sys\nold = open('results.json').read()\nopen('results.json', 'w').write(old + 'a')\n"
+    train += f"{WAIT}old = open('results.json').read()\nopen('results.json', 'w').write(old + 'b')\n{WAIT}"
+    project.write({"train.py": train, "results.json": ""})
+    project.submit("python train.py")
+    with project.start() as first:
+        first.stdout.readline()
+        project.run()
+        first.stdin.write("\n")
+        first.stdin.flush()
+        first.stdout.readline()
+        assert project.run().warnings == ""
+    assert Path("results.json").read_text() == "aabbab"
+
+
+@pytest.mark.parametrize(
+    ("command", "remove"),
+    [("python train.py", "shutil.rmtree('out')"), ("sh -c 'OUT=out; rm -rf $OUT/ other; python train.py'", "pass")],
+    ids=["python", "shell"],
+)
+def test_outputs_that_a_run_has_removed_stay_gone(project, command, remove):
+    train = f"import os, shutil\nif os.path.exists('out'): {remove}\nprint(os.path.exists('out/a.yaml'))\n"
+    train += "try: open('out/b.json')\nexcept FileNotFoundError: print('gone')"
+    project.write({"train.py": train, "out/a.yaml": "", "out/b.json": ""})
+    project.submit(command)
+    for _ in range(2):
+        run = project.run()
+        assert (run.printed, run.warnings) == ("False gone", "")
+
+
+@pytest.mark.parametrize(
+    "write", ["open('all.json', 'w').write(old)", "open('new', 'w').write(old); os.replace('new', 'all.json')"]
+)
+def test_a_newer_file_that_a_run_overwrites_after_reading_the_copy_is_kept(project, write):
+    project.write({"train.py": f"import os\nold = open('all.json').read()\n{write}", "all.json": "1"})
+    project.submit("python train.py")
+    project.write({"all.json": "from another sweep"})
+    assert "all.json" in project.run().warnings
+    assert project.run().warnings == ""
+    assert [file.read_text() for file in Path("runs").glob("*/logs/overwritten/*")] == ["from another sweep"]
+
+
+def test_the_workers_of_each_epoch_do_not_note_the_data_again(project):
+    train = "import os\nfor epoch in range(5):\n"
+    train += "    if not os.fork():\n        open('data/a.txt'); os._exit(0)\n    os.wait()"
+    project.write({"train.py": train, "data/a.txt": ""})
+    project.submit("python train.py")
+    assert project.run().warnings == ""
+    assert next(Path("runs").glob(f"*/{CODE_READS_LOG}")).read_text().count("a.txt") == 1
+
+
+@pytest.mark.parametrize("first_line", ["#!/bin/sh -", "#!/bin/bash --", "#!/usr/bin/env bash"])
+def test_a_shell_script_keeps_its_options_its_input_and_its_helpers(project, first_line):
+    script = f'{first_line}\nset -eu\n. "$(dirname "$0")/lib.sh"\nread line\n[ -n "$line" ] && exit 3\necho "$V" "$0"'
+    project.write({"run.sh": script, "lib.sh": "V=1"})
+    Path("run.sh").chmod(0o755)
+    expected = subprocess.check_output("./run.sh", input="\n", text=True).split()
+    project.submit("./run.sh")
+    run = project.run()
+    assert (run.printed.split(), run.warnings) == (expected, "")
+
+
+@pytest.mark.parametrize("again", ['exec "$0" again', 'exec bash "${BASH_SOURCE[0]}" again'])
+def test_a_shell_script_that_starts_itself_again_is_named_after_an_edit(project, again):
+    script = f'#!/bin/bash\n[ -n "$1" ] || {again}\necho 1'
+    project.write({"run.sh": script})
+    Path("run.sh").chmod(0o755)
+    project.submit("bash ./run.sh")
+    assert project.run().warnings == ""
+    project.write({"run.sh": script.replace("echo 1", "echo 9")})
+    run = project.run()
+    assert (run.printed, "run.sh" in run.warnings) == ("9", True)
+
+
+def test_annotations_beside_a_script_are_no_code(project):
+    train = "import glob\nfor file in glob.glob('labels/*.json'): open(file)"
+    project.write({f"labels/{index}.json": "" for index in range(201)} | {"labels/make.py": "", "train.py": train})
+    project.submit("python train.py")
+    run = project.run()
+    assert (run.files.keys(), run.warnings) == ({"train.py"}, "")
