@@ -277,8 +277,6 @@ def test_a_script_climbs_and_keeps_its_own_keys(lab):
         ({"variants": {"A": {"tune": ["optimizer.weight_decay"]}}}, "start above 0"),
         ({"variants": {"A": {"tune": ["optimizer.lrr"]}}}, "optimizer.lrr"),
         ({"variants": {"A": {"tune": {"optimizer.lr": {"begin": 1}}}}}, "start, factor, min and max"),
-        ({"variants": {"A": {"tune": ["model.widths.0"]}}}, "give the whole list"),
-        ({"variants": {"A": {"tune": {"optimizer.name": ["adam", "sgd"], "optimizer.eps": {}}}}}, "eps.*sgd"),
         ({"variants": {"A": LIST, "B": {"extends": "A", "tune": {"optimizer.lr": {"min": "low"}}}}}, "min: got"),
         ({"variants": {"A": LIST, "B": {"extends": "A", "tune": {"optimizer.lr": {"factor": 0}}}}}, "factor: got"),
         ({"variants": {"A": {"tune": []}}}, "name each key once"),
@@ -297,3 +295,16 @@ def test_a_mistake_is_refused_before_anything_is_written(lab, sweep, says):
     with pytest.raises(ConfigError, match=says):
         lab.send(**sweep)
     assert not lab.folder.path.exists()
+
+
+@pytest.mark.parametrize(
+    ("tune", "says"),
+    [
+        (["model.widths.0"], "give the whole list"),
+        ({"optimizer.name": ["adam", "sgd"], "optimizer.eps": {}}, "eps.*sgd"),
+    ],
+)
+def test_a_climb_that_cannot_start_says_why_and_submits_nothing(lab, tune, says):
+    with pytest.raises(ConfigError, match=says):
+        lab.send(variants={"A": {"tune": tune}})
+    assert not lab.jobs
