@@ -144,6 +144,9 @@ class OptimizerHooks:
         if self._saved_lrs:
             may_adapt = self._lr_factor > 0 and optimizer_traits(optimizer).may_adapt_lr
             for group, rate, scaled in zip(optimizer.param_groups, self._saved_lrs, self._scaled_lrs, strict=False):
+                if may_adapt and group["lr"] is scaled and torch.is_tensor(scaled):  # it may have changed in place
+                    is_same = scaled == rate * self._lr_factor
+                    rate.detach().copy_(torch.where(is_same, rate, scaled / self._lr_factor).detach())
                 is_adapted = may_adapt and is_other_rate(group["lr"], scaled)
                 group["lr"] = group["lr"] / self._lr_factor if is_adapted else rate
             self._saved_lrs = []
