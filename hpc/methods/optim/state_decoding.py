@@ -16,7 +16,14 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.methods.optim.object_graph import ObjectGraph
-from structlearn.hpc.methods.optim.state_encoding import DICT_TYPES, IMMUTABLE_COLLECTIONS, KIND, class_name, dict_type
+from structlearn.hpc.methods.optim.state_encoding import (
+    DICT_TYPES,
+    IMMUTABLE_COLLECTIONS,
+    KIND,
+    class_name,
+    dict_type,
+    digest_of,
+)
 from structlearn.hpc.methods.torch_state import DEVICE_OPTIONS
 from structlearn.torch_utils.leaf_values import LEAF_DECODERS
 
@@ -110,7 +117,8 @@ class StateDecoder:
     def _keep(self, node: _Node, current: Any, place: str) -> Any:
         if current is None:  # the constructor's placeholder for what a step creates
             current = _MISSING
-        if node["lost"] and (current is _MISSING or node["advances"]):
+        has_changed = "digest" in node and node["digest"] != digest_of(current)
+        if node["lost"] and (current is _MISSING or node["advances"] or has_changed):
             self.lost.append(f"{place} ({node['lost']})")
         return current
 

@@ -13,10 +13,12 @@ other value is a node: a dict whose key `$kind` says what it is.
 | `tensor` | a tensor with its device and strides; its `value`, or the `path` to that in the `state_dict` |
 | `anchor`, `id` | a parameter or a module by its `position`; the `id()` of one |
 | `same` | the object of the node with this `number`, so that what was shared stays shared |
-| `kept` | a function, or another value that only the new optimizer can provide |
+| `kept` | a function, or another value that only the new optimizer can provide; its `digest` shows if that differs |
 """
 
 import random
+import re
+import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from enum import Enum
@@ -54,6 +56,15 @@ def dict_type(value: dict[Any, Any]) -> str:
 def class_name(value: Any) -> str:
     """Return the module and the name of an object's class."""
     return f"{type(value).__module__}:{type(value).__qualname__}"
+
+
+def digest_of(value: Any) -> int:
+    """Return a checksum of how an object and its slots are printed, which shows most changes of its content."""
+    try:
+        text = repr(value if hasattr(value, "__dict__") else (value, object.__getstate__(value)))
+    except Exception:  # noqa: BLE001  the user's code
+        return 0
+    return zlib.crc32(re.sub(r"0x[0-9a-fA-F]+", "", text).encode(errors="replace"))
 
 
 class StateEncoder:
@@ -162,7 +173,8 @@ class StateEncoder:
         if self._graph.is_holder(value):
             return {KIND: "object", "class": class_name(value), "items": self._encode_pairs(attributes_of(value))}
         lost = "" if callable(value) else type(value).__name__
-        return {KIND: "kept", "lost": lost, "advances": isinstance(value, Iterator)}
+        node = {KIND: "kept", "lost": lost, "advances": isinstance(value, Iterator)}
+        return {**node, "digest": digest_of(value)} if lost else node
 
     def _container_node(self, value: Any) -> dict[str, Any]:
         if isinstance(value, dict):
