@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.methods.optim.object_graph import (
@@ -40,6 +40,8 @@ class Findings:
         saving: what a checkpoint stores, so that it resumes exactly.
         needs_graph: whether it differentiates the gradients.
         draws: whether it has drawn from the global generator of numpy or Python.
+        keeps_gradients: whether it keeps a `grad` without copying it, in a run whose exchange reuses that memory.
+        restores_memory: whether the weights return to their memory after each step; False only for a comparison.
         weight_copies: the state that holds weights.
         tried_state: all state that was examined for that; None if the run changes weights only in steps.
         own_state: the state that its `restructure` prunes, each with its parameter's number of dimensions.
@@ -48,6 +50,8 @@ class Findings:
     saving: Saving = "both"
     needs_graph: bool = False
     draws: bool = False
+    keeps_gradients: bool = False
+    restores_memory: bool = True
     weight_copies: tuple[Label, ...] = ()
     tried_state: frozenset[Label] | None = None
     own_state: frozenset[tuple[Label, int]] = frozenset()
@@ -88,11 +92,23 @@ class CustomPart:
         memories = [(parameter, parameter.data) for parameter in self._shapes]
         self.copies.to_values()
         yield
-        # Undo `parameter.data = ...`, since exchanges and averages hold views of the weights.
-        for parameter, memory in memories:
-            if parameter.data_ptr() != memory.data_ptr() and parameter.dtype == memory.dtype:
-                parameter.data = memory.copy_(parameter.data)
+        if self.findings.restores_memory:
+            self._restore_memory(memories)
         self.copies.to_differences()
+
+    def _restore_memory(self, memories: Sequence[tuple[Tensor, Tensor]]) -> None:
+        """Undo `parameter.data = ...`, since exchanges and averages hold views of the weights."""
+        moved = {
+            parameter: memory
+            for parameter, memory in memories
+            if parameter.data_ptr() != memory.data_ptr() and parameter.dtype == memory.dtype
+        }
+        if not moved:
+            return
+        for value in self.graph().views_of(moved.values()):  # it has kept the old weights without copying them
+            value.data = value.detach().clone()
+        for parameter, memory in moved.items():
+            parameter.data = memory.copy_(parameter.data)
 
     def reset(self) -> None:
         """Give counters and rates their first values again."""

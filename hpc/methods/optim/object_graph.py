@@ -7,7 +7,7 @@ wrap. Checkpoints and cuts have to find it wherever it is.
 import inspect
 import sys
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -58,8 +58,12 @@ def outermost_with(optimizer: Any, *methods: str) -> list[Any]:
 def _inner_optimizers(optimizer: Any) -> list[Any]:
     found = []
     for value in vars(optimizer).values():
-        candidates = value if isinstance(value, list | tuple) else [value]
-        found += [candidate for candidate in candidates if isinstance(candidate, Optimizer)]
+        if isinstance(value, dict):
+            candidates = list(value.values())
+        else:
+            candidates = list(value) if isinstance(value, list | tuple) else [value]
+        # The class is asked first, since an object of options may raise any error for an attribute that it lacks.
+        found += [each for each in candidates if hasattr(type(each), "step") and is_optimizer(each)]
     return found
 
 
@@ -122,6 +126,11 @@ class ObjectGraph:
             for name, value in attributes_of(parameter).items():
                 found += self._walk(value, (("start", None), ("attribute", name)), parameter, seen)
         return found
+
+    def views_of(self, tensors: Iterable[Tensor]) -> list[Tensor]:
+        """Return the tensors of the state that share memory with these."""
+        storages = {_storage(tensor) for tensor in tensors} - {0}
+        return [value for _, _, value in self.tensors() if _storage(value) in storages]
 
     def _walk(self, value: Any, label: Label, parameter: Tensor | None, seen: set[int]) -> Iterator[StateTensor]:
         if id(value) in seen:

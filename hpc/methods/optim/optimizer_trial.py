@@ -28,6 +28,8 @@ from structlearn.torch_utils.restore_state import preserve_rng_state
 
 _STEPS: Final = 2
 _STEPS_AFTER_LOADING: Final = 11
+_MAX_GAP: Final = 0.1
+"""The share of their way by which weights may differ in other memory, whose strides can change the rounding."""
 _OTHER: Final = "take another optimizer"
 
 
@@ -56,6 +58,7 @@ def try_optimizer(
         candidate = _try_steps(subject, candidate, forward)
         _check_group_options(candidate)
         candidate = _try_resuming(subject, candidate, warn)
+        candidate = _try_shared_memory(subject, candidate, ranks)
         candidate = _try_changes_of_weights(subject, config, candidate, ranks, warn)
         for key, restart, remedy in _restarts(config, candidate):
             with _refusing(f"{subject} cannot be restarted as {key} needs", f"{_OTHER}, or {remedy}"):
@@ -118,6 +121,21 @@ def _remedy(candidate: Candidate) -> str:
                 keys += ["optimizer.create_graph: true"] if graph else []
                 return f"{start} {' and '.join(keys)}, with which it steps"
     return f"check its options, give it only the parameters that it is made for by optimizer.groups, or {_OTHER}"
+
+
+def _try_shared_memory(subject: str, candidate: Candidate, ranks: int) -> Candidate:
+    """Return the candidate with what it needs if its state shares memory with the gradients or the weights."""
+    with _refusing(f"{subject} fails in a trial step", f"check its options, or {_OTHER}"):
+        plain = candidate.having(restores_memory=False).begin().run(_STEPS)
+        trial = candidate.begin()
+        moved = trial.distance_to(plain)
+        gap = trial.run(_STEPS).distance_to(plain)
+    if gap > _MAX_GAP * moved:
+        raise ConfigError(
+            f"{subject} moves the weights into a tensor of its own and updates that, but a run keeps them in their "
+            f"memory; write the new weights with p.copy_(...) in each step, or {_OTHER}"
+        )
+    return candidate.having(keeps_gradients=ranks > 1 and bool(trial.part.graph().views_of(trial.gradients)))
 
 
 class _WatchedGroup(dict[str, Any]):

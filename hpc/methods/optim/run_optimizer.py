@@ -103,6 +103,10 @@ class RunOptimizer(CombinedOptimizer, OptimizerTraits):
             loss = None if closure is None else closure()
         if self.graph is not None:
             self.graph.attach()
+        elif any(part.findings.keeps_gradients for part in self.custom_parts):
+            for parameter in self.parameters:
+                if parameter.grad is not None:
+                    parameter.grad = parameter.grad.clone()
         with self._stepping():
             for part in self.parts:
                 part.step()

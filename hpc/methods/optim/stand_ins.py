@@ -118,6 +118,8 @@ class Trial:
     sparse: set[Tensor]
     """The stand-ins with sparse gradients."""
     forward: Callable[[nn.Module], Tensor] | None
+    gradients: list[Tensor] = field(default_factory=list)
+    """Those of the last step."""
 
     @property
     def part(self) -> CustomPart:
@@ -135,6 +137,7 @@ class Trial:
             else:
                 with graph.recording():
                     self._backward()
+            self.gradients = [parameter.grad for parameter in self.optimizer.parameters if parameter.grad is not None]
             self.optimizer.step()
             self.optimizer.zero_grad()
         return self
@@ -167,6 +170,12 @@ class Trial:
         copies = {name: tensor.to("cpu", copy=True).contiguous() for name, tensor in tensors.items()}
         self.copy_weights_of(other)
         load_optimizer_state(self.optimizer, unflatten_state(json.loads(json.dumps(skeleton)), copies))
+
+    @torch.no_grad()
+    def distance_to(self, other: "Trial") -> float:
+        """Return the sum of the absolute differences from the weights of another trial."""
+        pairs = zip(self.optimizer.parameters, other.optimizer.parameters, strict=True)
+        return sum(float((own - others).abs().float().sum()) for own, others in pairs)
 
     def has_weights_of(self, other: "Trial") -> bool:
         """Return whether two trials have the same weights, bit for bit, in training and in evaluation."""
