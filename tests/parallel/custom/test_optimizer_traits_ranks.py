@@ -32,7 +32,7 @@ def run(train, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("optimizer", ["Curved", "Drawing", "Averaged"])
+@pytest.mark.parametrize("optimizer", ["Curved", "Drawing", "Averaged", "Optimistic"])
 def test_two_ranks_take_the_steps_of_one(run, optimizer):
     torch.testing.assert_close(run("two", 2, optimizer)[0]["answer"], run("one", 1, optimizer)[0]["answer"])
 

@@ -43,6 +43,14 @@ class Shrinking(Base):
             group["lr"] *= 0.75
 
 
+class ShrinkingTensor(Base):
+    """Its rate becomes a tensor, which it then changes in place, as hypergradient descent does."""
+
+    def begin(self):
+        for group in self.param_groups:
+            group["lr"] *= torch.tensor(0.75, device="cpu")
+
+
 class NoRate(Base):
     def __init__(self, params):
         optim.Optimizer.__init__(self, params, {})
@@ -158,6 +166,49 @@ class Iterating(Base):
 
     def update(self, weight, state, group):
         weight.sub_(weight.grad, alpha=0 if self.rests else group["lr"])
+
+
+class Count:
+    __slots__ = ["steps"]
+
+    def __init__(self):
+        self.steps = 0
+
+
+class InSlots(Base):
+    def __init__(self, params):
+        super().__init__(params)
+        self.count = Count()
+
+    def begin(self):
+        self.count.steps += 1
+
+
+class HeavyBall(Base):
+    """Gives the parameters new memory, and keeps the old one."""
+
+    def update(self, weight, state, group):
+        previous, state["previous"] = state.get("previous", weight.data), weight.data
+        weight.data = weight.data - group["lr"] * weight.grad + 0.5 * (weight.data - previous)
+
+
+class Optimistic(Base):
+    """Keeps the last gradients without copying them."""
+
+    def update(self, weight, state, group):
+        weight.sub_(2 * weight.grad - state.get("last", weight.grad), alpha=group["lr"])
+        state["last"] = weight.grad
+
+
+class Flattening(Base):
+    flat = None
+
+    @torch.no_grad()
+    def step(self):
+        if self.flat is None:
+            self.flat = torch.nn.utils.parameters_to_vector(self.weights())
+            torch.nn.utils.vector_to_parameters(self.flat, self.weights())
+        self.flat.sub_(torch.cat([weight.grad.flatten() for weight in self.weights()]), alpha=0.05)
 
 
 class Locking(Base):

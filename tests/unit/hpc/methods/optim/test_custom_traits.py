@@ -15,6 +15,7 @@ from torch.nn import functional
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.reading.rng import seeded_beside_readers
 from structlearn.hpc.methods.final_model import load_finished_run
+from structlearn.hpc.methods.optim.optimizer_trial import try_optimizer
 from structlearn.hpc.runtime.errors import ConfigError, ReadTimeoutError
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan, Structure
@@ -91,6 +92,7 @@ LIKE_A_LOOP = {
     "no rate": (run_with("NoRate"), given_parameters(tiny.NoRate)),
     "values": (run_with("Varied"), given_parameters(tiny.Varied)),
     "attributes": (run_with("InAttributes"), given_parameters(tiny.InAttributes)),
+    "new memory": (run_with("HeavyBall"), given_parameters(tiny.HeavyBall)),
     "wrapper": (run_with("Lookahead", {"schedule": HALVING}, optimizer=MOMENTUM), lookahead),
     "flag": (run_with("Flagged", groups=FLAGS), flagged),
     "model": (run_with("ByName"), tiny.ByName),
@@ -114,6 +116,20 @@ def test_an_optimizer_may_watch_the_passes_through_the_model(tmp_path):
     assert_same(engine.components.model.state_dict(), model.state_dict())
 
 
+def test_kept_gradients_outlive_the_buffers_of_an_exchange(tmp_path, monkeypatch):
+    def on_two_ranks(config, candidate, _ranks, *others):
+        return try_optimizer(config, candidate, 2, *others)
+
+    monkeypatch.setattr("structlearn.hpc.methods.build_optimizer.try_optimizer", on_two_ranks)
+    optimizer = start(tmp_path, **run_with("Optimistic", {"exchange": {"name": "sync"}})).components.optimizer
+    buffers = [torch.ones_like(parameter) for parameter in optimizer.parameters]
+    for parameter, buffer in zip(optimizer.parameters, buffers, strict=True):
+        parameter.grad = buffer
+    optimizer.step()
+    buffers[0].zero_()
+    assert optimizer.state[optimizer.parameters[0]]["last"].eq(1).all()
+
+
 def test_the_record_has_the_adapted_rate_or_none(tmp_path):
     def rates(name):
         return list(finish(start(tmp_path / name, **run_with(name))).state.record["epochs"].columns["lr"])
@@ -122,10 +138,11 @@ def test_the_record_has_the_adapted_rate_or_none(tmp_path):
     assert np.isnan(rates("NoRate")).all()
 
 
-def test_an_adapted_rate_outlives_the_factor_of_a_pruning_phase(tmp_path, monkeypatch):
-    engine = start(tmp_path, **run_with("Shrinking", {"pruning": {"name": "norm", "threshold": 1e-9}, "epochs": 1}))
+@pytest.mark.parametrize("name", ["Shrinking", "ShrinkingTensor"])
+def test_an_adapted_rate_outlives_the_factor_of_a_pruning_phase(tmp_path, monkeypatch, name):
+    engine = start(tmp_path, **run_with(name, {"pruning": {"name": "norm", "threshold": 1e-9}, "epochs": 1}))
     monkeypatch.setattr(type(engine.components.training.pruner), "factor", 0.5)
-    assert finish(engine).components.optimizer.param_groups[0]["lr"] == pytest.approx(0.05 * 0.75**STEPS)
+    assert float(finish(engine).components.optimizer.param_groups[0]["lr"]) == pytest.approx(0.05 * 0.75**STEPS)
 
 
 @pytest.mark.parametrize("first", [1, 9])
@@ -176,6 +193,17 @@ def test_scores_and_the_final_model_have_the_weights_of_eval_and_their_own_stati
     test = list(engine.components.loader.evaluation_batches("test", whole=True, batch_size=1000))
     loss = functional.cross_entropy(final(test[0][0]), test[0][1]).item()
     assert engine.state.record["epochs"].columns["test_loss"][-1] == pytest.approx(loss, rel=1e-5)
+
+
+def test_eval_is_found_within_nested_wrappers(tmp_path):
+    inner = {"name": "tiny_optimizers:Lookahead", "optimizer": {"name": "tiny_optimizers:Averaged"}}
+    model, data, _ = interrupted(tmp_path, run_with("Lookahead", optimizer=inner))
+    averaged = tiny.Averaged(model.parameters())
+    averaged.train()
+    plain_loop(model, tiny.Lookahead(tiny.Lookahead(averaged)), data)
+    averaged.eval()
+    final = load_finished_run(tmp_path, plain=False).model.to(data[0][0].device)
+    assert_same(list(final.parameters()), list(model.parameters()))
 
 
 def test_the_weights_of_eval_keep_their_masks(tmp_path, monkeypatch):
@@ -280,6 +308,7 @@ REFUSALS = {
     "undone": (run_with("Negated", {"pruning": BUDGET}), "Negated cannot follow .*undoes a change"),
     "iterator": (run_with("Iterating"), r"Iterating cannot be resumed .*self.counter \(count\)"),
     "backward": (run_with("InBackward"), "InBackward updates the weights during the backward pass"),
+    "memory": (run_with("Flattening"), r"Flattening moves the weights .*p.copy_"),
     "graph": (run_with("Curved", create_graph=False), "Curved fails .*set optimizer.create_graph: true"),
     "compiled": (run_with("Curved", {"compute": {"compile": True}}), "Curved .*compute.compile: false"),
     "schedule": (run_with("NoRate", {"schedule": HALVING}), "NoRate has no number lr .*leave schedule out"),
@@ -299,8 +328,12 @@ def test_a_refusal_names_the_optimizer_the_cause_and_a_remedy(tmp_path, case):
 
 @pytest.mark.parametrize(
     ("sections", "place"),
-    [(run_with("Iterating", period=100), "self.counter"), (run_with("Locking"), "lock")],
-    ids=["iterator", "lock"],
+    [
+        (run_with("Iterating", period=100), "self.counter"),
+        (run_with("Locking"), "lock"),
+        (run_with("InSlots"), "self.count"),
+    ],
+    ids=["iterator", "lock", "slots"],
 )
 def test_state_that_no_checkpoint_holds_is_named_even_if_the_trial_does_not_need_it(tmp_path, sections, place):
     lines = []
