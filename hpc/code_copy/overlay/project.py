@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+from fnmatch import fnmatchcase
 
 from .files import (
     PROGRAM_SUFFIXES,
@@ -50,6 +51,7 @@ class SubmittedProject:
         self.stamps: dict[str, list[Any]] = snapshot.get("stamps") or _without_stamps(snapshot)
         self.modules: dict[str, list[str]] = snapshot.get("modules", {})
         self.journal, self.outputs = Journal(journal_file), Journal(os.path.join(self._store, OUTPUTS_FILE))
+        self.run = os.path.basename(os.path.dirname(os.path.dirname(journal_file)))
         self._has_stamps = bool(snapshot.get("stamps"))
         self._links = {self.path(link): self.path(target) for link, target in snapshot.get("links", {}).items()}
         self._folder_names: dict[str, str | None] = {}
@@ -184,7 +186,7 @@ class SubmittedProject:
         if self._is_output_of_other_run(name, about):
             return RUN
         if about is None:
-            return USER
+            return RUN if self._is_removed_by_shell(name) else USER
         author = USER
         for program, waits_for_python in self.journal.programs_at(about.st_ctime_ns):
             if name in map(self._name_from_root, program["targets"]):
@@ -196,6 +198,14 @@ class SubmittedProject:
                 author = PROGRAM
         return author
 
+    def _is_removed_by_shell(self, name: str) -> bool:
+        for program in self.journal.events("program"):
+            for word in program["removes"]:
+                pattern = self._name_from_root(word.rstrip(os.sep))
+                if pattern and (fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}/*")):
+                    return not name.endswith(".py")  # the pattern may be meant for another directory
+        return False
+
     def _name_from_root(self, word: str) -> str | None:
         return self.name_of(os.path.join(self.root, word))
 
@@ -203,12 +213,13 @@ class SubmittedProject:
         entries = [entry for entry in self.outputs.events("write", "written", "name") if entry["file"] == name]
         if not entries:
             return False
+        for entry in {entry.get("run"): entry for entry in entries}.values():
+            if entry["event"] == "write" and entry["snapshot"] == self.identifier:
+                return True  # that run is still going, or was killed
         last = entries[-1]
         if last["event"] == "name":
             return not self._has_stamps
-        if last["event"] == "write":  # that run is still going, or was killed
-            return bool(last["snapshot"] == self.identifier)
-        return bool(last["stamp"] == stamp_of(about))
+        return bool(last.get("stamp") == stamp_of(about))
 
     def _is_updated(self, name: str) -> bool:
         return name in self.journal.files("update")
