@@ -41,7 +41,7 @@ class Findings:
         needs_graph: whether it differentiates the gradients.
         draws: whether it has drawn from the global generator of numpy or Python.
         keeps_gradients: whether it keeps a `grad` without copying it, in a run whose exchange reuses that memory.
-        restores_memory: whether the weights return to their memory after each step; False only for a comparison.
+        restores_memory: whether the weights return to their memory after each step.
         weight_copies: the state that holds weights.
         tried_state: all state that was examined for that; None if the run changes weights only in steps.
         own_state: the state that its `restructure` prunes, each with its parameter's number of dimensions.

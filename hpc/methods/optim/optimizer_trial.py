@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Gossip, Sync
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
+from structlearn.hpc.config.sections.pruning import NoPruning
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state, zero_optimizer_state
 from structlearn.hpc.methods.optim.custom_part import Findings, Saving
 from structlearn.hpc.methods.optim.pruning_trial import find_weight_copies, try_cut
@@ -57,8 +58,8 @@ def try_optimizer(
     with preserve_rng_state(candidate.model):
         candidate = _try_steps(subject, candidate, forward)
         _check_group_options(candidate)
+        candidate = _try_shared_memory(subject, config, candidate, ranks)
         candidate = _try_resuming(subject, candidate, warn)
-        candidate = _try_shared_memory(subject, candidate, ranks)
         candidate = _try_changes_of_weights(subject, config, candidate, ranks, warn)
         for key, restart, remedy in _restarts(config, candidate):
             with _refusing(f"{subject} cannot be restarted as {key} needs", f"{_OTHER}, or {remedy}"):
@@ -123,7 +124,7 @@ def _remedy(candidate: Candidate) -> str:
     return f"check its options, give it only the parameters that it is made for by optimizer.groups, or {_OTHER}"
 
 
-def _try_shared_memory(subject: str, candidate: Candidate, ranks: int) -> Candidate:
+def _try_shared_memory(subject: str, config: Config, candidate: Candidate, ranks: int) -> Candidate:
     """Return the candidate with what it needs if its state shares memory with the gradients or the weights."""
     with _refusing(f"{subject} fails in a trial step", f"check its options, or {_OTHER}"):
         plain = candidate.having(restores_memory=False).begin().run(_STEPS)
@@ -131,9 +132,11 @@ def _try_shared_memory(subject: str, candidate: Candidate, ranks: int) -> Candid
         moved = trial.distance_to(plain)
         gap = trial.run(_STEPS).distance_to(plain)
     if gap > _MAX_GAP * moved:
+        if ranks == 1 and isinstance(config.pruning, NoPruning) and not (config.sparsity or config.ema or config.swa):
+            return candidate.having(restores_memory=False)
         raise ConfigError(
-            f"{subject} moves the weights into a tensor of its own and updates that, but a run keeps them in their "
-            f"memory; write the new weights with p.copy_(...) in each step, or {_OTHER}"
+            f"{subject} moves the weights into a tensor of its own and updates that, but several ranks, pruning and "
+            f"averages need them in their memory; write the new weights with p.copy_(...) in each step, or {_OTHER}"
         )
     return candidate.having(keeps_gradients=ranks > 1 and bool(trial.part.graph().views_of(trial.gradients)))
 
