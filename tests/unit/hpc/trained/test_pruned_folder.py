@@ -144,6 +144,7 @@ def test_bfloat16_is_kept_and_gets_no_rounded_scales(name, is_stock, tmp_path):
     torch.testing.assert_close(logits(loaded.to(DEVICE), example), logits(model, example), rtol=0, atol=0.01 * is_stock)
 
 
+@skip_before("transformers", "5.27", "may have no such constant: the default attention of 5.0.0 ignores the option")
 def test_a_constant_that_depends_on_the_layers_number_is_noticed(tmp_path, caplog):
     config = transformers.GPT2Config(**FAMILIES["gpt2"][1], scale_attn_by_inverse_layer_idx=True, initializer_range=0.3)
     structure = Structure(transformers.GPT2LMHeadModel(config), TEXT)
