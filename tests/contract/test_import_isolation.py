@@ -17,8 +17,11 @@ OPTIONS = {
 OPTIONS |= {"structlearn.interfaces", "structlearn.interfaces.step_hook", "structlearn.interfaces.weight_average"}
 LABELS = {
     "structlearn.arguments.code_versions",
+    "structlearn.arguments.conditions",
     "structlearn.arguments.exchange_labels",
     "structlearn.arguments.score_names",
+    "structlearn.arguments.selected_epoch",
+    "structlearn.arguments.tuning_messages",
 }
 
 

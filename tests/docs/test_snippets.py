@@ -102,7 +102,9 @@ def test_configurations_are_valid(text: str, tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr("structlearn.jobs.sweep.training_runs.check_config", lambda *_: None)  # its data may be absent
     monkeypatch.setattr("structlearn.jobs.sweep.script_runs.check_program", lambda *_, **__: None)
     (tmp_path / "sweep.yaml").write_text(yaml_io.dump_yaml({"run_dir": "runs/sweep"} | values), encoding="utf-8")
-    assert len(load_sweep(tmp_path / "sweep.yaml").runs) > ("sweep" in values)
+    runs = load_sweep(tmp_path / "sweep.yaml").runs
+    is_tuned = runs[0].variant is not None and runs[0].variant.stage == "tuning"  # a climb expands to its start alone
+    assert is_tuned or len(runs) > ("sweep" in values)
 
 
 @pytest.mark.parametrize("page", MANUAL, ids=page_id)
