@@ -1,9 +1,9 @@
 """Train with each optimizer of several packages in a run and in a plain loop, and resume the run in a new process.
 
-    python tests/stress/optimizers/run.py {mlp,two_ranks,device} [--only NAME ...] [--packages NAME ...] [--results DIR]
+    python tests/stress/optimizers/run.py mlp
 
-Writes a row for each optimizer to ``results/TRIAL.csv``. What is there is not run again. Each run is a fork of this
-process, which has imported torch and the packages.
+The other trials are `two_ranks` and `device`. Each writes a row for each optimizer to ``results/TRIAL.csv``. What is
+there is not run again. Each run is a fork of this process, which has imported torch and the packages.
 """
 
 # ruff: noqa: E402  the simulated device is loaded between the imports
