@@ -12,6 +12,7 @@ from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.sweep.plan import Plan
+from structlearn.jobs.sweep.selection_rule import apply_requested_rule
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 MAX_LISTED: Final = 40
@@ -55,6 +56,8 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool, strip_paths: b
         raise ConfigError(f"--out: {file} is a folder; give the name of a file, such as {file / 'records.h5'}")
     if file.exists() and not (file.is_file() and is_collected(file)):
         raise ConfigError(f"--out: {file} exists and was not written by collect; choose another name, or remove it")
+    for run in folder.runs():  # a job may have died between a run's end and this step
+        apply_requested_rule(folder.run_dir(run))
     outstanding = Plan(folder).outstanding()
     undrawn, without_winner = outstanding.undrawn, outstanding.without_winner
     parts = write_collected_file(file, folder, query_run_states(folder), strip_paths=strip_paths)

@@ -48,6 +48,10 @@ def test_a_requeued_job_skips_an_obsolete_trial_that_was_set_aside():
     check(181, ["end_runs:55", "change_grid:44", "preempt_job:86", "fix_code_outdated:46"])
 
 
+def test_a_plain_run_follows_a_changed_rule_although_its_job_is_lost_at_its_end():
+    check(340, ["start_jobs:17", "toggle_tuning:17", "change_rule:42", "toggle_tuning:33", "lose_job_after_run:7"])
+
+
 def test_a_table_with_another_winner_is_a_fault(monkeypatch):
     read_table = tables.read_table
 
