@@ -1,21 +1,25 @@
 """The record and the status that a run would have written under another selection rule. It needs no torch."""
 
+from __future__ import annotations
+
 import json
 import math
-from collections.abc import Mapping
-from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
 from structlearn.arguments.selected_epoch import select_epochs
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.files.record_file import RecordContents
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.live_scores import finite_or_none, live_scores
 from structlearn.hpc.run_folder import complete_checkpoints, last_saved_epoch
-from structlearn.hpc.script.script_record import dataset_name, has_diverged
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from structlearn.hpc.files.record_file import RecordContents
 
 _COUNTS: Final = ("parameters", "flops")
 Status = dict[str, Any]
@@ -23,6 +27,8 @@ Status = dict[str, Any]
 
 def read_record(path: Path) -> RecordContents:
     """Read all of a record, so that it can be written again. Raises what h5py raises for a damaged file."""
+    from structlearn.hpc.files.record_file import RecordContents  # loads h5py
+
     with open_unlocked(path) as file:
         attributes = {name: value.decode() if isinstance(value, bytes) else value for name, value in file.attrs.items()}
         groups: dict[str, dict[str, Any]] = {name: {} for name in file}
@@ -53,7 +59,7 @@ def select_for_training(
     tables = {name: {key: _to_list(array) for key, array in columns.items()} for name, columns in groups.items()}
     epochs = select_epochs(answer, config, tables, json.loads(attributes.get("metrics", "{}")))
     if not epochs:
-        return RecordContents(attributes, groups), status
+        return record._replace(attributes=attributes, groups=groups), status
     table = tables["epochs"]
     rows = [{name: column[table["epoch"].index(epoch)] for name, column in table.items()} for epoch in epochs]
     attributes["answer_epoch"] = epochs[-1]
@@ -74,10 +80,10 @@ def select_for_training(
         status.pop("failed", None)
         if attributes["failed"]:
             status["failed"] = attributes["failed"]
-    return RecordContents(attributes, groups), status
+    return record._replace(attributes=attributes, groups=groups), status
 
 
-def _to_list(array: "np.ndarray[Any, Any]") -> list[Any]:
+def _to_list(array: np.ndarray[Any, Any]) -> list[Any]:
     return [value.decode() if isinstance(value, bytes) else value for value in array.tolist()]
 
 
@@ -139,6 +145,8 @@ def select_for_script(
     record: RecordContents, status: Status, monitor: str, mode: str, answer: str
 ) -> tuple[RecordContents, Status]:
     """Return the record and the status of a script run under another monitor, as `ScriptRecord` writes them."""
+    from structlearn.hpc.script.script_record import dataset_name, has_diverged  # loads h5py
+
     logged = json.loads(record.attributes["logged"])
     series = {}
     for table in ("steps", "epochs"):
@@ -160,4 +168,4 @@ def select_for_script(
     }
     if series:
         status = status | live_scores(series, monitor)
-    return RecordContents(attributes, record.groups), status
+    return record._replace(attributes=attributes), status

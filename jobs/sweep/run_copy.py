@@ -4,14 +4,15 @@ The folder is built aside and then renamed, so it is whole or absent. Until the 
 replaced, and no table shows it. The checkpoints are hard links, and have the model that the twin has selected.
 """
 
+from __future__ import annotations
+
 import json
 import math
 import os
 import shutil
 import time
 from dataclasses import asdict
-from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
@@ -21,8 +22,6 @@ from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.config.identity import added_key_defaults, compute_run_id
 from structlearn.hpc.config.input_paths import with_original_paths
 from structlearn.hpc.config.loading import config_to_yaml
-from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.files.record_file import RecordContents
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.reporting.live_scores import live_scores
@@ -30,7 +29,13 @@ from structlearn.jobs.sweep.outdated_runs import OUTDATED_DIR
 from structlearn.jobs.sweep.reselection import Status, read_record, read_stored_epoch, select_for_training
 from structlearn.jobs.sweep.selection_rule import SelectionRule
 from structlearn.jobs.sweep.sweep_folder import SweepFolder, mark_replaced
-from structlearn.jobs.sweep.training_runs import SweepRun
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from structlearn.hpc.config.run_config import Config
+    from structlearn.hpc.files.record_file import RecordContents
+    from structlearn.jobs.sweep.training_runs import SweepRun
 
 _SHARED_FILES: Final = (
     run_folder.CODE_FILE,
@@ -106,7 +111,7 @@ class RunCopy:
         status |= _live_scores(self._record.groups["epochs"], monitor)
         if monitor:
             status |= {"monitor": monitor, monitor: None}  # the selection fills in the value
-        record = RecordContents(attributes, self._record.groups)
+        record = self._record._replace(attributes=attributes)
         return select_for_training(record, status, config.answer, self._twin_dir)
 
     def write(self) -> None:
