@@ -149,7 +149,7 @@ class Plan:
     def resume(self, states: Sequence[RunStatus], retried: Sequence[str], room: Room, *, failed: bool) -> list[str]:
         """Continue after the user has retried some runs, and return all that need a job now. Raises ConfigError.
 
-        Unless only the `failed` runs are retried, a cancelled sweep goes on.
+        Unless only the `failed` runs are retried, a cancelled sweep resumes.
         """
         if not failed:
             self.folder.halted_file.unlink(missing_ok=True)

@@ -84,7 +84,7 @@ class RunStatus:
         epoch_steps: the steps made and planned in the epoch that is under way; None unless it is training, and for
             a script or a run whose length is given in steps.
         obsolete: whether the submitted file no longer needs it. Such a run is shown only if it has a job or a result.
-        given_up: whether it is an unfinished trial that the user has cancelled by its id, so that its cell goes on.
+        given_up: whether it is an unfinished trial that the user has cancelled by its id, so its cell continues.
     """
 
     id: str

@@ -6,7 +6,7 @@ the run's job. `submit` writes the request before it reads the status, and a job
 written its status, so one of the two sees both.
 
 The request stays. `status.json` is written last, and names the rule that was applied under `rule`. So after a kill, or
-after a run has written its files anew, the next call applies the rule again.
+after a run has rewritten its files, the next call applies the rule again.
 
 The `monitor` of a configured run is part of its identity, so ``monitor_change.py`` copies the run instead.
 """

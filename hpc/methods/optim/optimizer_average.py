@@ -54,7 +54,7 @@ class EvalWeights(WeightAverage):
             norm.refit()
 
     def after_restart(self) -> None:
-        """Begin anew, as the optimizer has."""
+        """Reset the average, as the optimizer was reset."""
         self.steps = 0
 
     def state_dict(self) -> dict[str, Any]:

@@ -119,7 +119,7 @@ class Trial:
     """The stand-ins with sparse gradients."""
     forward: Callable[[nn.Module], Tensor] | None
     gradients: list[Tensor] = field(default_factory=list)
-    """Those of the last step."""
+    """The gradients of the last step."""
 
     @property
     def part(self) -> CustomPart:

@@ -139,9 +139,9 @@ def plan_study(
 def _sort_earlier_cells(
     earlier: Study, submitted: Submitted, listed: Mapping[str, PlannedRun]
 ) -> tuple[list[Cell], list[Cell]]:
-    """Return the earlier cells that go on as they are, and those of deleted variants. The file replaces the others.
+    """Return the earlier cells that stay as they are, and those of deleted variants. The file replaces the others.
 
-    A cell goes on if ``--only`` leaves it out, or if it belongs to another study that shares the folder: to another
+    A cell stays if ``--only`` leaves it out, or if it belongs to another study that shares the folder: to another
     file, with other variants.
     """
     variants, present = submitted.variants, {run.id for run in submitted.runs}
