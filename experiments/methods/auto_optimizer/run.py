@@ -7,22 +7,26 @@ import gc
 import json
 import sys
 import tempfile
+import time
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
 import torch
 from curves import COLUMNS, CURVE_FILE, merit
 from sides import SIDES, UNTUNED, muon_decay, muon_keys, recipe_keys
-from tasks import CHANGED_BY_RULE_3, SEEDS, TASKS, Setting, Workload
+from tasks import CHANGED_BY_RULE_3, SEEDS, TASKS, TRIALS, Setting, Workload
 
-from experiments._shared.tuning import StoredRuns, climb
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.run import train_run
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.startup.process_setup import keep_freed_memory
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 class Run(NamedTuple):
@@ -65,6 +69,16 @@ def train(
         return dict(json.loads(Path(run_dir, CURVE_FILE).read_text()))
 
 
+def stored_row(file: Path, run: NamedTuple, train_curve: Callable[[], dict[str, str]]) -> dict[str, str]:
+    """Return the row of a run, after training it if the file has none."""
+    rows = ResumableCsv(file, [*run._fields, *COLUMNS, "seconds"], key=run._fields)
+    if not rows.has(*run):
+        print(*run, flush=True)
+        start = time.process_time()
+        rows.append(run._asdict() | train_curve() | {"seconds": f"{time.process_time() - start:.1f}"})
+    return next(row for row in rows if all(row[name] == str(value) for name, value in run._asdict().items()))
+
+
 class Experiment:
     """The runs of all sides, each trained when it is first needed.
 
@@ -86,35 +100,22 @@ class Experiment:
         elif side == "recipe":
             setting = self.tune_recipe(name)
         elif side == "muon":
-            decay = muon_decay(TASKS[name], self.tune_recipe(name))
-            setting = self._climb(side, name, Setting(TASKS[name].muon_lr, decay), "lr")
+            rates = TRIALS[side][name]
+            decay = muon_decay(TASKS[name], self.tune_recipe(name), rates[0])
+            setting = self._best(side, name, [Setting(lr, decay) for lr in rates])
         if setting is not None:
             for seed in seeds:
                 self._row(side, Run(name, seed, *setting))
 
     def tune_recipe(self, name: str) -> Setting:
-        """Climb the rate and the decay in turn, until neither changes."""
-        setting = TASKS[name].start
-        while True:
-            with_best_lr = self._climb("recipe", name, setting, "lr")
-            setting = self._climb("recipe", name, with_best_lr, "weight_decay")
-            if setting == with_best_lr or TASKS[name].is_costly:
-                return setting
+        """Return the best of the recipe's trials."""
+        return self._best("recipe", name, [Setting(*each) for each in TRIALS["recipe"][name]])
 
-    def _climb(self, side: str, name: str, start: Setting, field: str) -> Setting:
-        task = TASKS[name]
-        first_lr = task.muon_lr if side == "muon" else task.start.lr
-        rates = [float(f"{first_lr * task.lr_factor**power:.4g}") for power in range(-6, 7)]
-
-        def score(value: float) -> float:
-            return merit(task, self._row(side, Run(name, SEEDS[0], *start._replace(**{field: value}))))
-
-        best = climb(rates if field == "lr" else task.decays, getattr(start, field), score)
-        return start._replace(**{field: best})
+    def _best(self, side: str, name: str, trials: list[Setting]) -> Setting:
+        return max(trials, key=lambda each: merit(TASKS[name], self._row(side, Run(name, SEEDS[0], *each))))
 
     def _row(self, side: str, run: Run) -> dict[str, str]:
-        stored = StoredRuns(self._results / f"{side}.csv", Run._fields, COLUMNS, lambda run: self._train(side, run))
-        return stored.row(run)
+        return stored_row(self._results / f"{side}.csv", run, lambda: self._train(side, run))
 
     def _train(self, side: str, run: Run) -> dict[str, str]:
         task = TASKS[run.task]

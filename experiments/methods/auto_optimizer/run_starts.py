@@ -9,14 +9,12 @@ from typing import Any, Final, NamedTuple
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
-from curves import COLUMNS, final_merit
-from run import set_up, train
+from curves import final_merit
+from run import set_up, stored_row, train
 from sides import UNTUNED
 from start_tasks import DEVELOPMENT, HEAD_SIZES
-from tasks import ADAMW, LINEAR_DECAY, SEEDS, Workload
+from tasks import ADAMW, LINEAR_DECAY, SEEDS, TRIALS, Workload
 from unseen_tasks import UNSEEN
-
-from experiments._shared.tuning import StoredRuns, climb
 
 TASKS: Final = DEVELOPMENT | UNSEEN
 WORKLOADS: Final[dict[str, Workload]] = {**TASKS, **HEAD_SIZES}
@@ -26,7 +24,6 @@ TASKS_OF_SIDE: Final = {
     "auto": list(WORKLOADS),
     "not_pretrained": ["continued"],
 }
-RATES: Final = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 0.1, 0.3, 1.0, 3.0)
 
 
 class Run(NamedTuple):
@@ -67,32 +64,15 @@ class Experiment:
             self._row(side, run._replace(seed=seed))
 
     def _tune(self, name: str) -> Run:
-        """Climb the rates and the weight decay in turn, until none changes."""
-        task = TASKS[name]
-        run = Run(name, SEEDS[0], task.lr, task.head_lr or "", task.decays[0])
-        while True:
-            best = self._climb(run, "lr", RATES)
-            if task.head_lr:
-                best = self._climb(best, "head_lr", RATES)
-            best = self._climb(best, "weight_decay", task.decays)
-            if best == run:
-                return best
-            run = best
-
-    def _climb(self, start: Run, field: str, grid: tuple[float, ...]) -> Run:
-        def changed(value: Any) -> Run:
-            return start._replace(**{field: value})
-
-        def score(value: float) -> float:
-            return final_merit(TASKS[start.task], self._row("adamw", changed(value)))
-
-        return changed(climb(grid, getattr(start, field), score))
+        """Return the best of AdamW's trials."""
+        trials = [Run(name, SEEDS[0], lr, head_lr or "", decay) for lr, head_lr, decay in TRIALS["adamw"][name]]
+        return max(trials, key=lambda run: final_merit(TASKS[name], self._row("adamw", run)))
 
     def _row(self, side: str, run: Run) -> dict[str, str]:
-        def train_side(run: Run) -> dict[str, str]:
+        def train_side() -> dict[str, str]:
             return train(WORKLOADS[run.task], side_keys(side, run), run.seed, self._folder)
 
-        return StoredRuns(self._results / f"{side}.csv", Run._fields, COLUMNS, train_side).row(run)
+        return stored_row(self._results / f"{side}.csv", run, train_side)
 
 
 def main() -> None:

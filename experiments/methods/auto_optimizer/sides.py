@@ -42,9 +42,9 @@ def muon_keys(task: Task, setting: Setting) -> dict[str, Any]:
     return keys | {"optimizer": optimizer, "schedule": LINEAR_DECAY}
 
 
-def muon_decay(task: Task, tuned: Setting) -> float:
+def muon_decay(task: Task, tuned: Setting, first_lr: float) -> float:
     """Return the recipe's tuned decay. SGD's is converted, to shrink the weights as fast at Muon's first rate."""
     if task.optimizer["name"] != "sgd":
         return tuned.weight_decay
     shrinkage = tuned.lr * tuned.weight_decay / (1 - task.optimizer["momentum"])
-    return float(f"{shrinkage / task.muon_lr:.3g}")
+    return float(f"{shrinkage / first_lr:.3g}")

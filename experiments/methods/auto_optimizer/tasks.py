@@ -1,11 +1,15 @@
-"""The tasks: what all sides share, each task's recipe, and where its tuning starts."""
+"""The tasks: what all sides share, each task's recipe, and the settings that are tried."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
+from structlearn.hpc.config.yaml_io import load_yaml
+
 SEEDS: Final = (0, 1, 2)
+TRIALS: Final = load_yaml(Path(__file__).with_name("trials.yaml"))
 DATA_FOLDER: Final = {"folder": None}
 """In a section, asks for the folder with the data sets."""
 ADAMW: Final = {"name": "adam", "decoupled": True, "decay": "weights", "clip_norm": 1.0}
@@ -39,7 +43,7 @@ class Workload:
 
 @dataclass(frozen=True, kw_only=True)
 class Task(Workload):
-    """A workload with its recipe, and where its tuning starts."""
+    """A workload with its recipe."""
 
     optimizer: dict[str, Any] = field(default_factory=ADAMW.copy)
     schedule: dict[str, Any] = field(default_factory=LINEAR_DECAY.copy)
@@ -48,14 +52,6 @@ class Task(Workload):
     """For a pretrained model, the rate of its new head relative to that of the rest."""
     published: Setting | None = None
     published_score: str = ""
-
-    start: Setting
-    lr_factor: float = 2.0
-    """The ratio of neighboring rates on the grid."""
-    decays: tuple[float, ...] = (0.0, 0.01, 0.1, 0.3, 1.0, 3.0)
-    is_costly: bool = False
-    """Whether rate and decay are climbed only once each."""
-    muon_lr: float
     matrices: tuple[str, ...] = ("hidden",)
     """Patterns for the modules whose weights Muon takes."""
     matrix_ndim: int = 2
@@ -73,9 +69,6 @@ DEVELOPMENT: Final = {
         schedule=CONSTANT,
         published=Setting(0.01, 5e-4),
         published_score="81.5",
-        start=Setting(0.01, 5e-4),
-        decays=(0.0, 1e-4, 2.5e-4, 5e-4, 1e-3, 2e-3, 4e-3),
-        muon_lr=0.04,
     ),
     "sine": Task(
         title="Sine network",
@@ -83,9 +76,6 @@ DEVELOPMENT: Final = {
         model={"name": "networks:Siren"},
         data={"name": "splits:photograph", "batch_size": 48 * 48, "validation": 0, "standardize_targets": False},
         steps=1000,
-        start=Setting(4e-3, 0.0),
-        decays=(0.0, 0.1, 0.3, 1.0, 3.0),
-        muon_lr=4e-3,
     ),
     "etth1": Task(
         title="ETTh1 DLinear",
@@ -99,9 +89,6 @@ DEVELOPMENT: Final = {
         schedule={"name": "step", "factor": 0.5, "milestones": [256 * epoch for epoch in range(2, 8)]},
         published=Setting(5e-3, 0.0),
         published_score="0.375",
-        start=Setting(5e-3, 0.0),
-        decays=(0.0, 0.1, 0.3, 1.0, 3.0),
-        muon_lr=2.5e-3,
         matrices=("trend", "remainder"),
     ),
     "gaussian": Task(
@@ -111,9 +98,6 @@ DEVELOPMENT: Final = {
         data={"name": "splits:noisy_function", "batch_size": 16, "task": "regression", "standardize_targets": False},
         objective="networks:GaussianLikelihood",
         steps=20_000,
-        start=Setting(5e-3, 0.1),
-        decays=(0.0, 0.01, 0.03, 0.1, 0.3, 1.0),
-        muon_lr=5e-3,
     ),
     "california": Task(
         title="California MLP",
@@ -126,9 +110,6 @@ DEVELOPMENT: Final = {
         schedule=CONSTANT,
         published=Setting(5.64e-4, 0.0288),
         published_score="0.495 ± 0.006",
-        start=Setting(2.256e-3, 0.0288),
-        decays=(0.0, 0.0288, 0.1, 0.3, 1.0),
-        muon_lr=0.01,
     ),
     "cnn": Task(
         title="Residual CNN",
@@ -139,10 +120,6 @@ DEVELOPMENT: Final = {
         evaluations=10,
         evaluation_batch=100,
         optimizer={"name": "sgd", "momentum": 0.9, "nesterov": True, "decay": "weights", "clip_norm": 5.0},
-        start=Setting(0.1, 5e-3),
-        decays=(5e-4, 2e-3, 5e-3, 1e-2, 2e-2),
-        is_costly=True,
-        muon_lr=0.02,
         matrix_ndim=4,
     ),
     "minilm": Task(
@@ -154,10 +131,6 @@ DEVELOPMENT: Final = {
         evaluations=4,
         evaluation_batch=20,
         head_factor=30,
-        start=Setting(2e-4, 0.01),
-        decays=(0.01, 1.0),
-        is_costly=True,
-        muon_lr=4e-4,
         matrices=("bert.encoder",),
     ),
     "gpt": Task(
@@ -172,10 +145,6 @@ DEVELOPMENT: Final = {
         schedule={"name": "cosine", "warmup_fraction": 0.05, "floor": 0.1},
         published=Setting(1e-3, 0.1),
         published_score="1.88",
-        start=Setting(6e-3, 0.1),
-        decays=(0.1, 0.3),
-        is_costly=True,
-        muon_lr=6e-3,
     ),
     "vae": Task(
         title="VAE, batch 1,024",
@@ -185,8 +154,6 @@ DEVELOPMENT: Final = {
         objective="networks:MeanOutput",
         steps=600,
         optimizer=ADAMW | {"betas": [0.9, 0.99]},
-        start=Setting(0.01, 0.01),
-        muon_lr=0.02,
         matrices=("encoder", "decoder.stem", "decoder.hidden"),
     ),
     "resnet18": Task(
@@ -198,10 +165,6 @@ DEVELOPMENT: Final = {
         evaluations=3,
         evaluation_batch=250,
         head_factor=3,
-        start=Setting(2e-3, 0.01),
-        decays=(0.01, 1.0),
-        is_costly=True,
-        muon_lr=4e-3,
         matrices=("*",),
         matrix_ndim=4,
     ),
@@ -219,10 +182,6 @@ DEVELOPMENT: Final = {
         callbacks=("sides:LimitHeadNorms",),
         published=Setting(1.0, 0.0),
         published_score="88.2",
-        start=Setting(1.0, 0.0),
-        decays=(0.0, 1e-4, 1e-3),
-        is_costly=True,
-        muon_lr=4e-3,
         matrix_ndim=3,
     ),
 }
@@ -238,11 +197,6 @@ UNSEEN: Final = {
         schedule=CONSTANT,
         published=Setting(1.06e-4, 0.0795),
         published_score="85.40 ± 0.18",
-        start=Setting(1.06e-4, 0.0795),
-        lr_factor=3.0,
-        decays=(0.0795, 1.0),
-        is_costly=True,
-        muon_lr=5e-4,
     ),
     "lstm": Task(
         title="Character LSTM",
@@ -252,9 +206,6 @@ UNSEEN: Final = {
         steps=800,
         evaluations=10,
         evaluation_batch=128,
-        start=Setting(0.02, 0.1),
-        is_costly=True,
-        muon_lr=0.02,
     ),
     "lenet": Task(
         title="LeNet",
@@ -264,9 +215,6 @@ UNSEEN: Final = {
         steps=1500,
         evaluations=10,
         evaluation_batch=250,
-        start=Setting(8e-3, 0.1),
-        is_costly=True,
-        muon_lr=8e-3,
     ),
     "imagenette": Task(
         title="ResNet-18, Imagenette",
@@ -277,10 +225,6 @@ UNSEEN: Final = {
         evaluations=2,
         evaluation_batch=100,
         head_factor=10,
-        start=Setting(1e-3, 0.01),
-        decays=(0.01, 1.0),
-        is_costly=True,
-        muon_lr=2e-3,
         matrices=("*",),
         matrix_ndim=4,
     ),

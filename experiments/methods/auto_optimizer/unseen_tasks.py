@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from start_tasks import TEST_ONLY, StartTask
+from start_tasks import TEST_ONLY
+from tasks import Workload
 
 UNSEEN: Final = {
-    "lora": StartTask(
+    "lora": Workload(
         title="LoRA",
         metric="accuracy",
         model={"name": "unseen_networks:minilm_with_lora"},
@@ -15,10 +16,8 @@ UNSEEN: Final = {
         steps=150,
         evaluations=2,
         evaluation_batch=20,
-        lr=3e-3,
-        head_lr=1e-2,
     ),
-    "long_tuning": StartTask(
+    "long_tuning": Workload(
         title="Long fine-tuning",
         metric="accuracy",
         model={"name": "unseen_networks:resnet_with_classifier"},
@@ -26,10 +25,8 @@ UNSEEN: Final = {
         steps=1000,
         evaluations=2,
         evaluation_batch=50,
-        lr=3e-3,
-        head_lr=1e-2,
     ),
-    "wide": StartTask(
+    "wide": Workload(
         title="GPT of width 768",
         metric="loss",
         model={"name": "networks:Gpt", "width": 768, "layers": 1},
@@ -37,10 +34,8 @@ UNSEEN: Final = {
         steps=240,
         evaluations=3,
         evaluation_batch=32,
-        lr=1e-3,
-        decays=(0.01, 0.1),
     ),
-    "words": StartTask(
+    "words": Workload(
         title="Word model",
         metric="loss",
         model={"name": "unseen_networks:WordLstm"},
@@ -48,8 +43,6 @@ UNSEEN: Final = {
         steps=1200,
         evaluations=4,
         evaluation_batch=32,
-        lr=1e-2,
-        decays=(0.01, 0.1),
     ),
 }
 STILL_UNSEEN: Final = ("long_tuning", "words")

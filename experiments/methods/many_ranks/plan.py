@@ -17,10 +17,7 @@ STEPS: Final = 300
 LONG_STEPS: Final = 3000
 SLOWDOWN: Final = 4
 """How many times as long the step of a slow rank takes."""
-LOOKAHEAD: Final = 2
 EXCHANGES: Final = {"all_reduce": "sync", "async_mean": "async_mean", "gossip": "gossip", "local_sgd": "persyn"}
-FIRST_RATES: Final = {"cnn": 0.4, "transformer": 2.0, "mlp": 0.02}
-"""Where each task's search for a rate begins."""
 AUTO_TASK: Final = "transformer"
 PACES_S: Final = {"cnn": 0.01, "transformer": 0.015, "mlp": 0.008}
 """The length of a step, over the number of ranks. It leaves two cores idle for much of the time."""
