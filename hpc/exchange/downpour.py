@@ -32,11 +32,15 @@ class DownpourStrategy(ParameterServerExchange):
     :mod:`structlearn.hpc.exchange.study.mixing_matrices` writes them for weights, with the base as an extra row. There
     c is 1, so M workers move the center M times as far as one would, which soon diverges. Usually c is 1 / M.
 
-    Running statistics: the worker sends its own, the server sets ``s_0 <- s_0 + (s - s_0) / M`` and replies with s_0,
-    and the worker adopts it. Momentum stays local, as in Blot 2018.
+    Running statistics: the worker sends its own, the server sets ``s_0 <- s_0 + (s - s_0) / M`` and replies with s_0.
+    The worker adopts it, and adds what it has measured since the request. Otherwise, with ``tau`` 1, each reply would
+    erase the measurement that the next request should carry. The sum is clamped between s_0 and the worker's own value,
+    so a variance stays positive. Momentum stays local, as in Blot 2018.
     """
 
     _config: DownpourConfig
+    _sent_statistics: torch.Tensor
+    """Those of the request in flight, flat. No request outlasts a pause, so they are no part of the state."""
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training with no accumulated update, or resume after a pause. Collective."""
@@ -75,7 +79,16 @@ class DownpourStrategy(ParameterServerExchange):
         torch._foreach_sub_(self._weights, base)  # updates since the request; if none, w_m becomes exactly w_0
         torch._foreach_add_(self._weights, weights)
         copy_all(base, weights)
-        copy_all(self._statistics, statistics)
+        if statistics:
+            own = torch.cat(self._statistics)
+            center = torch.cat(statistics).to(own)
+            measured = (own - self._sent_statistics).nan_to_num(0.0, 0.0, 0.0)
+            merged = (center + measured).clamp(center.fmin(own), center.fmax(own))
+            copy_all(self._statistics, split_like(merged, self._statistics))
+
+    def _note_request(self) -> None:
+        if self._statistics:
+            self._sent_statistics = torch.cat(self._statistics)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, including the base weights: a worker may pause with unsent updates."""

@@ -103,6 +103,9 @@ class ParameterServerExchange(AsynchronousExchange):
     def _apply_reply(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
         """On a worker: apply a reply, given as views that match the worker's own."""
 
+    def _note_request(self) -> None:
+        """On a worker: remember what :meth:`_apply_reply` needs to know of the request that has just been sent."""
+
     def _split_statistics(self, flat: Floats) -> tuple[Floats, Floats]:
         """Return (weights, statistics) of a flat vector."""
         return flat[: self._weight_numel], flat[self._weight_numel :]
@@ -142,6 +145,7 @@ class ParameterServerExchange(AsynchronousExchange):
             MessageHeader(0, step, 0, time.time_ns(), self.comm.rank, self.structure_version), self._base_weights
         )
         transport.send_request()
+        self._note_request()
         self.counters.begin_round()
         self.counters.sent += 1
         self._log_event("request", step)

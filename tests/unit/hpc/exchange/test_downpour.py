@@ -146,6 +146,16 @@ def test_statistics_are_means_of_statistics_whatever_the_number_of_workers():
         assert (found <= everything.max(0) + 1e-12).all()
 
 
+def test_a_reply_does_not_erase_the_statistics_measured_since_its_request():
+    def measure(model, _rank):
+        for statistic in float_buffers(model):
+            statistic.lerp_(torch.full_like(statistic, 100.0), 0.1)
+
+    _, worker = masters.many(2, build(tau=1, master="own"), workers=1, measure=measure)
+    expected = 100 - (100 - masters.statistics(masters.net(1))) * 0.9**worker.steps
+    np.testing.assert_allclose(masters.statistics(worker.model), expected, rtol=1e-10)
+
+
 def test_the_consensus_model_is_the_center_and_the_state_holds_all_of_it():
     for strategy, resumed in masters.train_and_resume(2, build(tau=3)):
         assert torch.equal(resumed._base_weights, strategy._base_weights)
