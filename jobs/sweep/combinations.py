@@ -54,10 +54,13 @@ def iter_combinations(
     for name in sweep.variants:
         search = (searches or {}).get(name, VariantSearch())
         (tuned if search.tune else others).append(({VARIANT_KEY: name}, search))
-    points = [point | row for point, row in itertools.product(grid_points(sweep.grid), zip_rows(sweep.zip))]
+    rows = zip_rows(sweep.zip)
+    points = [(number, point | row) for point in grid_points(sweep.grid) for number, row in enumerate(rows)]
     for seeds, variants in (((sweep.tuning or Tuning()).trial_seeds, tuned), (sweep.seed_values, others)):
-        for seed, setting, (variant, search), point in itertools.product(seeds, draws, variants, points):
-            for own_point, candidate in itertools.product(search.points, search.candidates):
+        for seed, setting, (variant, search), (number, point) in itertools.product(seeds, draws, variants, points):
+            # Among a variant's points, the rows of its zip vary fastest.
+            own_points = search.points[number :: len(rows)] if search.joins_zip else search.points
+            for own_point, candidate in itertools.product(own_points, search.candidates):
                 chosen = _sections_first(point | setting) if setting else point
                 chosen = chosen | own_point | candidate | ({} if seed is None else {"seed": seed}) | variant
                 if not is_excluded(chosen, sweep):

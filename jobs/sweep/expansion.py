@@ -34,7 +34,7 @@ from structlearn.jobs.sweep.script_runs import ScriptKind, has_command
 from structlearn.jobs.sweep.sweep_section import Sweep, Tuning, check_size, check_sweep
 from structlearn.jobs.sweep.training_runs import TrainingKind
 from structlearn.jobs.sweep.variant_links import link_variants
-from structlearn.jobs.sweep.variant_search import VariantSearch, split_variants
+from structlearn.jobs.sweep.variant_search import VariantSearch, join_zip, split_variants
 from structlearn.jobs.sweep.variants import (
     normalize_overrides,
     normalize_variants,
@@ -162,6 +162,9 @@ def parse_sweep(
     if sweep.tuning and sweep.tuning.proxy:
         proxy = normalize_overrides(sweep.tuning.proxy, "sweep.tuning.proxy", common, kind)
         sweep = replace(sweep, tuning=replace(sweep.tuning, proxy=proxy))
+    if sweep.zip and searches:
+        _, shared_zip = kind.spell_keys([sweep.grid, sweep.zip], [], common)
+        searches = {name: join_zip(search, shared_zip) for name, search in searches.items()}
     check_size(sweep, searches, common)
     sweep, draws = _normalize_and_draw(sweep, searches, common, kind, draws)
     check_sweep(sweep, searches, common)
@@ -240,7 +243,9 @@ def _normalize_and_draw(
     for name, search in searches.items():
         own_columns = search.columns()
         check_distinct_keys(own_columns, {**values, **variants[name]})
-        problems += variant_problems(name, own_columns, with_seeds)
+        joined = search.zip.keys() & together.keys()
+        others = {key: column for key, column in with_seeds.items() if key not in joined}
+        problems += variant_problems(name, own_columns, others)
         for key, column in own_columns.items():
             columns[key] = [*columns.get(key, ()), *column]
     if problems:

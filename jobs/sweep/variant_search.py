@@ -62,6 +62,7 @@ class VariantSearch:
             then, or None.
         starts_from: the variant whose trained models it starts from; empty if there is none.
         refinements: the fixed and derived keys that also apply inside a section which varies as a whole.
+        joins_zip: whether its `zip` goes row by row with the sweep's, instead of multiplying it.
     """
 
     where: str = ""
@@ -77,6 +78,7 @@ class VariantSearch:
     inherited: dict[str, Any] = field(default_factory=dict)
     starts_from: str = ""
     refinements: frozenset[str] = frozenset()
+    joins_zip: bool = False
 
     @property
     def has_cells(self) -> bool:
@@ -134,8 +136,8 @@ class VariantSearch:
         return {key: [setting[key] for setting in settings if key in setting] for key in self.varied_keys}
 
     def count_points(self) -> int:
-        """Return the length of `points`."""
-        rows = max(map(len, self.zip.values()), default=1)
+        """Return the number of `points` that go with each point of the sweep."""
+        rows = 1 if self.joins_zip else max(map(len, self.zip.values()), default=1)
         return prod(map(len, self.grid.values())) * rows * (self.runs if self.random else 1)
 
     def count_trials(self) -> int:
@@ -186,6 +188,18 @@ def split_variants(
             searches[name] = replace(search, grid=grid, zip=together, random=random, tune=tune)
             _check_search(searches[name])
     return fixed, searches
+
+
+def join_zip(search: VariantSearch, shared: Mapping[str, list[Any]]) -> VariantSearch:
+    """Return a search whose `zip` is joined to `shared`, the sweep's, if they have a common key. Raises ConfigError."""
+    common = [key for key in search.zip if key in shared]
+    for key in common:
+        if len(search.zip[key]) != len(shared[key]):
+            raise ConfigError(
+                f"{search.where}.zip: it goes row by row with sweep.zip, which also varies {key}; give each list "
+                f"{len(shared[key])} values, not {len(search.zip[key])}"
+            )
+    return replace(search, joins_zip=True) if common else search
 
 
 def _take_search(

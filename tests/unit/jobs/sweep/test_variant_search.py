@@ -65,7 +65,21 @@ def test_a_script_keeps_its_keys_that_are_named_like_a_search(expand):
     assert [run.launch.words for run in runs] == [["echo", "--tune", "3", "4"]]
 
 
+def test_a_zip_with_a_key_of_the_sweeps_goes_row_by_row_with_it(expand):
+    runs, _ = expand(
+        "zip: {epochs: [1, 2], optimizer.lr: [0.1, 0.2]}, variants: {A: {data.batch_size: 9},"
+        "B: {zip: {epochs: [3, 4], data.batch_size: [5, 6]}}, C: {extends: B, grid: {accumulate: [2, 3]}}}"
+    )
+    rows = {"A": [], "B": [], "C": []}
+    for run in runs:
+        rows[run.variant.name].append((run.config.epochs, run.config.optimizer.lr, run.config.data.batch_size))
+    assert rows["A"] == [(1, 0.1, 9), (2, 0.2, 9)]
+    assert rows["B"] == [(3, 0.1, 5), (4, 0.2, 6)]
+    assert rows["C"] == sorted(2 * rows["B"])
+
+
 REFUSED = {
+    "zip: {epochs: [1, 2]}, variants: {A: {zip: {epochs: [3]}}}": "2 values, not 1",
     f"{TUNED}, halving: {{}}": "sweep.halving: it does not combine",
     f"{TUNED}, sampler: tpe, runs: 2, random: {{epochs: {{integer: [1, 9]}}}}": "tpe does not combine",
     f"{TUNED}, grid: {{optimizer.lr: [1]}}": "also varies optimizer.lr",
