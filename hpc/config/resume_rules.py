@@ -9,7 +9,7 @@ from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 from structlearn.hpc.config.input_paths import with_original_paths
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
-from structlearn.methods.unit_pruning import prunes_by_epochs
+from structlearn.hpc.config.sections.pruning import has_phases
 
 CHANGEABLE_KEYS: Final = (
     "epochs",
@@ -86,7 +86,7 @@ def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Confi
         now: the changed configuration.
         steps_done: number of steps taken.
     """
-    if before.monitor != now.monitor and prunes_by_epochs(now.pruning):
+    if before.monitor != now.monitor and has_phases(now.pruning):
         return (
             f"monitor: it cannot change in {now.run_dir}, because the phases of pruning.name: {now.pruning.name} "
             f"depend on its past values; give the earlier one, or another run_dir"

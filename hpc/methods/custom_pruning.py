@@ -22,7 +22,11 @@ def load_pruning_method(config: Config) -> Method:
     if isinstance(section, CustomPruning):
         custom = _build_pruner(section)
         return CustomPrunerMethod(
-            name=section.name, custom=custom, units=section.units, total_epochs=config.total_epochs
+            name=section.name,
+            custom=custom,
+            units=section.units,
+            total_epochs=config.total_epochs,
+            stopping_rule=section.stopping_rule,
         )
     if isinstance(section, budget) and isinstance(section.criterion, str):
         function = load_user_object("pruning.criterion", section.criterion)

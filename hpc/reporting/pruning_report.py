@@ -139,7 +139,10 @@ class _CustomReport(_UnitReport):
         """Warn if the model is as large as it began."""
         if self._units < self._all_units or ended_by == "diverged":
             return []
-        return [f"pruning: {self._name} removed nothing, so the scores are those of the whole model; check its plan"]
+        advice = "check its plan"
+        if self._cuts.phase == "fine_tuning":  # without a cut, only a stopping rule begins it
+            advice += ", or raise pruning.stopping_rule.patience_from_epoch"
+        return [f"pruning: {self._name} removed nothing, so the scores are those of the whole model; {advice}"]
 
 
 class _SizeReport(_UnitReport):

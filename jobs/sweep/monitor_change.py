@@ -20,6 +20,7 @@ from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.lr_schedule import PlateauSchedule
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, Monitor
+from structlearn.hpc.config.sections.pruning import has_phases
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_FILE, has_results, process_state, read_status
 from structlearn.hpc.runtime.console import format_count
@@ -29,7 +30,6 @@ from structlearn.jobs.sweep.run_kind import Run, hash_run
 from structlearn.jobs.sweep.selection_rule import FILE_ERRORS, has_result
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
 from structlearn.jobs.sweep.training_runs import SweepRun
-from structlearn.methods.unit_pruning import prunes_by_epochs
 
 _MONITOR_SECTION: Final = re.compile(r"^monitor:.*\n(?: .*\n)*", re.MULTILINE)
 
@@ -187,7 +187,7 @@ def find_dependence(before: Config, now: Config, *, has_accuracy: bool) -> str:
             return "schedule.name: plateau follows the monitor"
     default = "valid_accuracy" if has_accuracy else "valid_loss"
     if _resolve(before.monitor, default) != _resolve(now.monitor, default):
-        if prunes_by_epochs(now.pruning):
+        if has_phases(now.pruning):
             return f"the phases of pruning.name: {now.pruning.name} follow the monitor"
         if key := next(auto_strength_keys(now), ""):
             return f"the automatic strength of {key} follows the monitor"

@@ -29,6 +29,7 @@ from structlearn.jobs.sweep.halving_rule import Halving, losses_differ
 from structlearn.jobs.sweep.key_spelling import normalize_section_names, resolve_aliases
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, all_dotted_values, hash_run, typed_key
+from structlearn.jobs.sweep.stopping_rules import stopping_rule_warnings
 
 
 @dataclass(frozen=True)
@@ -255,6 +256,7 @@ class TrainingKind:
             for root, copy in self._are_copies
         ]
         warnings += mixed_optimizer_warnings((run.config, run.values) for run in runs)
+        warnings += stopping_rule_warnings([(run.variant.name, run.config) for run in runs if run.variant])
         for run in runs:
             warnings += describe_moves(run.config)
             warnings += single_rank_warnings(run.config, run.resources.ranks)

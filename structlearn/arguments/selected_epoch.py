@@ -69,7 +69,7 @@ def _best_row(rows: list[int], keys: list[_Key], config: Mapping[str, Any], tabl
             is_best = is_better
         elif has_target:  # only models of the level's size count
             is_best = is_better and phases[row] == "fine_tuning"
-        elif "patience" in pruning:  # the pruner chooses, and breaks no ties
+        elif "patience" in pruning or pruning.get("stopping_rule"):  # the pruner chooses, and breaks no ties
             counts = phases[row] == "fine_tuning" or not pruning.get("fine_tuning", True)
             is_best = counts and keys[row][0] > best_merit
             if is_best:

@@ -29,6 +29,7 @@ class CustomPruner:
     Every training rank has an instance, and calls the hooks of steps and epochs under ``torch.no_grad()``. The plan of
     the first one holds for all. With `sync`, a hook that changes weights or gradients must do the same on every rank. A
     run's best model is chosen among the epochs since the last cut, and early stopping waits for the first cut.
+    With ``pruning.stopping_rule``, a run instead has the phases of the built-in methods with a penalty.
 
     Example:
         >>> import structlearn, torch

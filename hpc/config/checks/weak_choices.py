@@ -13,8 +13,9 @@ from structlearn.hpc.config.sections.exchange import Downpour, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, CustomSchedule, goes_by_step
 from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer, Sgd
+from structlearn.hpc.config.sections.pruning import has_phases
 from structlearn.methods.scala import Scaled
-from structlearn.methods.unit_pruning import UnitPruning, prunes_by_epochs
+from structlearn.methods.unit_pruning import UnitPruning
 
 FEW_STEPS: Final = 1000
 """With fewer steps than this, SGD trains scaled layers with `init_std: 1` less far than plain ones
@@ -46,7 +47,7 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
             f"penalties add to the one that pruning.name: {config.pruning.name} has itself, which often costs "
             f"accuracy; leave them out, or lower the strengths"
         )
-    if prunes_by_epochs(config.pruning) and config.swa is not None:
+    if has_phases(config.pruning) and config.swa is not None:
         yield (
             f"pruning.name: {config.pruning.name} may end the run before the mean of swa begins, after "
             f"{config.swa.start * config.epochs:g} epochs; ema averages from the first step on"

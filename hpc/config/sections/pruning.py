@@ -7,10 +7,11 @@ from structlearn.arguments.sizes import Size, UnitKind
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import method_union
 from structlearn.methods.budget import budget
+from structlearn.methods.custom_pruning import StoppingRule
 from structlearn.methods.method import Method
 from structlearn.methods.options import Flag, PathText, section
 from structlearn.methods.sparsity import AtStart, Sparsity, ticket
-from structlearn.methods.unit_pruning import UnitRemoval, units_field
+from structlearn.methods.unit_pruning import UnitRemoval, prunes_by_epochs, units_field
 
 
 @section
@@ -24,7 +25,7 @@ class NoPruning(Method):
 
 @section
 class CustomPruning(CustomSection, UnitRemoval):
-    """A pruner of your own, a subclass of `structlearn.CustomPruner`. All keys but `name` and `units` are passed to it.
+    """A pruner of your own, a subclass of `structlearn.CustomPruner`. It gets all keys that are not listed here.
 
     It decides after each epoch which units stay. To reach a given size with your own scores, give `budget` a
     `criterion` instead.
@@ -32,6 +33,8 @@ class CustomPruning(CustomSection, UnitRemoval):
 
     units: Annotated[tuple[UnitKind, ...], *units_field("channels", "heads", "width")] = ("channels",)
     """What it may remove, as for `budget`."""
+    stopping_rule: StoppingRule | None = None
+    """End pruning and the run as the methods with a penalty do; null: the pruner acts until the run's last epoch."""
 
 
 if TYPE_CHECKING:
@@ -68,6 +71,11 @@ def custom_pruning_sections(pruning: Method) -> dict[str, CustomSection]:
     if isinstance(pruning, budget) and isinstance(pruning.criterion, str):
         return {"pruning.criterion": CustomSection(name=pruning.criterion, options=pruning.criterion_options or {})}
     return {"pruning": pruning} if isinstance(pruning, CustomPruning) else {}
+
+
+def has_phases(pruning: Method) -> bool:
+    """Return whether plateaus of the validation score end a method's pruning, lower the rate, and end the run."""
+    return prunes_by_epochs(pruning) or (isinstance(pruning, CustomPruning) and pruning.stopping_rule is not None)
 
 
 def budget_sizes(pruning: Method) -> list[Size]:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from structlearn.interfaces.replicas import Replicas
+    from structlearn.pruning.phased_adapter import PhasedAdapter
     from structlearn.pruning.pruner_adapter import PrunerAdapter
     from structlearn.torch_utils.example_inputs import Example
     from structlearn.training.training_inputs import TrainingInputs
@@ -32,7 +33,7 @@ class CustomCuts(Cuts):
         """True: the pruner may ask for activations."""
         return True
 
-    def at_epoch_end(self, epoch: int, replicas: Replicas, inputs: TrainingInputs) -> Decision:
+    def at_epoch_end(self, epoch: int, replicas: Replicas, inputs: TrainingInputs) -> Decision | None:
         """Return the cut of the first training rank. All of them plan, since that may change the pruner's state."""
         pruner, run_model = self.pruner, partial(self._run_model, inputs)
         proposal = None
@@ -70,3 +71,24 @@ class CustomCuts(Cuts):
         """Load the pruner's state, if it is given."""
         if "pruner" in state:
             self.pruner.load_state_dict(state["pruner"])
+
+
+class PhasedCustomCuts(CustomCuts):
+    """Asks the pruner until its stopping rule begins fine-tuning."""
+
+    pruner: PhasedAdapter
+
+    def at_epoch_end(self, epoch: int, replicas: Replicas, inputs: TrainingInputs) -> Decision | None:
+        """Return the pruner's cut; None in fine-tuning."""
+        self.phase = self.pruner.phase
+        return super().at_epoch_end(epoch, replicas, inputs) if self.phase == "pruning" else None
+
+    def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
+        """Keep the best model of fine-tuning."""
+        if epoch >= self.pruner.patience_from_epoch:
+            self.pruner.after_epoch(score)
+        return self.pruner.best
+
+    def reopen(self) -> None:
+        """Continue with fine-tuning."""
+        self.pruner.phases.reopen()

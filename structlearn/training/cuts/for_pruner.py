@@ -6,11 +6,12 @@ from torch.optim import Optimizer
 
 from structlearn.budget import StepPruner
 from structlearn.methods.unit_pruning import UnitPruning, UnitRemoval
+from structlearn.pruning.phased_adapter import PhasedAdapter
 from structlearn.pruning.pruner import BasePruner, Pruner
 from structlearn.pruning.pruner_adapter import PrunerAdapter
 from structlearn.torch_utils.example_inputs import Example
 from structlearn.training.cuts.base import Cuts
-from structlearn.training.cuts.by_custom_plan import CustomCuts
+from structlearn.training.cuts.by_custom_plan import CustomCuts, PhasedCustomCuts
 from structlearn.training.cuts.by_epoch import EpochCuts
 from structlearn.training.cuts.by_step import StepCuts
 
@@ -27,6 +28,8 @@ def cuts_for_pruner(
         return StepCuts(pruner, method.size_target)
     if isinstance(pruner, Pruner) and isinstance(method, UnitPruning):
         return EpochCuts(pruner, method, samples, optimizer, steps)
+    if isinstance(pruner, PhasedAdapter):
+        return PhasedCustomCuts(pruner, samples)
     if isinstance(pruner, PrunerAdapter):
         return CustomCuts(pruner, samples)
     return Cuts()

@@ -96,6 +96,22 @@ def test_custom_pruning_resumes_between_cuts_and_selects_a_pruned_model(run, tmp
     assert whole.epochs["flops"][-1] == 2 * 12 * (64 + 10)
 
 
+def test_a_stopping_rule_gives_a_custom_pruner_the_phases_of_the_built_in_ones(run, tmp_path):
+    def start(name, pruning):
+        return run(tmp_path / name, pruning=pruning, epochs=40, answer="best", schedule={"name": "constant"})
+
+    rule = {"patience": 1, "patience_from_epoch": 3}
+    idle = {"name": "own_pruning:Gradual", "count": 0, "stopping_rule": rule}
+    built_in = start("built-in", {"name": "norm", "strength": 0, "threshold": 0, "proximal": False, **rule}).train()
+    start("custom", idle).train(stop_after=built_in.epochs["step"][-1] - 3)
+    custom = start("custom", idle).train()
+    assert custom.engine.state.progress.ended_by == "pruned"
+    assert custom.epochs["lr"] == built_in.epochs["lr"]
+    assert custom.epochs["lr"][-1] == pytest.approx(0.05 / 100)
+    assert len(set(custom.epochs["importance"][-4:])) == 1  # its hooks rest in fine-tuning
+    torch.testing.assert_close(custom.answer.state_dict(), built_in.answer.state_dict(), rtol=0, atol=0)
+
+
 def test_a_series_never_replaces_a_column_and_bad_values_are_named_once(run, tmp_path):
     done = run(tmp_path, optimizer={"name": "own_pruning:Reporting", "lr": 0.01}).train()
     assert done.epochs["optimizer_lr"] == [7] * 3

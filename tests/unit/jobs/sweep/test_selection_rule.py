@@ -120,6 +120,10 @@ CASES = {
         "epochs": 20,
     },
     "custom_pruner": {"pruning": {"name": "halving_pruner:Halve"}, "epochs": 12},
+    "custom_pruner_with_phases": {
+        "pruning": {"name": "halving_pruner:Halve", "stopping_rule": {"patience": 2, "patience_from_epoch": 5}},
+        "epochs": 20,
+    },
     "ticket": {"sparsity": {"name": "ticket", "rounds": 1}},
 }
 
