@@ -299,12 +299,24 @@ def read_image_dataset(
     found = source.listing
     known = {normalize_name(name): name for name in metadata.get("labels", ())}
     classes = tuple(known.get(normalize_name(name), name) for name in found.classes)
-    notes = (f"{config.root}: {describe_listing(found)}", *found.notes, *scaled)
+    notes = (f"{config.root}: {describe_listing(found)}", *found.notes, *scaled, *_enlargement_notes(found, config))
     if prior.evaluated:
         classes, class_notes = _match_scored_classes(config.root, classes, prior.evaluated["labels"])
         notes += class_notes
     details = {"centre": config.centre, **({"pixel_ranges": ranges} if ranges else {})}
     return RawDataset(items["train"], items.get("valid"), items.get("test"), classes, notes=notes, details=details)
+
+
+def _enlargement_notes(listing: ImageListing, config: ImageFolders) -> list[str]:
+    """Warn if the center crop needs more pixels than packing has left."""
+    needed = round(config.size / config.centre)
+    if listing.packed_size is None or listing.packed_size >= needed:
+        return []
+    warning = (
+        f"warning: {config.root} was packed with --size {listing.packed_size}, and crops of {config.size} pixels "
+        f"enlarge its images again; to keep their detail, pack the originals with --size {needed} or more"
+    )
+    return [warning]
 
 
 def _match_scored_classes(

@@ -6,6 +6,7 @@ To support another kind of archive, implement ``ImageSource``.
 import hashlib
 import json
 import os
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -81,6 +82,11 @@ class ImageListing:
 
     def __len__(self) -> int:
         return len(self.labels)
+
+    @property
+    def packed_size(self) -> int | None:
+        """The length to which packing has limited each image's shorter side; None if it has not."""
+        return min(map(int, re.findall(r"size=(\d+)", self.changed)), default=None)
 
     def name(self, index: int) -> str:
         """Return an image's path relative to the root, with "/": train/n01440764/n01440764_10026.JPEG."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.config.data_files.locate import IMAGENET_SOURCE
 from structlearn.hpc.config.data_files.text_decoding import detect_wide_encoding
 from structlearn.hpc.images.file_scan import (
     DEFAULT_POLICY,
@@ -35,7 +36,6 @@ TINY_LABELS: Final = "val_annotations.txt"
 _KIT: Final = "ILSVRC2012_devkit_t12"
 _BELOW: Final = ("ILSVRC/Data/CLS-LOC", "Data/CLS-LOC")
 """Where Kaggle's archive has the images."""
-_SOURCE: Final = "https://image-net.org (ILSVRC 2012) or Kaggle's imagenet-object-localization-challenge"
 _WORDNET: Final = re.compile(r"n\d{8}")
 _NUMBER: Final = re.compile(rb"_(\d{8})\.[^/]*$")
 _UNPACK: Final = {
@@ -123,7 +123,9 @@ def _missing_folder_error(what: str, folder: Path, names: Sequence[str], archive
         if (folder / name).is_file():
             further = f" && cd train && {_UNPACK_CLASSES}" if "train" in name else ""
             return ConfigError(f"{folder}: {name} is not unpacked yet; in that folder: {_UNPACK[name]}{further}")
-    return ConfigError(f"{folder}: {what} are not here (looked for {folders}); they are {archive} from {_SOURCE}")
+    return ConfigError(
+        f"{folder}: {what} are not here (looked for {folders}); they are {archive} from {IMAGENET_SOURCE}"
+    )
 
 
 def is_published_validation(folder: Path) -> bool:
@@ -184,7 +186,7 @@ def _validation_labels(root: Path, base: Path, validation: Path) -> Mapping[int,
         raise ConfigError(f"{kit}: is not unpacked yet, and {lacking} is in it; in its folder: {_UNPACK[kit.name]}")
     raise ConfigError(
         f"{validation}: the labels of these images are missing: {lacking} of the development kit ({_KIT}.tar.gz from "
-        f"{_SOURCE.split(' or ')[0]}), or Kaggle's {KAGGLE}. Looked in {', '.join(map(str, folders))}. "
+        f"{IMAGENET_SOURCE.split(' or ')[0]}), or Kaggle's {KAGGLE}. Looked in {', '.join(map(str, folders))}. "
         f"Or sort the images into a folder for each class"
     )
 

@@ -20,7 +20,7 @@ from structlearn.hpc.config.sections.data import (
     TextFiles,
     TokenFiles,
 )
-from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.sections.data_images import ImageFolders, ImageNet
 from structlearn.hpc.runtime.errors import ConfigError
 
 IMAGE_ROOT_HINT: Final = (
@@ -28,6 +28,8 @@ IMAGE_ROOT_HINT: Final = (
     "pack has made"
 )
 BACKGROUNDS_HINT: Final = "a folder of photographs, such as the unpacked images of BSDS500"
+IMAGENET_SOURCE: Final = "https://image-net.org (ILSVRC 2012) or Kaggle's imagenet-object-localization-challenge"
+_PTB_SOURCE: Final = "the folder data of http://www.fit.vutbr.cz/~imikolov/rnnlm/simple-examples.tgz"
 DEBIAN_FOLDERS: Final = {"fashion-mnist": Path("/usr/share/datasets/fashion-mnist")}
 """Folders in which Debian's packages install data sets."""
 
@@ -85,7 +87,8 @@ PUBLISHED_DATASETS: Final[Mapping[str, PublishedDataset]] = {
         about="70,000 handwritten digits, 28 x 28",
         files=_MNIST,
         folders=("MNIST/raw",),
-        advice="download the four files of the MNIST database (train-images-idx3-ubyte.gz and so on); "
+        advice="download the four files of the MNIST database "
+        "(https://ossci-datasets.s3.amazonaws.com/mnist/train-images-idx3-ubyte.gz and so on); "
         "they are read with or without unpacking",
     ),
     "fashion-mnist": PublishedDataset(
@@ -121,7 +124,7 @@ PUBLISHED_DATASETS: Final[Mapping[str, PublishedDataset]] = {
 }
 
 
-def locate_data_files(config: DataConfig) -> dict[str, Path]:  # noqa: PLR0911 - one for each kind of data
+def locate_data_files(config: DataConfig) -> dict[str, Path]:
     """Return the files of a data set: the purpose of each, and its path. No file is read.
 
     - ``digits``, and a function of the user's own: none.
@@ -145,18 +148,27 @@ def locate_data_files(config: DataConfig) -> dict[str, Path]:  # noqa: PLR0911 -
             if is_pattern(root):
                 expand_pattern(root)
             elif not root.exists():
-                raise ConfigError(f"data.root: {root.absolute()} does not exist; give {IMAGE_ROOT_HINT}")
+                hint = IMAGE_ROOT_HINT
+                if isinstance(config, ImageNet):
+                    hint = f"the folder of ImageNet, or its packed file; get it from {IMAGENET_SOURCE}"
+                raise ConfigError(f"data.root: {root.absolute()} does not exist; give {hint}")
             return {}
         case TextFiles():
-            root = Path(config.root).expanduser()
-            if root.is_file():
-                return {"all": root}
-            _require_folder(root, "a text file, or of three .txt files with train, valid and test in their names")
-            return _locate_splits(root, (".txt",), needed=("train", "valid", "test"))
+            return _locate_text(Path(config.root).expanduser())
         case TokenFiles():
             return _locate_tokens(Path(config.root).expanduser())
         case Tabular():
             return _locate_tables(config)
+
+
+def _locate_text(root: Path) -> dict[str, Path]:
+    if root.is_file():
+        return {"all": root}
+    needed = "a text file, or of three .txt files with train, valid and test in their names"
+    if "ptb" in _name_words(root):
+        needed += f"; the Penn Treebank is {_PTB_SOURCE}"
+    _require_folder(root, needed)
+    return _locate_splits(root, (".txt",), needed=("train", "valid", "test"))
 
 
 def _locate_published(config: ImageFiles | MnistM) -> dict[str, Path]:

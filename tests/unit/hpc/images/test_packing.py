@@ -14,6 +14,8 @@ import h5py
 import numpy as np
 import pytest
 
+from structlearn.hpc.config.sections.data_images import CustomImages
+from structlearn.hpc.data.image_dataset import read_image_dataset
 from structlearn.hpc.images import pack_writer
 from structlearn.hpc.images.decode import decode_image, image_format
 from structlearn.hpc.images.open_dataset import open_images
@@ -105,6 +107,13 @@ def test_nothing_but_damage_is_no_data_set(tmp_path: Path) -> None:
     with pytest.raises(RunError, match="nor can any other image be read"):
         packed(tmp_path / "in", tmp_path / "x.h5")
     assert not (tmp_path / "x.h5").exists()
+
+
+def test_a_run_warns_if_it_enlarges_what_packing_has_shrunk(images: Path, tmp_path: Path) -> None:
+    file = packed(images, tmp_path / "x.h5", Recoding(size=32)).file
+    for root, size, warns in ((file, 28, False), (file, 35, True), (images, 35, False)):
+        notes = " ".join(read_image_dataset(CustomImages(root=str(root), size=size), 0).notes)
+        assert ("--size 32" in notes, "--size 40" in notes) == (warns, warns)
 
 
 def test_smaller_images(images: Path, tmp_path: Path) -> None:
