@@ -86,6 +86,7 @@ or `resources.python` is set, `submit` says that it was not checked, and continu
 
 --rehearse trains each kind of run for 40 steps, with pruning, two evaluations, checkpoints and a resume, and waits for
 the result. Runs are of one kind if they differ only in seed, length, rates and strengths; --dry-run lists the kinds.
+Where a search draws other numbers from ranges, such as widths, the smallest, the median and the largest stand for all.
 The jobs have the file's resources for at most about an hour, on SLURM if there is `sbatch`, and otherwise on `local`.
 They write into a hidden folder beside `run_dir`, which is kept only after a failure (exit code 1). Not for scripts.
 Loggers are off. Your callbacks do run: if they write outside the run's folder, add `--callbacks '[]'`.

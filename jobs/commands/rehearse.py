@@ -22,6 +22,7 @@ from structlearn.jobs.commands.submit import prepare_for_cluster
 from structlearn.jobs.commands.submit_jobs import submit_runs
 from structlearn.jobs.commands.trained_run import format_table
 from structlearn.jobs.doctor.slurm_test_job import POLL_S, signals_as_interrupts
+from structlearn.jobs.rehearsal.drawn_sizes import keys_drawn_from_ranges, sample_drawn_kinds
 from structlearn.jobs.rehearsal.estimate import estimate_kind
 from structlearn.jobs.rehearsal.resume_check import check_resume, uninterrupted_twin
 from structlearn.jobs.rehearsal.short_runs import STEPS, Kind, group_into_kinds
@@ -55,10 +56,13 @@ def rehearse_sweep(
     # Beside the sweep's folder: on its file system, which the nodes reach, but not among its records.
     folder = SweepFolder(sweep.folder.resolve().parent / f".structlearn-rehearsal-{secrets.token_hex(4)}")
     kinds = group_into_kinds([run for run in runs if isinstance(run, SweepRun)], folder.path)
+    kinds = sample_drawn_kinds(kinds, keys_drawn_from_ranges(source))
     rows: list[dict[str, Any]] = [{"label": kind.label, "runs": len(kind.runs)} for kind in kinds]
     report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(runs), "kinds": rows}
     size = f"{format_count(len(runs), 'run')} of {format_count(len(kinds), 'kind')}"
     print_notice(f"{size}; a rehearsal trains each kind for {STEPS} steps")
+    if any(kind.near for kind in kinds):
+        print_notice("of the runs that differ only in drawn sizes, it tries the smallest, the median and the largest")
     if trials:
         print_notice(f"that includes {format_count(len(trials), 'trial run')} that may follow, which is their limit")
     if winners:

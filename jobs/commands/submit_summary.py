@@ -120,7 +120,10 @@ def _describe_hours(about: dict[str, Any]) -> str:
     has_later_runs = about.get("stages", {}).get("final_to_come") or about.get("search", {}).get("remaining")
     later = ", including the runs that follow" if has_later_runs else ""
     later += " up to the trials' limit" if about.get("stages", {}).get("tuning_to_come") else ""
-    return f"the time limits add up to {' and '.join(hours)}{later}; a run that needs longer resumes and costs more"
+    return (
+        f"the time limits add up to {' and '.join(hours)}{later}; that is not the cost, since runs end sooner or "
+        f"resume (--rehearse estimates it, except for scripts)"
+    )
 
 
 def preview_lines(

@@ -26,6 +26,9 @@ _SHORTENED: Final[dict[str, Any]] = {
     "checkpoint.every_steps": None,
     "schedule.decay_steps": STEPS // 4,
     "optimizer.drop_heads_after": 1,
+    "model.binarize_after": 1,
+    "pruning.patience_from_epoch": 1,
+    "pruning.stopping_rule.patience_from_epoch": 1,
     "pruning.every_epochs": 1,
     "pruning.until_epoch": 1,
     "pruning.until_step": None,
@@ -33,7 +36,16 @@ _SHORTENED: Final[dict[str, Any]] = {
     "sparsity.rewind": 1,
 }
 """The short run's values for those of these keys that a run sets."""
-_FREE_NUMBERS: Final = ("optimizer.", "schedule.", "regularizers.", "penalties.", "ema.", "pruning.strength")
+_FREE_NUMBERS: Final = (
+    "optimizer.",
+    "schedule.",
+    "regularizers.",
+    "penalties.",
+    "ema.",
+    "pruning.strength",
+    "pruning.weight_strength",
+    "pruning.gamma",
+)
 """Prefixes of the keys whose real numbers change what a step computes, but not what it costs, unless they are 0."""
 
 
@@ -42,12 +54,18 @@ class Kind(NamedTuple):
 
     short_run: SweepRun
     runs: list[SweepRun]
+    cost_keys: dict[str, Any]
+    """What tells its short run from the others, by dotted key."""
+    near: str = ""
+    """If its runs also differ in drawn sizes, those of the short run."""
 
     @property
     def label(self) -> str:
         """The values that its runs have in common, of the keys that vary in the sweep."""
         shared = set.intersection(*(set(run.label.split()) for run in self.runs))
         words = [word for word in self.short_run.label.split() if word in shared and not word.startswith("seed=")]
+        if self.near and len(self.runs) > 1:
+            words.append(f"near {self.near}")
         return " ".join(words) or "as in the file"
 
 
@@ -56,12 +74,13 @@ def group_into_kinds(runs: Sequence[SweepRun], scratch: Path) -> list[Kind]:
     kinds: dict[str, Kind] = {}
     for run in runs:
         values = _shorten(run)
-        name = _kind_id(values | {"resources": asdict(run.resources)})
+        keys = _cost_keys(values | {"resources": asdict(run.resources)})
+        name = hash_identity(keys)
         if name not in kinds:
             values["run_dir"] = str(scratch / name)
             limit = TIME_LIMIT_MIN + math.ceil(run.resources.signal_s / 60)
             resources = replace(run.resources, timeout_min=min(run.resources.timeout_min, limit))
-            kinds[name] = Kind(SweepRun(name, run.label, resolve_config(values), resources, values), [])
+            kinds[name] = Kind(SweepRun(name, run.label, resolve_config(values), resources, values), [], keys)
         kinds[name].runs.append(run)
     return list(kinds.values())
 
@@ -84,10 +103,10 @@ def _shorten(run: SweepRun) -> dict[str, Any]:
     return values
 
 
-def _kind_id(values: dict[str, Any]) -> str:
+def _cost_keys(values: dict[str, Any]) -> dict[str, Any]:
     keys = flatten_keys(values, into_lists=True)
     del keys["seed"], keys["run_dir"]
     for key, value in keys.items():
         if isinstance(value, float) and key.startswith(_FREE_NUMBERS):
             keys[key] = value != 0
-    return hash_identity(keys)
+    return keys

@@ -133,6 +133,16 @@ def test_seeds_lengths_and_rates_make_no_new_kind(rehearsed, tmp_path):
     assert not (tmp_path / "runs").exists()
 
 
+def test_three_drawn_widths_stand_for_all_but_each_listed_value_is_tried(rehearsed, sweep):
+    random = {"model.width": {"uniform": [0.1, 2]}, "optimizer.lr": {"log_uniform": [0.001, 1]}}
+    search = {"runs": 8, "random": random, "grid": {"data.batch_size": [4, 8, 16, 32]}}
+    _, report = rehearsed(sweep=search, dry_run=True)
+    assert [kind["runs"] for kind in report["kinds"]] == [2, 4, 2] * 4
+    widths = sorted({run.config.model.width for run in load_sweep(sweep(sweep=search)).runs})
+    tried = [float(kind["label"].rpartition("=")[2]) for kind in report["kinds"]]
+    assert tried == [widths[0], widths[4], widths[7]] * 4
+
+
 def test_the_imagenet_example_has_15_kinds_with_its_resources(tmp_path, monkeypatch):
     monkeypatch.setattr("structlearn.jobs.sweep.training_runs.check_config", lambda *_: None)  # it has no data
     kinds = group_into_kinds(load_sweep(EXAMPLE).runs, tmp_path)
@@ -148,6 +158,7 @@ def test_the_imagenet_example_has_15_kinds_with_its_resources(tmp_path, monkeypa
         {"pruning": BUDGET | {"until_step": 200}},
         {"pruning": {"name": "scalp", "target": {"flops": 0.5, "until_step": 200}}, "optimizer": {"name": "auto"}},
         {"pruning": {"name": "scalp", "every_epochs": 5}},
+        {"model": {"binarize": "features.2", "binarize_after": 5}, "answer": "last"},
     ],
 )
 def test_what_counts_steps_or_epochs_fits_into_the_short_run(values, sweep, tmp_path):
