@@ -42,10 +42,14 @@ def write_study(name: str, out: Path | None, *, force: bool) -> int:
     out.parent.mkdir(parents=True, exist_ok=True)
     for path, text in texts.items():
         write_atomically(path, text)
+    limit = "up to " if study.climbs else ""
+    submit = f"structlearn submit {shlex.quote(as_argument(out))}"
     for line in (
-        f"{study.source}, {study.table}: {format_count(study.runs, 'run')} on {study.data}",
+        f"{study.source}, {study.table}: {limit}{format_count(study.runs, 'run')} on {study.data}",
+        f"rough cost: {study.cost}",
         f"wrote {' and '.join(map(str, texts))}; read the comments, get the data, and then:",
-        f"    structlearn submit {shlex.quote(as_argument(out))} --cluster slurm",
+        f"    {submit} --rehearse   # measures time and memory on your hardware",
+        f"    {submit} --cluster {'slurm' if study.device == 'GPU' else 'local'}",
         f"    structlearn paper runs/{study.name}",
     ):
         print_line(printable(line), sys.stdout)

@@ -47,8 +47,22 @@ def print_studies(*, as_json: bool) -> int:
     if as_json:
         print_line(json.dumps([asdict(study) for study in studies]), sys.stdout)
         return 0
-    rows = [(study.name, study.source, study.table, study.data, str(study.runs)) for study in studies]
-    _print_table(("name", "source", "table", "data", "runs"), rows)
+    rows = [
+        (
+            study.name,
+            study.source,
+            study.table,
+            study.data,
+            f"up to {study.runs}" if study.climbs else str(study.runs),
+            f"{study.hours:,g} {study.device}",
+        )
+        for study in studies
+    ]
+    _print_table(("name", "source", "table", "data", "runs", "hours"), rows)
+    print_line(
+        "GPU hours are estimated for an A100, from FLOPs and guessed stopping epochs, and may be off threefold or more",
+        sys.stdout,
+    )
     print_line("structlearn init --study NAME   writes the sweep file of one, and its published values", sys.stdout)
     return 0
 

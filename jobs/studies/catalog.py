@@ -1,10 +1,15 @@
 """Find the studies in ``files/``, and count their runs without their data.
 
-A study is a sweep file ``NAME.yaml`` that opens with the comments ``# Source:``, ``# Table:`` and ``# Data:``. If the
-source prints figures, they are in ``NAME.csv``. Nothing else registers it.
+A study is a sweep file ``NAME.yaml`` that opens with the comments ``# Source:``, ``# Table:``, ``# Data:`` and
+``# Cost:``, one line each. The cost has GPU-hours or CPU-hours, and says how they were found. If the source prints
+figures, they are in ``NAME.csv``. Nothing else registers it.
+
+All that its methods share stands above the variants, so that an added one has it too. The file ends with such a variant
+as a comment, ``# Mine:``, which also has the others' tuning.
 """
 
 import difflib
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -12,9 +17,11 @@ from typing import Final
 from structlearn.hpc.config.user_input import match_spelling
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.combinations import final_combinations
-from structlearn.jobs.sweep.expansion import load_sweep_source
+from structlearn.jobs.sweep.expansion import SweepSource, load_sweep_source
+from structlearn.jobs.sweep.sweep_section import Tuning
 
 _FOLDER: Final = Path(__file__).parent / "files"
+_HOURS: Final = re.compile(r"(\d[\d,.]*) (GPU|CPU)-hour")
 
 
 @dataclass(frozen=True)
@@ -27,6 +34,10 @@ class StudyEntry:
         table: its tables and figures that the study repeats.
         data: the data sets.
         runs: the number of runs, with the trials and the winners of its tuning.
+        climbs: whether it tunes without a range, so that `runs` is only a limit.
+        hours: its rough cost.
+        device: whose hours these are, "GPU" or "CPU".
+        cost: those hours as text, with the way in which they were found.
     """
 
     name: str
@@ -34,6 +45,10 @@ class StudyEntry:
     table: str
     data: str
     runs: int
+    climbs: bool
+    hours: float
+    device: str
+    cost: str
 
 
 def study_files() -> dict[str, Path]:
@@ -54,17 +69,31 @@ def find_study(name: str) -> Path:
 def describe_study(path: Path) -> StudyEntry:
     """Return the entry of a study's sweep file."""
     lines = path.read_text(encoding="utf-8").splitlines()
-    header = dict(line.removeprefix("# ").split(": ", 1) for line in lines[:3])
-    return StudyEntry(path.stem, header["Source"], header["Table"], header["Data"], _count_runs(path))
-
-
-def _count_runs(path: Path) -> int:
+    header = dict(line.removeprefix("# ").split(": ", 1) for line in lines[:4])
+    hours = _HOURS.search(header["Cost"])
+    assert hours, f"{path.name}: its cost names neither GPU-hours nor CPU-hours"
     source = load_sweep_source(path)
+    return StudyEntry(
+        name=path.stem,
+        source=header["Source"],
+        table=header["Table"],
+        data=header["Data"],
+        runs=_count_runs(source),
+        climbs=any(search.climbed for search in source.searches.values()),
+        hours=float(hours[1].replace(",", "")),
+        device=hours[2],
+        cost=header["Cost"],
+    )
+
+
+def _count_runs(source: SweepSource) -> int:
     combinations = source.combinations()
-    finals_by_cell = {}
+    trial_seeds = (source.file.sweep.tuning or Tuning()).seeds
+    to_come_by_cell = {}
     for trial in combinations:
         if trial.variant and trial.variant.stage == "tuning":
-            tuned = source.searches[trial.variant.name].tune
-            cell = {key: value for key, value in trial.chosen.items() if key != "seed" and key not in tuned}
-            finals_by_cell[repr(cell)] = len(final_combinations(trial, source.file.sweep))
-    return len(combinations) + sum(finals_by_cell.values())
+            search = source.searches[trial.variant.name]
+            cell = {key: value for key, value in trial.chosen.items() if key != "seed" and key not in search.tune}
+            later_trials = search.count_trials() - len(search.candidates) if search.climbed else 0
+            to_come_by_cell[repr(cell)] = later_trials * trial_seeds + len(final_combinations(trial, source.file.sweep))
+    return len(combinations) + sum(to_come_by_cell.values())

@@ -15,6 +15,7 @@ pytestmark = [
 NAME = "blot-maxmin-mnist"
 SMALL = "--epochs 2 --sweep.seeds 1 --data.batch_size 16 --data.root data/mnist --compute.device cpu"
 SMALL += " --resources.timeout_min 20"  # the partitions allow an hour
+SMALL += " --resources.mem_gb null --resources.cpus_per_rank 1"  # and the nodes are small
 
 
 def test_a_study_reaches_its_table_beside_the_published_values(cluster, tmp_path, environment):

@@ -22,6 +22,7 @@ def write_study_data(root, *, full_counts):
     for name in ("mnist", "cifar10", "cifar100", "svhn", "ptb", "backgrounds", "resnet101"):
         (root / name).mkdir(parents=True)
     _write_mnist(root / "mnist", random, 60_000 if full_counts else SAMPLES)
+    (root / "fashion-mnist").symlink_to("mnist")
     _write_cifar(root, random, 10_000 if full_counts else SAMPLES)
     for part in ("train", "test"):
         arrays = {"X": _pixels(random, 32, 32, 3, 200), "y": np.arange(200).reshape(-1, 1) % 10 + 1}
@@ -30,6 +31,7 @@ def write_study_data(root, *, full_counts):
         (root / f"ptb/ptb.{part}.txt").write_text("".join(random.choice(list("abcdefg \n"), 3000)))
     _write_photographs(root, random)
     _write_tables(root, random)
+    (root / "shakespeare.txt").write_text("".join(random.choice(list("abcdefg \n"), 30_000)))
     model = resnet101((3, 224, 224), 6, width=WIDTH, stem="imagenet")
     save_file(model.state_dict(), root / "resnet101/model.safetensors")
 

@@ -1,6 +1,7 @@
 # Source: Blot 2018
 # Table: figure 2.4, figure 2.6
 # Data: CIFAR-10
+# Cost: 3 GPU-hours, estimated as 6 million steps of 2 ms on an A100
 #
 # Eight workers exchange their weights by local SGD (PerSyn) or by gossip (GoSGD), after 1, 10 or 40 % of their steps.
 # The source prints no numbers. At equal steps, both beat one worker, and PerSyn's training loss falls slightly faster.
@@ -19,7 +20,7 @@ data: {name: cifar10, validation: 0.1, batch_size: 16, normalize: channel, augme
 model: {name: cnn, channels: [32, 32, 64], hidden: [128], activation: relu, dropout: 0, initialisation: torch}
 optimizer: {name: sgd, lr: 0.1, momentum: 0, weight_decay: 1.0e-4, decay: all, clip_norm: null}
 schedule: {name: constant}
-resources: {ranks: 8, nodes: 2, gpus_per_rank: 1, timeout_min: 120}   # for nodes of four GPUs
+resources: {ranks: 8, nodes: 2, gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 24, timeout_min: 120}   # four GPUs a node
 sweep:
   seeds: 3
   variants:
@@ -30,3 +31,5 @@ sweep:
     GoSGD 0.1: {exchange: {name: gossip, rho: 0.1, compress: none, peers: uniform, payload: float32, slices: 1}}
     PerSyn 0.4: {exchange: {name: persyn, rate: 0.4, compress: none}}
     GoSGD 0.4: {exchange: {name: gossip, rho: 0.4, compress: none, peers: uniform, payload: float32, slices: 1}}
+    # Mine:   # your method, as one more row
+    #   exchange: {name: "mine:Exchange"}

@@ -1,6 +1,7 @@
 # Source: Blot 2018
 # Table: figure 2.5
 # Data: CIFAR-10
+# Cost: 2 GPU-hours, estimated as 3 million steps of 2 ms on an A100
 #
 # Eight workers exchange their weights by gossip (GoSGD) or by EASGD, after 2 % of their steps. The source prints no
 # numbers; on Tesla K20 cards, GoSGD's training loss falls clearly faster in wall time.
@@ -18,10 +19,12 @@ data: {name: cifar10, validation: 0.1, batch_size: 16, normalize: channel, augme
 model: {name: cnn, channels: [32, 32, 64], hidden: [128], activation: relu, dropout: 0, initialisation: torch}
 optimizer: {name: sgd, lr: 0.1, momentum: 0, weight_decay: 1.0e-4, decay: all, clip_norm: null}
 schedule: {name: constant}
-resources: {ranks: 8, nodes: 2, gpus_per_rank: 1, timeout_min: 120}   # for nodes of four GPUs
+resources: {ranks: 8, nodes: 2, gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 24, timeout_min: 120}   # four GPUs a node
 sweep:
   seeds: 3
   variants:
     GoSGD: {exchange: {name: gossip, rho: 0.02, compress: none, peers: uniform, payload: float32, slices: 1}}
     EASGD synchronous: {exchange: {name: easgd, tau: 50, alpha: 0.1125, mode: sync}}
     EASGD asynchronous: {exchange: {name: easgd, tau: 50, alpha: 0.1125, mode: async, master: beside}}
+    # Mine:   # your method, as one more row
+    #   exchange: {name: "mine:Exchange"}

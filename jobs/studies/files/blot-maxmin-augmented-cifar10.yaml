@@ -1,6 +1,7 @@
 # Source: Blot 2018
 # Table: section 3.4.2
 # Data: CIFAR-10
+# Cost: 4 GPU-hours, estimated as 0.38 million steps of 40 ms on an A100
 #
 # The MaxMin CNN gets translations, flips, ZCA whitening, dropout and local response normalization.
 # The source leaves open: the batch size (128); when the rate falls, which was done by hand (after a plateau); the
@@ -18,13 +19,16 @@ data:
 model: {name: cnn, hidden: [64], response_norm: true, dropout: 0.5, initialisation: normal, init_std: 0.01}
 monitor: valid_accuracy
 answer: best
-optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-4, decay: all, clip_norm: null}
+optimizer: {name: sgd, lr: 0.01, momentum: 0.9, weight_decay: 1.0e-4, decay: all, clip_norm: null}
 schedule: {name: plateau, factor: 0.1, patience: 10}
-resources: {gpus_per_rank: 1, timeout_min: 240}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
 sweep:
   seeds: 3
   published: blot-maxmin-augmented-cifar10.csv
   variants:
     MaxMin:
       model.activation: maxmin
-      tune: {optimizer.lr: [0.01, 0.1], model.channels: [[32, 32, 64], [169, 169, 338], [534, 534, 1068]]}
+      tune: &search {optimizer.lr: [0.01, 0.1], model.channels: [[32, 32, 64], [169, 169, 338], [534, 534, 1068]]}
+    # Mine:   # your method, as one more row
+    #   regularizers: [{name: "mine:Regularizer"}]
+    #   tune: *search

@@ -1,6 +1,7 @@
 # Source: Blot 2018
 # Table: table 3.1, section 3.4.2
 # Data: CIFAR-10
+# Cost: 35 GPU-hours, estimated as 5.7 million steps of 22 ms on an A100
 #
 # A small CNN has ReLU or MaxMin, at seven equal numbers of parameters, and once with equally many filters.
 # The figure `size` of `paper` shows the table. We read its sizes 15K and 60K as 150K and 600K: they lie between
@@ -18,9 +19,9 @@ data: {name: cifar10, validation: 0.1, batch_size: 128, normalize: channel}
 model: {name: cnn, hidden: [64], dropout: 0, initialisation: normal, init_std: 0.01}
 monitor: valid_accuracy
 answer: best
-optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-4, decay: all, clip_norm: null}
+optimizer: {name: sgd, lr: 0.01, momentum: 0.9, weight_decay: 1.0e-4, decay: all, clip_norm: null}
 schedule: {name: plateau, factor: 0.1, patience: 12}   # the smallest ReLU network starts with 1,500 flat steps
-resources: {gpus_per_rank: 1, timeout_min: 240}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
 sweep:
   seeds: 3
   tuning: {seeds: 3}   # with one, a rate at which MaxMin mostly diverges can win
@@ -43,3 +44,7 @@ sweep:
     MaxMin with equal filters:
       model: {activation: maxmin, channels: [32, 32, 64]}
       tune: {optimizer.lr: [0.01, 0.1]}
+    # Mine:   # your method, as one more row
+    #   extends: ReLU   # for its seven sizes
+    #   regularizers: [{name: "mine:Regularizer"}]
+    #   tune: {optimizer.lr: [0.01, 0.1]}

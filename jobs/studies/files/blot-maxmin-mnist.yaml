@@ -1,6 +1,7 @@
 # Source: Blot 2018
 # Table: section 3.4.1
 # Data: MNIST
+# Cost: 0.5 GPU-hours, estimated as 1 million steps of 2 ms on an A100
 #
 # Three convolutions of 64 filters, each with local response normalization, have ReLU or MaxMin.
 # The source leaves open: the batch size (128); when the rate falls, which was done by hand (after a plateau); the
@@ -17,12 +18,15 @@ model:
    init_std: 0.01}
 monitor: valid_accuracy
 answer: best
-optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-3, decay: all, clip_norm: null}
+optimizer: {name: sgd, lr: 0.01, momentum: 0.9, weight_decay: 1.0e-3, decay: all, clip_norm: null}
 schedule: {name: plateau, factor: 0.1, patience: 30}
-resources: {gpus_per_rank: 1, timeout_min: 240}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
 sweep:
   seeds: 3
   published: blot-maxmin-mnist.csv
   variants:
     ReLU: {model.activation: relu, tune: {optimizer.lr: [0.01, 0.1]}}
     MaxMin: {model.activation: maxmin, tune: {optimizer.lr: [0.01, 0.1]}}
+    # Mine:   # your method, as one more row
+    #   regularizers: [{name: "mine:Regularizer"}]
+    #   tune: {optimizer.lr: [0.01, 0.1]}

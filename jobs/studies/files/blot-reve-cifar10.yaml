@@ -1,6 +1,7 @@
 # Source: Blot 2018
 # Table: table 5.1, figure 5.3a
 # Data: CIFAR-10
+# Cost: 70 GPU-hours, estimated as 11.5 million steps of 22 ms on an A100
 #
 # REVE on three networks with weight decay. `paper --columns model` makes the table, and `--curve test_loss` adds figure
 # 5.3a.
@@ -10,6 +11,8 @@
 # last); whether biases and norms decay (no); the grid (a decade around Blot's typical values).
 # Differences from the source: figures 5.3b and 5.3c cannot be drawn. They show REVE's own term, also for the baseline
 # and on the test set, and no run records it. The ensemble of six ResNets in section 5.4.1 is left out.
+# Blot says that this ResNet (depth 28, k = 10) differs from that of his chapter 4 (N = 4, k = 10), but not how. Four
+# blocks in each group make a depth of 28, so blot-shade-cifar10 has the same network.
 run_dir: runs/blot-reve-cifar10
 answer: last
 data:
@@ -20,7 +23,7 @@ data:
   augment: {pad: 4, flip: true}
 optimizer: {name: sgd, momentum: 0.9, nesterov: false, weight_decay: 0.001, decay: weights, clip_norm: null}
 schedule: {name: exponential, interval: epoch}
-resources: {gpus_per_rank: 1, timeout_min: 720}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 720}
 sweep:
   seeds: 3
   published: blot-reve-cifar10.csv
@@ -45,3 +48,6 @@ sweep:
     REVE with one Gaussian:
       regularizers: [{name: reve, "on": z, modes: 1, samples: 12, refresh: 1}]
       tune: *search
+    # Mine:   # your method, as one more row
+    #   regularizers: [{name: "mine:Regularizer"}]
+    #   tune: {regularizers.0.strength: [1.0e-5, 1.0e-4, 0.001]}

@@ -1,12 +1,15 @@
 # Source: Blot 2018
 # Table: table 5.1
 # Data: CIFAR-100
+# Cost: 50 GPU-hours, estimated as 8 million steps of 22 ms on an A100
 #
 # REVE on three networks with weight decay. `paper --columns model` makes the table.
 # The source leaves open: the rates and their decay (those of section 4.4.1.1, after each epoch; but 0.01 for this
 # AlexNet, which stayed at chance on CIFAR-10 with 0.1); the epochs (until the rate is a hundredth of the first); the
 # validation set (a tenth, never trained on); the initial weights (Glorot's, as in TensorFlow); the tested epoch (the
 # last); whether biases and norms decay (no); the grid (a decade around Blot's typical values).
+# Blot says that this ResNet (depth 28, k = 10) differs from that of his chapter 4 (N = 4, k = 10), but not how. Four
+# blocks in each group make a depth of 28, so blot-shade-cifar10 has the same network.
 run_dir: runs/blot-reve-cifar100
 answer: last
 data:
@@ -17,7 +20,7 @@ data:
   augment: {pad: 4, flip: true}
 optimizer: {name: sgd, momentum: 0.9, nesterov: false, weight_decay: 0.001, decay: weights, clip_norm: null}
 schedule: {name: exponential, interval: epoch}
-resources: {gpus_per_rank: 1, timeout_min: 720}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 720}
 sweep:
   seeds: 3
   published: blot-reve-cifar100.csv
@@ -39,3 +42,6 @@ sweep:
     REVE:
       regularizers: [{name: reve, "on": z, modes: 2, samples: 12, refresh: 1}]
       tune: *search
+    # Mine:   # your method, as one more row
+    #   regularizers: [{name: "mine:Regularizer"}]
+    #   tune: {regularizers.0.strength: [1.0e-5, 1.0e-4, 0.001]}

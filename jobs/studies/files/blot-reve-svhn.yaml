@@ -1,6 +1,7 @@
 # Source: Blot 2018
 # Table: table 5.2
 # Data: SVHN
+# Cost: 70 GPU-hours, estimated as 11.7 million steps of 22 ms on an A100
 #
 # REVE on three networks with weight decay. `paper --columns model` makes the table.
 # The source leaves open: the rates and their decay (those of section 4.4.1.1, after each epoch; but 0.01 for this
@@ -8,6 +9,8 @@
 # validation set (a tenth, never trained on); the initial weights (Glorot's, as in TensorFlow); the tested epoch (the
 # last); whether biases and norms decay (no); the grid (a decade around Blot's typical values); the scaling of pixels
 # (as for CIFAR).
+# Blot says that this ResNet (depth 28, k = 10) differs from that of his chapter 4 (N = 4, k = 10), but not how. Four
+# blocks in each group make a depth of 28, so blot-shade-cifar10 has the same network.
 run_dir: runs/blot-reve-svhn
 answer: last
 data:
@@ -18,7 +21,7 @@ data:
   augment: {pad: 4, flip: false}
 optimizer: {name: sgd, momentum: 0.9, nesterov: false, weight_decay: 0.001, decay: weights, clip_norm: null}
 schedule: {name: exponential, interval: epoch}
-resources: {gpus_per_rank: 1, timeout_min: 720}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 720}
 sweep:
   seeds: 3
   published: blot-reve-svhn.csv
@@ -40,3 +43,6 @@ sweep:
     REVE:
       regularizers: [{name: reve, "on": z, modes: 2, samples: 12, refresh: 1}]
       tune: *search
+    # Mine:   # your method, as one more row
+    #   regularizers: [{name: "mine:Regularizer"}]
+    #   tune: {regularizers.0.strength: [1.0e-5, 1.0e-4, 0.001]}

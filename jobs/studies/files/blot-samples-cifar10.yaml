@@ -1,6 +1,7 @@
 # Source: Blot 2018
 # Table: figure 4.2b
 # Data: CIFAR-10
+# Cost: 20 GPU-hours, estimated as 9.7 million steps of 8 ms on an A100
 #
 # Inception with and without SHADE, on few images. Blot prints no accuracies: SHADE gains more with fewer images, and 6
 # points with 4,000. `paper --against data.train_size` draws the figure.
@@ -21,7 +22,7 @@ data:
 model: {name: small_inception, initialisation: glorot}
 optimizer: {name: sgd, lr: 0.8, momentum: 0.9, nesterov: false, weight_decay: 0, clip_norm: null}
 schedule: {name: exponential, factor: 0.98, interval: epoch}
-resources: {gpus_per_rank: 1, timeout_min: 240}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
 sweep:
   seeds: 3
   grid: {data.train_size: [1000, 2000, 4000, 10000, 20000, 45000]}
@@ -30,5 +31,8 @@ sweep:
     SHADE:
       regularizers: [{name: shade, logits: true}]
       tune:
-        regularizers.0.strength:
+        regularizers.0.strength: &strengths
           [1.0e-7, 5.0e-7, 1.0e-6, 5.0e-6, 1.0e-5, 5.0e-5, 1.0e-4, 5.0e-4, 0.001, 0.005, 0.01, 0.05, 0.1, 0.5]
+    # Mine:   # your method, as one more row
+    #   regularizers: [{name: "mine:Regularizer"}]
+    #   tune: {regularizers.0.strength: *strengths}

@@ -1,6 +1,7 @@
 # Source: Blot 2018
 # Table: table 4.1
 # Data: CIFAR-10
+# Cost: 150 GPU-hours, estimated as 44 million steps of 12 ms on an A100
 #
 # SHADE against weight decay and dropout on four networks. `paper --columns model` makes the table.
 # The source leaves open: the epochs (until the rate is a hundredth of the first); the batch size (128, as in chapter
@@ -11,6 +12,7 @@
 # over samples and positions (it averages).
 # Differences from the source: the rate decays after each epoch. Blot says after each batch, which would divide it by 30
 # to 40,000 within the first epoch.
+# The ResNet (N = 4, k = 10) is read as depth 28. Section 5.4 gives that depth to a ResNet which it calls different.
 run_dir: runs/blot-shade-cifar10
 answer: last
 data:
@@ -21,35 +23,36 @@ data:
   augment: {crop: 28, pad: 0, flip: true}
 optimizer: {name: sgd, momentum: 0.9, nesterov: false, weight_decay: 0, decay: weights, clip_norm: null}
 schedule: {name: exponential, interval: epoch}
-resources: {gpus_per_rank: 1, timeout_min: 720}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 720}
 sweep:
   seeds: 3
   published: blot-shade-cifar10.csv
+  zip:
+    model: &networks
+      - {name: mlp, widths: [512, 512, 512], initialisation: glorot}
+      - {name: alexnet, kernel: 3, pool: 3, hidden: [1000], initialisation: glorot}
+      - {name: small_inception, initialisation: glorot}
+      - {name: wideresnet28_10, initialisation: glorot}
+    optimizer.lr: [0.1, 0.1, 0.8, 0.7]
+    schedule.factor: [0.99, 0.99, 0.98, 0.97]
+    epochs: [460, 460, 230, 150]
   variants:
-    No regularizer:
-      zip: &networks
-        model:
-          - {name: mlp, widths: [512, 512, 512], initialisation: glorot}
-          - {name: alexnet, kernel: 3, pool: 3, hidden: [1000], initialisation: glorot}
-          - {name: small_inception, initialisation: glorot}
-          - {name: wideresnet28_10, initialisation: glorot}
-        optimizer.lr: [0.1, 0.1, 0.8, 0.7]
-        schedule.factor: [0.99, 0.99, 0.98, 0.97]
-        epochs: [460, 460, 230, 150]
+    No regularizer: {}
     Weight decay:
-      zip: *networks
       tune:
         optimizer.weight_decay: &strengths
           [1.0e-7, 5.0e-7, 1.0e-6, 5.0e-6, 1.0e-5, 5.0e-5, 1.0e-4, 5.0e-4, 0.001, 0.005, 0.01, 0.05, 0.1, 0.5]
     Dropout:
       regularizers: [{name: dropout}, {name: dropout, layers: [head]}]
-      zip:
-        <<: *networks
+      zip:   # it shares a key with the sweep's zip, so the two go row by row
+        model: *networks
         regularizers.0.layers: [[features.5], [features.10], [features.10], [features.12.branch.3]]
       tune:   # one minus Blot's probabilities to stay
         regularizers.0.rate: [0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9]
         regularizers.1.rate: [0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7]
     SHADE:
       regularizers: [{name: shade, logits: true}]
-      zip: *networks
       tune: {regularizers.0.strength: *strengths}
+    # Mine:   # your method, as one more row
+    #   regularizers: [{name: "mine:Regularizer"}]
+    #   tune: {regularizers.0.strength: *strengths}

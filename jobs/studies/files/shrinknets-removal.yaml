@@ -1,6 +1,7 @@
 # Source: ShrinkNets draft
 # Table: figure 2
 # Data: scm1d, oes97
+# Cost: 4 GPU-hours, estimated as 7.2 million steps of 2 ms on an A100
 #
 # Linear regressions lose their input columns during training, the sooner the smaller gamma is. The cost of a run is the
 # sum of its columns over the epochs. The figure is `paper --against pruning.gamma --score test_loss,unit_epochs`.
@@ -27,7 +28,7 @@ optimizer: {name: adam, lr: 0.01, weight_decay: 0, clip_norm: null}
 schedule: {name: cosine}
 pruning:   # a patience of 100 evaluations never ends a run
   {name: shrinknets, init: normal, strength: 0.1, weight_strength: 0.001, power: 2, fine_tuning: false, patience: 100}
-resources: {gpus_per_rank: 1, timeout_min: 30}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 30}
 sweep:
   seeds: 30
   grid: {data.root: [data/scm1d.npz, data/oes97.npz]}
@@ -37,3 +38,5 @@ sweep:
       grid: {pruning.gamma: [0, 0.5, 0.9, 0.99, 0.999]}
     No removal:   # only a switch of exactly zero goes off
       pruning: {rule: threshold, threshold: 1.0e-30}
+    # Mine:   # your method, as one more row
+    #   pruning: {name: "mine:Pruner"}

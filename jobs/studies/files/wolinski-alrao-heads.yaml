@@ -1,6 +1,7 @@
 # Source: Wolinski 2020
 # Table: figure 2.7
 # Data: CIFAR-10
+# Cost: 4 GPU-hours, estimated as 0.75 million steps of 20 ms on an A100
 #
 # Do the copies of the output layer matter? The source prints no scores. It finds the same curves if Alrao keeps only
 # its best head after one epoch, and if Adam gets ten heads: `paper --curve test_loss`, or `train_loss`.
@@ -13,7 +14,7 @@ answer: last
 data: {name: cifar10, validation: 0.2, batch_size: 32, normalize: channel, augment: {pad: 4, flip: true}}
 model: {name: googlenet, initialisation: torch, dropout: 0}
 schedule: {name: constant}
-resources: {gpus_per_rank: 1, timeout_min: 240}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
 sweep:
   seeds: 3
   variants:
@@ -31,3 +32,5 @@ sweep:
       optimizer:
         {name: alrao-adam, lr_min: 0.001, lr_max: 0.001, heads: 10, theta: 0.999, per: batch, betas: [0.9, 0.999],
          weight_decay: 0, clip_norm: null, clip_units: null, rescue: false}
+    # Mine:   # your method, as one more row
+    #   optimizer: {name: "mine:Optimizer"}

@@ -1,6 +1,7 @@
 # Source: Wolinski 2020
 # Table: figure 2.3 (left)
 # Data: CIFAR-10
+# Cost: 50 GPU-hours, estimated as 8.6 million steps of 20 ms on an A100
 #
 # GoogLeNet trains with every interval of rates between 1e-9 and 1e7. The source prints no numbers. It finds that an
 # interval works if it contains one good rate, that SGD's highest good rate is 1, and that very high rates diverge.
@@ -16,7 +17,7 @@ optimizer:
   {name: alrao, momentum: 0,
    weight_decay: 0, clip_norm: null, clip_units: null, rescue: false}
 schedule: {name: constant}
-resources: {gpus_per_rank: 1, timeout_min: 240}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
 sweep:
   seeds: 3
   variants:
@@ -68,3 +69,6 @@ sweep:
           1e6, 1e7,
           1e7,
         ]
+    # Mine:   # your method, as one more row
+    #   optimizer: {name: "mine:Optimizer"}
+    #   grid: {optimizer.lr: [1.0e-5, 1.0e-4, 0.001, 0.01, 0.1, 1, 10]}

@@ -1,6 +1,7 @@
 # Source: Wolinski 2020
 # Table: table 4.2, figure 4.1
 # Data: CIFAR-10
+# Cost: 1,200 GPU-hours, estimated as 700 million steps of 6 ms on an A100, if runs stop after about 700 epochs
 #
 # Four penalties prune two networks, with the usual factors for the layers or with those that follow from a prior.
 # "Theoretical" has the latter, and the strength 1 / n for n = 42,000 images. A published value is that of a variant's
@@ -15,10 +16,10 @@ epochs: 5000   # a limit; the stopping rule ends a run
 answer: best
 monitor: valid_accuracy
 data: {name: cifar10, validation: 0.16, batch_size: 32, normalize: channel, augment: {pad: 4, flip: true}}
-optimizer: {name: sgd, momentum: 0.9, weight_decay: 0, clip_norm: null}
+optimizer: {name: sgd, lr: 0.01, momentum: 0.9, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
 pruning: {name: norm, threshold: 0.001, proximal: false, patience: 50}
-resources: {gpus_per_rank: 1, timeout_min: 1440}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 1440}
 sweep:
   seeds: 3
   published: wolinski-penalties-cifar10.csv
@@ -70,3 +71,7 @@ sweep:
     Reversed group Lasso theoretical:
       pruning: {penalty: reversed_group_lasso, factors: bayesian, strength: null}
       tune: *rates
+    # Mine:   # your method, as one more row
+    #   pruning: {name: "mine:Pruner", stopping_rule: {patience: 50}}
+    #   grid: *usual
+    #   tune: *rates

@@ -1,6 +1,7 @@
 # Source: Wolinski 2020
 # Table: table 3.1, figure 3.4
 # Data: CIFAR-10
+# Cost: 500 GPU-hours, estimated as 210 million steps of 8 ms on an A100, if runs stop after about 1,000 epochs
 #
 # Penalties prune VGG19, each at five strengths. `paper` draws the figure as size.pdf. A published value is that of a
 # method's most accurate strength, so the table is `paper --rows variant`.
@@ -22,7 +23,7 @@ model: {name: vgg19, dropout: 0}
 optimizer: {name: sgd, lr: 1, momentum: 0, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
 pruning: {name: scalp, init_std: 1, threshold: 0.001, proximal: false, patience: 50}
-resources: {gpus_per_rank: 1, timeout_min: 1440}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 1440}
 sweep:
   seeds: 3
   published: wolinski-pruning-cifar10.csv
@@ -63,3 +64,8 @@ sweep:
     ScaLP group Lasso inverse:
       pruning: {penalty: group_lasso, group_factor: true, scaling: inverse}
       zip: *strengths
+    # Mine:   # your method, as one more row
+    #   model.initialisation: torch   # as in the other rows without scaled layers
+    #   pruning: {name: "mine:Pruner", stopping_rule: {patience: 50}}
+    #   grid: {pruning.strength: [1.0e-4, 3.0e-5, 1.0e-5, 3.0e-6, 1.0e-6]}
+    #   tune: {optimizer.lr: [0.01, 0.1, 1]}

@@ -1,6 +1,7 @@
 # Source: Wolinski 2020
 # Table: table 3.1, figure 3.5
 # Data: MNIST
+# Cost: 10 GPU-hours, estimated as 19 million steps of 2 ms on an A100, if runs stop after about 700 epochs
 #
 # Penalties prune an MLP with two hidden layers of 1,000 units, each at four strengths. `paper` draws the figure as
 # size.pdf. A published value is that of a method's most accurate strength, so the table is `paper --rows variant`.
@@ -18,7 +19,7 @@ model: {name: mlp, widths: [1000, 1000], batch_norm: true, dropout: 0, initialis
 optimizer: {name: sgd, lr: 1, momentum: 0, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
 pruning: {name: scalp, init_std: 1, threshold: 0.001, proximal: false, patience: 50}
-resources: {gpus_per_rank: 1, timeout_min: 240}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
 sweep:
   seeds: 3
   published: wolinski-pruning-mnist.csv
@@ -52,3 +53,7 @@ sweep:
     ScaLP group Lasso sqrt_log:
       pruning: {penalty: group_lasso, group_factor: true, scaling: sqrt_log}
       grid: *strengths
+    # Mine:   # your method, as one more row
+    #   pruning: {name: "mine:Pruner", stopping_rule: {patience: 50}}
+    #   grid: {pruning.strength: [1.0e-3, 1.0e-4, 1.0e-5, 1.0e-6]}
+    #   tune: {optimizer.lr: [0.01, 0.1, 1]}

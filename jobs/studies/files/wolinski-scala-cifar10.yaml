@@ -1,6 +1,7 @@
 # Source: Wolinski 2020
 # Table: figure 3.3
 # Data: CIFAR-10
+# Cost: 40 GPU-hours, estimated as 76 million steps of 2 ms on an A100, if runs stop after about 200 epochs
 #
 # MLPs [1024, N, 10] train with ScaLa at rate 1, or without it at five rates. The figure is
 # `paper --against model.widths --columns model.activation --score valid_accuracy,best_epoch --with-failed --width 17`.
@@ -21,7 +22,7 @@ data: {name: cifar10, validation: 0.16, batch_size: 32, normalize: channel, augm
 model: {name: mlp, batch_norm: false, dropout: 0}
 optimizer: {name: sgd, lr: 1, momentum: 0, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
-resources: {gpus_per_rank: 1, timeout_min: 480}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 480}
 sweep:
   seeds: 3
   grid:
@@ -34,3 +35,7 @@ sweep:
     SGD:
       model.initialisation: torch
       grid: {optimizer.lr: [1.0e-5, 1.0e-4, 1.0e-3, 1.0e-2, 1.0e-1]}
+    # Mine:   # your method, as one more row
+    #   model.initialisation: torch   # as for SGD
+    #   optimizer: {name: "mine:Optimizer"}
+    #   grid: {optimizer.lr: [1.0e-5, 1.0e-4, 1.0e-3, 1.0e-2, 1.0e-1]}

@@ -1,6 +1,7 @@
 # Source: Wolinski 2020
 # Table: table 3.2
 # Data: CIFAR-10
+# Cost: 80 GPU-hours, estimated as 35 million steps of 8 ms on an A100, if runs stop after about 1,000 epochs
 #
 # ScaLP with the group Lasso prunes VGG19, at three strengths and with three scalings.
 # `paper --rows pruning.strength --columns variant` arranges the table as the source does.
@@ -22,14 +23,18 @@ optimizer: {name: sgd, lr: 1, momentum: 0, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
 pruning:
   {name: scalp, penalty: group_lasso, group_factor: true, init_std: 1, threshold: 0.001, proximal: false, patience: 50}
-resources: {gpus_per_rank: 1, timeout_min: 1440}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 1440}
 sweep:
   seeds: 3
   published: wolinski-scalings-cifar10.csv
   zip:
-    pruning.strength: [1.38e-5, 1.38e-6, 1.38e-7]
-    pruning.patience_from_epoch: [56, 560, 1]
+    pruning.strength: &strengths [1.38e-5, 1.38e-6, 1.38e-7]
+    pruning.patience_from_epoch: &waits [56, 560, 1]
   variants:
     uniform: {pruning.scaling: uniform}
     sqrt_log: {pruning.scaling: sqrt_log}
     inverse: {pruning.scaling: inverse}
+    # Mine:   # your method, as one more row
+    #   pruning: {name: "mine:Pruner", stopping_rule: {patience: 50}}   # its class gets both keys of the zip
+    #   zip: {pruning.strength: *strengths, pruning.stopping_rule.patience_from_epoch: *waits}
+    #   tune: {optimizer.lr: [0.01, 0.1, 1]}

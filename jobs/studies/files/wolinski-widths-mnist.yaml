@@ -1,6 +1,7 @@
 # Source: Wolinski 2020
 # Table: figures 3.6 and 3.7
 # Data: MNIST
+# Cost: 3 GPU-hours, estimated as 5.3 million steps of 2 ms on an A100, if runs stop after about 700 epochs
 #
 # Three methods prune MLPs [N, N, 10]. `paper --against model.widths --score widths,test_accuracy` draws the final
 # widths against N, with their spread over the seeds.
@@ -28,7 +29,7 @@ pruning:
   proximal: false
   patience: 50
   patience_from_epoch: 200
-resources: {gpus_per_rank: 1, timeout_min: 240}
+resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
 sweep:
   seeds: 3
   grid: {model.widths: [[250, 250], [500, 500], [1000, 1000], [2000, 2000]]}
@@ -44,3 +45,6 @@ sweep:
         proximal: false
         patience: 50
         patience_from_epoch: 50
+    # Mine:   # your method, as one more row
+    #   pruning: {name: "mine:Pruner", stopping_rule: {patience: 50}}
+    #   tune: {optimizer.lr: [0.01, 0.1, 1]}

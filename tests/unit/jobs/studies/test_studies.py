@@ -7,17 +7,20 @@ from pathlib import Path
 
 import pytest
 
+from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.overrides import set_dotted_key
+from structlearn.hpc.config.sections.custom_code import missing_module_problem
 from structlearn.hpc.config.yaml_io import dump_yaml
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.init_study import write_study
 from structlearn.jobs.commands.list_builtins import print_studies
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks.start_training import run_training
+from structlearn.jobs.rehearsal.short_runs import group_into_kinds
 from structlearn.jobs.studies.catalog import describe_study, study_files
-from structlearn.jobs.sweep.expansion import load_sweep, load_sweep_source
+from structlearn.jobs.sweep.expansion import build_run, load_sweep, load_sweep_source
 from tests.support.study_data import WIDTH, write_study_data
 
 MNIST = "wolinski-pruning-mnist"
@@ -29,7 +32,7 @@ FEW_STEPS = {
     "data.train_size": None,
     "compute.device": "cpu",
 }
-SMALLER = {"model.width": WIDTH, "model.binarize_after": 1, "pruning.patience_from_epoch": 1}
+SMALLER = {"model.width": WIDTH, "schedule.warmup_steps": 1}
 
 
 @pytest.fixture(scope="module")
@@ -50,8 +53,34 @@ def test_studies_are_listed_without_their_data(capsys):
     print_studies(as_json=True)
     listed = {study.pop("name"): study for study in json.loads(capsys.readouterr().out)}
     assert list(listed) == list(study_files())
-    assert {study["source"] for study in listed.values()} == {"Wolinski 2020", "Blot 2018", "ShrinkNets draft"}
+    assert {study["source"] for study in listed.values()} >= {"Wolinski 2020", "Blot 2018", "ShrinkNets draft"}
     assert listed["blot-maxmin-mnist"]["runs"] == 2 * (2 + 3)
+    assert all(study["hours"] > 0 for study in listed.values())
+    assert (listed["wolinski-alrao-imagenet"]["hours"], listed[MNIST]["device"]) == (1100, "GPU")
+
+
+def test_init_gives_the_cost_and_the_rehearsal_before_the_submission(capsys):
+    write_study(MNIST, None, force=False)
+    text = capsys.readouterr().out
+    assert text.index("GPU-hours") < text.index("--rehearse") < text.index("--cluster slurm")
+
+
+@pytest.mark.parametrize("name", [MNIST, "wolinski-alrao-ptb", "wolinski-alrao-imagenet"])
+def test_the_error_for_missing_data_says_where_to_get_them(name, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    source = load_sweep_source(study_files()[name])
+    with pytest.raises(ConfigError, match=r"https?://"):
+        build_run(source, source.combinations()[0], latest_defaults_version())
+
+
+def without_missing_packages(name):
+    """Return the overrides that leave out the variants whose optimizer is not installed."""
+    rules = []
+    for variant, values in load_sweep_source(study_files()[name]).file.sweep.variants.items():
+        optimizer = values.get("optimizer.name", "")
+        if ":" in optimizer and missing_module_problem("optimizer.name", optimizer):
+            rules.append({"variant": variant})
+    return ["--sweep.exclude", json.dumps(rules)] if rules else []
 
 
 @pytest.mark.parametrize("name", study_files())
@@ -59,17 +88,21 @@ def test_a_study_passes_a_dry_run_for_gpus_without_a_warning(name, data, capsys)
     Path("data").symlink_to(data / "full")
     write_study(name, None, force=False)
     capsys.readouterr()
-    assert submit_sweep(Path(f"{name}.yaml"), [], "slurm", dry_run=True, as_json=True) == 0
+    study, overrides = describe_study(study_files()[name]), without_missing_packages(name)
+    assert submit_sweep(Path(f"{name}.yaml"), overrides, "slurm", dry_run=True, as_json=True) == 0
     printed = capsys.readouterr()
     summary = json.loads(printed.out)
-    assert summary["runs"] == describe_study(study_files()[name]).runs
+    runs = summary["runs"] + summary.get("stages", {}).get("tuning_to_come", 0)
+    assert runs < study.runs if overrides else runs == study.runs
     assert summary["folder"] == f"runs/{name}"
-    assert summary["gpu_hours"] > 0
+    assert bool(summary["gpu_hours"]) == (study.device == "GPU")
     assert printed.err == ""
 
 
 def shortened(run):
-    values = config_to_dict(run.config)
+    """Return the run that a rehearsal makes of this one, with even fewer steps."""
+    (kind,) = group_into_kinds([run], Path(run.config.run_dir))
+    values = config_to_dict(kind.short_run.config)
     given = flatten_keys(values)
     for key, value in (FEW_STEPS | {key: value for key, value in SMALLER.items() if given.get(key)}).items():
         set_dotted_key(values, key, value)
@@ -83,7 +116,7 @@ def shortened(run):
 def test_each_variant_trains_each_of_its_models(name, data, environment, capfd):
     Path("data").symlink_to(data / "full")
     kinds = {}
-    for run in load_sweep(study_files()[name]).runs:
+    for run in load_sweep(study_files()[name], without_missing_packages(name)).runs:
         kinds.setdefault((run.variant.name, run.config.model.name, run.config.data.root), run)
     Path("data").unlink()
     Path("data").symlink_to(data / "small")
