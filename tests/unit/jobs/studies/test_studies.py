@@ -74,13 +74,13 @@ def test_the_error_for_missing_data_says_where_to_get_them(name, tmp_path, monke
 
 
 def without_missing_packages(name):
-    """Return the overrides that leave out the variants whose optimizer is not installed."""
+    """Return the overrides that leave out the variants whose optimizer is not installed, and the stored values."""
     rules = []
     for variant, values in load_sweep_source(study_files()[name]).file.sweep.variants.items():
         optimizer = values.get("optimizer.name", "")
         if ":" in optimizer and missing_module_problem("optimizer.name", optimizer):
             rules.append({"variant": variant})
-    return ["--sweep.exclude", json.dumps(rules)] if rules else []
+    return ["--sweep.exclude", json.dumps(rules), "--sweep.published", "null"] if rules else []
 
 
 @pytest.mark.parametrize("name", study_files())
