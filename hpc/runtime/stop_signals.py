@@ -13,7 +13,8 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SI
 class StopRequest:
     """A flag that signals set; the loop reads it between steps. A second Ctrl-C ends the process at once.
 
-    Use it as a context manager: it installs the signal handlers on entry and restores them on exit.
+    Use it as a context manager: it installs the signal handlers on entry and restores them on exit. Inside another
+    one, it shares the request with that, so a signal that comes too late for the inner loop stops the outer one.
 
     Args:
         last: whether the process exits after this context, which takes a while with torch and MPI. Signals are then
@@ -21,20 +22,33 @@ class StopRequest:
     """
 
     def __init__(self, *, last: bool = False) -> None:
-        self._last = last
+        self.last = last
         self.requested = False
         self.name = ""
         self._previous_handlers: dict[int, object] = {}
+        self._outer: StopRequest | None = None
 
     def __enter__(self) -> Self:
         self._previous_handlers = {number: signal.signal(number, self._handle_signal) for number in STOP_SIGNALS}
+        owner = getattr(self._previous_handlers[signal.SIGTERM], "__self__", None)
+        if isinstance(owner, StopRequest):
+            self._outer = owner
+            self._pass_request(owner, self)
         return self
 
     def __exit__(self, *_: object) -> None:
         for number, before in self._previous_handlers.items():
-            handler = signal.SIG_IGN if self._last else before
+            handler = signal.SIG_IGN if self.last and self._outer is None else before
             if handler is not None:  # None: a handler installed outside Python, which cannot be restored
                 signal.signal(number, handler)  # type: ignore[arg-type]
+        if self._outer is not None:
+            self._outer.last |= self.last
+            self._pass_request(self, self._outer)
+
+    @staticmethod
+    def _pass_request(source: "StopRequest", target: "StopRequest") -> None:
+        if source.requested:
+            target.requested, target.name = True, source.name
 
     def _handle_signal(self, number: int, _frame: FrameType | None) -> None:
         if number == signal.SIGINT and self.requested and self.name == "SIGINT":

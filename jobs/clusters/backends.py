@@ -6,6 +6,7 @@ from typing import Final, Literal, Protocol, cast
 
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.clusters import local, slurm
 from structlearn.jobs.clusters.debug import run_once
 from structlearn.jobs.clusters.rank_environment import choose_mpi_plugin
@@ -103,18 +104,18 @@ class DebugBackend:
 
     def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
         """Train each run once, without restarts. A signal stops the current run and skips the remaining ones."""
-        code = 0
         # All are recorded first: a job of a search would take the runs that seem to have no job.
         yield [f"debug-{number}" for number in range(len(jobs))]
-        for number, run_dirs in enumerate(jobs):
-            for run_dir, rung in RunQueue(run_dirs, "debug", f"debug-{number}", None)() if code != EXIT_STOPPED else ():
-                if is_cancelled(read_attempts(run_dir)):  # a new winner has replaced it
-                    continue
-                run_resources = (
-                    resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources
-                )
-                if (code := run_once(run_dir, run_resources, f"debug-{number}", rung)) == EXIT_STOPPED:
-                    break
+        with StopRequest() as stop:  # also for a signal at the end of a run, or between two
+            for number, run_dirs in enumerate(jobs):
+                for run_dir, rung in RunQueue(run_dirs, "debug", f"debug-{number}", None)():
+                    if is_cancelled(read_attempts(run_dir)):  # a new winner has replaced it
+                        continue
+                    run_resources = (
+                        resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources
+                    )
+                    if stop.requested or run_once(run_dir, run_resources, f"debug-{number}", rung) == EXIT_STOPPED:
+                        return
 
     def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
         """Return nothing: there is no job."""
