@@ -13,6 +13,7 @@ from typing import Any
 from structlearn.hpc.config.sections.custom_code import CustomSection, missing_module_problem
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, find_object
+from structlearn.hpc.runtime.src_layout import src_layout_advice
 
 
 def load_user_function(key: str, section: CustomSection) -> Callable[..., Any]:
@@ -47,7 +48,10 @@ def load_user_object(key: str, path: str) -> Any:
     try:
         return attrgetter(name)(importlib.import_module(module))
     except (ImportError, AttributeError) as error:
-        raise ConfigError(f"{key}: {path} cannot be loaded ({error}); check the module and function") from error
+        advice = "check the module and function"
+        if isinstance(error, ModuleNotFoundError) and error.name and "." not in error.name:
+            advice = src_layout_advice(error.name) or advice
+        raise ConfigError(f"{key}: {path} cannot be loaded ({error}); {advice}") from error
 
 
 def call_user_function(

@@ -12,6 +12,7 @@ from typing import Final
 
 from structlearn.hpc.code_copy.overlay import effective_path
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.src_layout import src_layout_advice
 from structlearn.jobs.scripts.process_tree import SHELLS
 
 CHOSEN_PYTHON_VARIABLE: Final = "STRUCTLEARN_CHOSEN_PYTHON"
@@ -75,7 +76,8 @@ def check_program(words: Sequence[str], variables: Mapping[str, str], *, install
             raise ConfigError(f"command: {program}: {_explain_missing(program)}")
         is_plain = installed_here and not any(name.startswith("PYTHON") for name in variables)
         if module and is_plain and _lacks_module(found, module.partition(".")[0], Path.cwd()):
-            raise ConfigError(f"command: {found} has no module {module}; install it, or submit from its folder")
+            advice = src_layout_advice(module) or "install it, or submit from its folder"
+            raise ConfigError(f"command: {found} has no module {module}; {advice}")
     if script and not os.path.exists(effective_path(script)):  # noqa: PTH110 - a name may be too long
         raise ConfigError(f"command: {script}: no such file in {Path.cwd()}; fix the path, or submit from its folder")
 

@@ -10,6 +10,7 @@ from pydantic import BeforeValidator, Field, JsonValue, model_validator
 
 from structlearn.hpc.config.sections.named_unions import name_to_section
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, find_object, missing_object_message
+from structlearn.hpc.runtime.src_layout import src_layout_advice
 from structlearn.methods.options import IMPORT_PATH as IMPORT_PATH  # noqa: PLC0414
 from structlearn.methods.options import Text, section
 
@@ -50,10 +51,8 @@ def missing_module_problem(key: str, import_path: str) -> str | None:
     top = import_path.partition(":")[0].partition(".")[0]
     if Path(f"{top}.py").exists() or Path(top).is_dir() or top in sys.modules or importlib.util.find_spec(top):
         return None
-    return (
-        f"{key}: no module {top!r} is installed or lies in this folder; "
-        f"install it, or start from the folder that holds {top}.py"
-    )
+    advice = src_layout_advice(top) or f"install it, or start from the folder that holds {top}.py"
+    return f"{key}: no module {top!r} is installed or lies in this folder; {advice}"
 
 
 @section
