@@ -113,11 +113,26 @@ def test_replaced_runs_are_in_no_frame_but_load_alone(study, records) -> None:
 def test_the_table_has_the_final_runs_and_every_point_of_a_variants_grid(records, tmp_path, caplog) -> None:
     assert accuracies(records, out=tmp_path / "t.tex") == TABLE
     caption = (tmp_path / "t.tex").read_text()
-    assert "best of" not in caption
-    assert "selection" not in caption
-    for fact in ("range: SGD with MNIST", "diverged: SGD with digits (1 of 3)", "replaced them: 1"):
+    for fact in ("SGD with MNIST", "SGD with digits (1 of 3)"):  # at an edge, and diverged
         assert fact in caption
     assert EDGE in caplog.text
+
+
+def test_trials_neither_compete_for_a_row_nor_count_as_left_out(records) -> None:
+    comparison = load_comparison(records)
+    assert comparison.rivals.empty
+    assert set(comparison.runs["stage"]) == {"final"}
+    assert set(load_comparison(records, rows="variant").rivals["variant"]) == {"SHADE"}
+    # Without the cells, whose notes are about the trials, the trials must change no note.
+    plain = with_cells(records, [])
+    finals = replace(plain, runs=plain.runs[plain.runs["stage"] == "final"])
+    assert load_comparison(plain).notes == load_comparison(finals).notes
+
+
+def test_the_table_counts_the_replaced_runs(records, tmp_path) -> None:
+    study = replace(records.study, replaced=[f"old{number}" for number in range(37)])
+    accuracies(replace(records, study=study), out=tmp_path / "t.tex")
+    assert "37" in (tmp_path / "t.tex").read_text()
 
 
 def test_tuned_and_derived_keys_split_no_row_where_another_variant_varies_them(records) -> None:

@@ -1,11 +1,13 @@
 """The choice of ``exchange.name: auto`` as a function of the measurements, and the candidates that a run allows."""
 
+import re
 from dataclasses import replace
 
 import pytest
 
 from structlearn.hpc.config.checks.all_checks import allowed_candidates, check_config
 from structlearn.hpc.config.exchange_choice.candidates import (
+    BALANCE_ADVICE,
     CANDIDATES,
     MAX_COST,
     MAX_TAU,
@@ -119,10 +121,26 @@ def test_balance_counts_every_slow_rank():
 
 def test_the_reason_names_what_prevents_a_more_exact_exchange():
     slow, forbidden = replace(WORK, slowest=4), [each for each in CANDIDATES if not each.balance]
-    assert "accumulate" in recommend_exchange(slow, link(1e9), 4).reason
-    assert "accumulate" not in recommend_exchange(slow, link(1e9), 4, forbidden).reason
-    assert "accumulate" not in recommend_exchange(WORK, link(1e9), 4).reason
-    assert "async_mean would take 2.3 steps" in recommend_exchange(slow, link(8e5), 16).reason
+    advised = recommend_exchange(slow, link(1e9), 4)
+    assert advised.notes == (BALANCE_ADVICE,)
+    assert BALANCE_ADVICE in advised.reason
+    assert not advised.taken.candidate.balance
+    followed = recommend_exchange(replace(slow, accumulate=13), link(1e9), 4)
+    assert followed.taken.candidate.balance
+    assert not followed.notes
+    assert not recommend_exchange(slow, link(1e9), 4, forbidden).notes
+    assert not recommend_exchange(WORK, link(1e9), 4).notes
+
+
+def test_the_reason_gives_the_round_that_rules_out_async_mean():
+    slow, allowed = replace(WORK, slowest=4), [each for each in CANDIDATES if not each.balance]
+    short, long = (recommend_exchange(slow, link(bandwidth), 16, allowed) for bandwidth in (1e9, 8e5))
+    assert (short.taken.candidate.name, short.notes) == ("async_mean", ())
+    assert long.taken.candidate.name != "async_mean"
+    (note,) = long.notes
+    assert note in long.reason
+    assert "async_mean" in note
+    assert re.findall(r"\d+\.\d+", note) == ["2.3"]
 
 
 def test_the_rounds_of_async_mean_must_also_be_short_for_the_pruned_model():

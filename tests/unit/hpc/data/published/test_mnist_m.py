@@ -1,5 +1,6 @@
 """MNIST-M is Pillow's difference blend of digits and patches, from any ordinary folder of photographs."""
 
+import re
 import shutil
 import struct
 from collections import Counter
@@ -83,7 +84,13 @@ def test_only_some_photographs_of_a_large_folder_are_used(photos, monkeypatch):
         Image.new("L", (28, 28), shade).save(photos / f"{shade}.png")
     dataset = load(photos)
     assert len(background_colors(dataset)) == 3
-    assert dataset.notes
+    (note,) = dataset.notes
+    assert str(photos) in note
+    assert sorted(re.findall(r"\d+", note.replace(str(photos), ""))) == ["3", "5"]
+    monkeypatch.setattr(mnist_m, "MAX_PHOTOGRAPHS", 5)
+    whole = load(photos)
+    assert len(background_colors(whole)) == 5
+    assert not whole.notes
 
 
 def test_a_folder_without_usable_photographs_is_refused(photos):
