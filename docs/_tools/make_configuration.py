@@ -1,5 +1,6 @@
 """The reference of the configuration, made from its JSON schema."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
@@ -8,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from pydantic import TypeAdapter
-from website.entries import Entry, markdown
+from website.entries import Entry, heading_anchor, markdown
+from website.key_index import IndexLine, index_page
 from website.schema_text import Schema, choice_names, describe_type, show_value, subsections
 
 from structlearn.arguments.spellings import ALIASES, KeyAlias
@@ -33,27 +35,45 @@ GROUPS = {
     "Devices and ranks": ("compute", "exchange"),
     "Output": ("checkpoint", "record", "loggers", "callbacks"),
 }
-"""The sections of a run, in the order of the page."""
+"""The sections of a run, in the order of their pages."""
 SWEEP_SECTIONS = {"sweep": Sweep, "resources": Resources, "code": Code}
 CUSTOM = "package.module:function"
+VARIANT_KEYS = (
+    Entry(
+        "sweep.variants.NAME.tune",
+        "list or mapping · default: empty",
+        "The keys whose values validation chooses: `[optimizer.lr]`, or a mapping that gives each key a list, a\n"
+        "distribution, or any of `start`, `factor`, `min` and `max`. `sweep.tuning`, below, has the rules, and\n"
+        "[the guide](../../guides/tuning.md) has examples.",
+    ),
+    Entry(
+        "sweep.variants.NAME.extends",
+        "text · default: empty",
+        "Another variant, whose settings and winner [this one takes over](#variants).",
+    ),
+)
+"""The keys that only a variant has. The schema lacks them, because a variant may hold any key."""
 
 
-def pages() -> dict[str, list[str | Entry]]:
-    """Return the parts of the page, by its path below ``docs/``."""
+def pages() -> dict[str, Iterable[str | Entry | IndexLine]]:
+    """Return the parts of the overview, of the index and of each section's page, by their paths below ``docs/``."""
     root = config_json_schema(aliases=False)
     plain = {key: spec for key, spec in root["properties"].items() if not subsections(root, spec)}
     grouped = [key for keys in GROUPS.values() for key in keys]
     assert {*grouped, *plain} == root["properties"].keys(), "give each section a place in GROUPS"
-    parts = [
-        "## Top-level keys",
-        *(_entry(key, spec) for key, spec in plain.items()),
-        *(text for key in grouped for text in _section(root, key)),
-        *(text for key, cls in SWEEP_SECTIONS.items() for text in _sweep_section(f"`{key}`", f"{key}.", cls)),
-        *_sweep_section("Script", "", ScriptOptions),
-    ]
+    sections = {
+        "run": ["# Top-level keys", *(_entry(key, spec) for key, spec in plain.items())],
+        **{key: _section(root, key) for key in grouped},
+        **{key: _sweep_section(f"`{key}`", f"{key}.", cls) for key, cls in SWEEP_SECTIONS.items()},
+        "script": _sweep_section("Script", "", ScriptOptions),
+    }
+    section_pages = {f"reference/configuration/{name}.md": list(parts) for name, parts in sections.items()}
     template = (Path(__file__).parent / "website" / "configuration.template").read_text(encoding="utf-8")
-    before, after = (text.format(**_template_values()) for text in template.split("{sections}"))
-    return {"reference/configuration.md": [before, *parts, after]}
+    return {
+        "reference/configuration.md": [template.format(**_template_values())],
+        "reference/configuration/keys.md": index_page(section_pages),
+        **section_pages,
+    }
 
 
 def _template_values() -> dict[str, object]:
@@ -69,7 +89,8 @@ def _template_values() -> dict[str, object]:
     )
     return {
         "contents": "\n".join(
-            f"| {group} | {', '.join(f'[`{key}`](#{key})' for key in keys)} |" for group, keys in groups.items()
+            f"| {group} | {', '.join(f'[`{key}`](configuration/{key}.md)' for key in keys)} |"
+            for group, keys in groups.items()
         ),
         "free": _listed(sorted(NON_IDENTITY_KEYS)),
         "changing": _listed(CHANGEABLE_KEYS),
@@ -102,9 +123,18 @@ def _sweep_section(title: str, prefix: str, cls: Any) -> Iterator[str | Entry]:
     schema = TypeAdapter(cls).json_schema()
     add_field_descriptions(schema)
     schema["properties"] = {field.name: schema["properties"][field.name] for field in fields(cls)}
-    yield f"## {title}"
-    yield markdown(schema["description"])
-    yield from _entries(schema, prefix, schema)
+    yield f"# {title}"
+    # The keys come first. The topics of a long description follow, each under a heading.
+    introduction, *topics = re.split(r"\n\n(?=\*\*)", markdown(schema["description"]))
+    yield introduction
+    for entry in _entries(schema, prefix, schema):
+        yield entry
+        if entry.name == "sweep.variants":
+            yield from VARIANT_KEYS
+    for topic in topics:
+        _, lead, text = topic.split("**", 2)
+        yield f"## {lead.removesuffix('.')}"
+        yield text.lstrip() if lead.endswith(".") else lead + text
 
 
 def _section(root: Schema, key: str) -> Iterator[str | Entry]:
@@ -113,7 +143,7 @@ def _section(root: Schema, key: str) -> Iterator[str | Entry]:
     parts = subsections(root, spec)
     is_list = spec.get("type") == "array"
     prefix = f"{key}.N." if is_list else f"{key}."
-    yield f"## `{key}`"
+    yield f"# `{key}`"
     if "name" not in parts[0]["properties"] or not (choice_names(parts[0]) or len(parts) > 1):
         if spec["default"] is None or is_list:
             yield markdown(spec["description"])
@@ -123,8 +153,7 @@ def _section(root: Schema, key: str) -> Iterator[str | Entry]:
     yield markdown(spec.get("description", ""))
     default = spec["default"]["name"] if not is_list and spec["default"] else None
     links = ", ".join(
-        f"[`{name}`](#{_choice_title(key, part).replace(':', '').replace(',', '').replace(' ', '-')})"
-        + (" (default)" if name == default else "")
+        f"[`{name}`](#{heading_anchor(_choice_title(key, part))})" + (" (default)" if name == default else "")
         for part in parts
         for name in choice_names(part) or [CUSTOM]
     )
@@ -145,7 +174,7 @@ def _choices(root: Schema, key: str, prefix: str, parts: list[Schema]) -> Iterat
         yield f"These keys apply to {'every choice' if all(takes_common) else _listed(names)}, unless noted there."
         yield from common
     for index, (part, own) in enumerate(zip(parts, entries, strict=True)):
-        yield f"### {_choice_title(key, part)}"
+        yield f"## {_choice_title(key, part)}"
         if not choice_names(part):
             yield f"`{prefix}name: {CUSTOM}`"
         yield markdown(part["description"])

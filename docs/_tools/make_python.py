@@ -59,7 +59,6 @@ MEMBERS: Final = {
     "huggingface.Trainer": "",
 }
 """The members for users, of classes whose other public members serve the package itself or a framework."""
-_RELATIVE_LINK: Final = re.compile(r"(?<=\]\()([\w./-]+\.md)?(#[\w-]+)?(?=\))")
 
 
 class Heading(NamedTuple):
@@ -138,9 +137,7 @@ def _show(part: Part, links: dict[str, str]) -> str:
         target = next((links[path] for path in candidates if path in links), None)
         return f"[`{shown}`]({target})" if target else f"`{shown}`"
 
-    # A docstring's own links are written for the reference of the configuration, which shows the same text.
-    text = _RELATIVE_LINK.sub(lambda found: f"../{found[1] or 'configuration.md'}{found[2] or ''}", part.text)
-    text = docstring_to_markdown(ROLE.sub(link, text))
+    text = docstring_to_markdown(ROLE.sub(link, part.text))
     return f"- **`{part.item}`**: {indent(text, '  ').lstrip()}".rstrip(": ") if part.item else text
 
 

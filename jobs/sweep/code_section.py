@@ -12,7 +12,7 @@ _PLACEHOLDER: Final = re.compile(r"(?<![{$])\{(--)?code(\.[^{}\s]+)?\}")
 
 @section
 class Code:
-    """What the [copy of your code](../guides/editing-code.md) has beside the project's files, and what it leaves out.
+    """What the [copy of your code](../../guides/editing-code.md) adds to the project's files, and what it leaves out.
 
     The project is the git repository around the directory of `submit`, or else that directory. A repository of your
     whole home folder counts only below that directory. These stay out:

@@ -2,6 +2,10 @@
 
 ## Published values
 
+`sweep.published` names a CSV file. Its cells may be separated by commas, semicolons or tabs, in UTF-8, UTF-16 or
+Windows-1252. Empty rows and the lines above the header are skipped. A file has at most 1 MB, 2,000 rows and 100
+columns, and a cell at most 1,000 characters.
+
 `sweep/published.json` has a list under `rows`. `submit` writes it from the CSV file, and `collect` copies it.
 
 | key of a row | content |
@@ -12,6 +16,35 @@
 | `spreads` | the number after ± for the scores that have one, in the same units |
 | `decimals` | for each score, the published decimals of its value and any spread, in the same units |
 | `source` | where the values were published |
+
+### Columns of the CSV file
+
+| column | content |
+|---|---|
+| `variant` | a name from `sweep.variants`; any other method gets a row of its own, with a warning |
+| keys, such as `data.name` | the runs that a row is for, in any accepted spelling; an empty cell means all of them |
+| scores | `test_accuracy`, `test_loss`, `parameters`, `flops`, or `test_NAME` and `valid_NAME` for a metric |
+| `source` | where the values were published |
+
+Headings may read as in a paper: `Dataset`, `Top-5 test accuracy`, `Params (M)`, `GFLOPs`. An error rate becomes an
+accuracy, and a score that names no split is taken for a test score. A key whose value is a list of numbers is given
+whole: `model.widths` with `"[64, 64]"`. For a swept script, use the names and the units that it logs.
+
+A row that matches no run, and a column such as `notes`, are left out with a warning. Two different rows for the same
+variant and keys are an error. To show both, rename one: `SGD (Roe)`.
+
+### Numbers in the CSV file
+
+| you write | it means |
+|---|---|
+| `0.9856`, `98.56 %`, `98,56 %` | 0.9856 |
+| `98.56` as an accuracy | 0.9856, with a warning unless the heading ends in `(%)` |
+| `98.5 ± 0.1`, `98.5 +- 0.1` | a value and its spread |
+| `147K`, `1.2M`, `"1,200,000"` | a count |
+| nothing, `-`, `n/a` | no value |
+
+A number that leaves a doubt is refused, with its line. For example, an error rate of `0.8` needs `(%)` or `(fraction)`
+in its heading.
 """
 
 import difflib

@@ -157,8 +157,8 @@ class Sweep:
     tuning: Tuning | None = None
     """The trials of the variants with `tune`; null: the defaults."""
     published: PathText | None = None
-    """A CSV file with published scores, which tables show beside the sweep's own. Like other paths, it is relative
-    to the working directory."""
+    """A [CSV file with published scores](../formats.md#published-values), which tables show beside the sweep's own.
+    Like other paths, it is relative to the working directory."""
 
     @property
     def seed_values(self) -> list[int | None]:

@@ -86,8 +86,23 @@ def test_a_docstring_becomes_markdown(monkeypatch):
     assert docstring_to_markdown(DOCSTRING) == MARKDOWN
 
 
+def entries_by_page():
+    pages = [page for page in (REFERENCE / "configuration").glob("*.md") if page.name != "keys.md"]
+    return {page.name: re.findall(r"(?m)^- \*\*`(\S+)`", read(page)) for page in pages}
+
+
+def test_the_index_leads_from_each_keys_last_word_to_its_page():
+    lines = dict(re.findall(r"(?m)^- \*\*`(\w+)`\*\*: (.*)", read("configuration/keys.md")))
+    assert list(lines) == sorted(lines)
+    assert {"tune", "extends", "optimizer", "epochs", "command"} <= lines.keys()
+    for page, keys in entries_by_page().items():
+        assert f"(configuration/{page})" in read("configuration.md")
+        for key in keys:
+            assert re.search(rf"\[`{key}`\][^`]*\({page}[#)]", lines[key.rpartition(".")[2]]), key
+
+
 def test_the_reference_has_every_key():
-    entries = re.findall(r"(?m)^- \*\*`(\S+)`", read("configuration.md"))
+    entries = [key for keys in entries_by_page().values() for key in keys]
     shown = {part for key in entries for part in key.split(".")}
     keys = {key for part in config_json_schema(aliases=False)["$defs"].values() for key in part.get("properties", ())}
     assert keys <= shown, "run `make reference`"

@@ -43,7 +43,7 @@ def build(tmp_path: Path, cold: dict[str, str]) -> Callable[[str], subprocess.Co
 
 
 def test_links_out_of_docs_and_formulas_work_in_the_site(build: Callable, tmp_path: Path) -> None:
-    links = "[a](../experiments/speed/README.md#result) [b](../examples/) [c](keys.md#data)"
+    links = "[a](../experiments/speed/README.md#result) [b](../examples/) [c](keys.md#data) [d](#keys/key-data.size)"
     formulas = "$x_i$, but $HOME or $USER\n\n```math\n\\frac{a}{b}\n```"
     done = build(f"{links}\n\n{formulas}\n\n<!-- needs: gpu -->\n```bash\nnvidia-smi\n```")
     assert done.returncode == 0, done.stderr
@@ -53,7 +53,7 @@ def test_links_out_of_docs_and_formulas_work_in_the_site(build: Callable, tmp_pa
         assert not re.search(r'(src=|<link [^>]*href=)"(https?:)?//', text), "the site must work offline"
         for target in re.findall(r'(?:href|src)="([^":#?]+)[#?"]', text):
             assert (page.parent / target).exists(), f"{page.name}: {target}"
-    for expected in ("This needs a GPU", "<msub>", "<mfrac>", "$HOME or $USER"):
+    for expected in ("This needs a GPU", "<msub>", "<mfrac>", "$HOME or $USER", 'href="keys.html#key-data.size"'):
         assert expected in (site / "index.html").read_text()
     assert "a loop" in (site / "examples" / "loop.py.html").read_text()
     assert "<table" in (site / "experiments" / "speed" / "table.html").read_text()

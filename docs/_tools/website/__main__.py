@@ -7,6 +7,7 @@ from pathlib import Path
 
 from sphinx.cmd.build import build_main
 
+from website.redirects import MOVED, SPLIT, split_anchors, write_redirects
 from website.reference import generate_pages
 from website.sources import NAVIGATION, Sources
 
@@ -30,7 +31,13 @@ def build_html(sources: Sources, folder: Path) -> int:
 
 def main() -> int:
     """Collect the pages, with a newly generated reference, and build them."""
-    code = build_html(Sources(ROOT, generate_pages(for_site=True), NAVIGATION), ROOT / "build" / "docs")
+    folder = ROOT / "build" / "docs"
+    code = build_html(Sources(ROOT, generate_pages(for_site=True), NAVIGATION), folder)
+    if code == 0:
+        site = folder / "html"
+        for problem in write_redirects(site, MOVED | {page: split_anchors(site, page) for page in SPLIT}):
+            print(problem, file=sys.stderr)
+            code = 1
     print("the site has errors" if code else "open build/docs/html/index.html")
     return code
 

@@ -23,6 +23,21 @@ def markdown(text: str) -> str:
     return "".join(pieces)
 
 
+def heading_anchor(title: str) -> str:
+    """Return the anchor by which Markdown links to a heading."""
+    return re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
+
+
+def numbered_anchor(anchor: str, number: int) -> str:
+    """Return the anchor of one of several entries with the same name. They are numbered from the second on."""
+    return anchor if number == 1 else f"{anchor}-{number}"
+
+
+def entry_label(page: str, anchor: str) -> str:
+    """Return the label by which any page of the site links to an entry: ``[text](#label)``."""
+    return f"{page}/{anchor}".lower()
+
+
 @dataclass(frozen=True)
 class Entry:
     """A key or an option.
@@ -38,6 +53,10 @@ class Entry:
     details: str
     text: str
     owner: str = ""
+
+    def render(self, *, for_site: bool) -> str:
+        """Return it for the site, or for the committed page."""
+        return self.as_directive() if for_site else self.as_list_item()
 
     def as_list_item(self) -> str:
         """Return it as plain Markdown."""
@@ -62,15 +81,17 @@ class EntryDirective(ObjectDescription[str]):
         return f"{self.options['owner']} {sig.rpartition(', ')[2]}".strip()
 
     def add_target_and_index(self, name: str, sig: str, signode: addnodes.desc_signature) -> None:
-        """Give the entry an anchor. A key that several choices have is numbered from its second entry on."""
+        """Give the entry an anchor and a label. The search lists only the first entry of a name."""
         base = re.sub(r"[ -]+", "-", name) if self.options["owner"] else f"key-{name}"
-        anchors = (base, *(f"{base}-{number}" for number in range(2, 100)))
+        anchors = (numbered_anchor(base, number) for number in range(1, 100))
         anchor = next(each for each in anchors if each not in self.state.document.ids)
         signode["ids"].append(anchor)
+        signode["names"].append(entry_label(self.env.docname, anchor))
         self.state.document.note_explicit_target(signode)
-        if anchor == base:
-            kind = "cmdoption" if self.options["owner"] else "confval"
-            self.env.domains.standard_domain.note_object(kind, name, anchor, location=signode)
+        domain = self.env.domains.standard_domain
+        kind = "cmdoption" if self.options["owner"] else "confval"
+        if (kind, name) not in domain.objects:
+            domain.note_object(kind, name, anchor, location=signode)
 
 
 def setup(app: Sphinx) -> dict[str, bool]:

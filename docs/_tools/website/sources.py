@@ -14,28 +14,11 @@ NAVIGATION = {
     "Guides": tuple(
         f"guides/{name}"
         for name in (
-            *("paper", "tuning", "published", "studies", "sweeps", "editing-code", "published-methods", "analysis"),
-            "own-method",
-            *(
-                "your-data",
-                "custom-code",
-                "custom-optimizer",
-                "fine-tune",
-                "regularize",
-                "smaller-model",
-                "use-a-model",
-            ),
+            *("paper", "tuning", "studies", "sweeps", "editing-code", "analysis"),
+            *("custom-code", "custom-optimizer", "custom-exchange"),
+            *("your-data", "fine-tune", "regularize", "smaller-model", "use-a-model"),
             *("own-loop", "prune-in-loop", "prepare", "trainer", "script"),
-            *(
-                "slurm",
-                "slurm-site",
-                "gpu",
-                "slow-network",
-                "unequal-gpus",
-                "custom-exchange",
-                "large-models",
-                "imagenet",
-            ),
+            *("slurm", "slurm-site", "gpu", "slow-network", "unequal-gpus", "large-models", "imagenet"),
             *("diagnostics", "troubleshooting"),
         )
     ),

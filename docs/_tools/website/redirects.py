@@ -1,0 +1,101 @@
+"""Keep the site's old addresses working.
+
+A server never sees a link's anchor, so a script in the old page forwards the reader. A page that is gone becomes a
+stub, which also works without scripts.
+"""
+
+import json
+import posixpath
+import re
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+
+from website.entries import numbered_anchor
+
+MOVED = {
+    "guides/own-method.html": {
+        "": "guides/custom-code.html",
+        "compare-your-own-method": "guides/custom-code.html",
+        "an-optimizer-or-an-exchange": "guides/custom-code.html",
+    },
+    "guides/custom-code.html": {"use-your-own-code-in-a-run": "guides/custom-code.html"},
+    "guides/published-methods.html": {
+        "": "guides/studies.html#use-a-method-as-published",
+        "alrao": "concepts/alrao.html#the-published-form",
+        "scalp": "concepts/scalp.html#the-published-form",
+        "shade": "concepts/shade.html#the-published-form",
+    },
+    "guides/published.html": {
+        "": "guides/studies.html#show-published-values",
+        "columns": "reference/formats.html#columns-of-the-csv-file",
+        "numbers": "reference/formats.html#numbers-in-the-csv-file",
+        "the-file": "reference/formats.html#published-values",
+    },
+    "guides/paper.html": {"tune-each-method": "guides/paper.html#name-the-variants"},
+    "tutorial.html": {
+        "train-a-model": "tutorial.html#write-your-method",
+        "shrink-it-on-two-ranks": "tutorial.html#prune-a-model-on-two-ranks",
+        "run-a-sweep": "tutorial.html#tune-it-and-a-baseline",
+        "read-the-report": "guides/sweeps.html#read-the-report",
+    },
+}
+"""For each old page, the new address of each anchor that has moved.
+
+A page that is gone has its successor under the empty anchor. If that address has no anchor, links keep their own.
+"""
+SPLIT = ("reference/configuration.html",)
+"""The pages whose sections have become the pages in the folder of the same name."""
+
+_SCRIPT = """<script>
+(() => {
+  const moved = new Map(Object.entries(%s));
+  const forward = () => {
+    const successor = moved.get("");
+    const target = moved.get(location.hash.slice(1));
+    if (target) location.replace(target);
+    else if (successor) location.replace(successor.includes("#") ? successor : successor + location.hash);
+  };
+  addEventListener("hashchange", forward);
+  forward();
+})();
+</script>"""
+_STUB = """<!doctype html>
+<html lang="en"><head><meta charset="utf-8"><title>This page has moved</title>
+<noscript><meta http-equiv="refresh" content="0; url={target}"></noscript></head>
+<body><a href="{target}">This page has moved.</a></body></html>
+"""
+
+
+def split_anchors(site: Path, page: str) -> dict[str, str]:
+    """Return the new address of each anchor of a page that was split. On one page, repeated keys were numbered."""
+    moved, repeats = {}, Counter[str]()
+    kept = _anchors(site / page)
+    for part in sorted((site / page).with_suffix("").glob("*.html")):
+        for anchor in sorted(_anchors(part) - kept):
+            repeats[anchor] += 1
+            moved[numbered_anchor(anchor, repeats[anchor])] = f"{part.relative_to(site)}#{anchor}"
+    return moved
+
+
+def write_redirects(site: Path, moved: Mapping[str, Mapping[str, str]]) -> list[str]:
+    """Add the redirects to a built site. Returns a message for each that leads nowhere, or that hides a section."""
+    problems = []
+    pages = {*moved, *(target.partition("#")[0] for targets in moved.values() for target in targets.values())}
+    anchors = {page: {"", *_anchors(site / page)} for page in pages if (site / page).exists()}
+    for page, targets in moved.items():
+        for old, target in targets.items():
+            new_page, _, new = target.partition("#")
+            if new not in anchors.get(new_page, ()):
+                problems.append(f"{page}#{old}: is redirected to {target}, which does not exist")
+            if old in anchors.get(page, ()):
+                problems.append(f"{page}#{old}: is redirected, but still exists")
+        relative = {old: posixpath.relpath(target, posixpath.dirname(page) or ".") for old, target in targets.items()}
+        text = (site / page).read_text(encoding="utf-8") if page in anchors else _STUB.format(target=relative[""])
+        script = _SCRIPT % json.dumps(relative)
+        (site / page).write_text(text.replace("</head>", f"{script}</head>", 1), encoding="utf-8")
+    return problems
+
+
+def _anchors(page: Path) -> set[str]:
+    return set(re.findall(r'<(?:section|dt|span)\b[^>]* id="([^"]+)"', page.read_text(encoding="utf-8")))

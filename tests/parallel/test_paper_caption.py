@@ -1,0 +1,33 @@
+"""A paper's table says which exchange has really run."""
+
+import subprocess
+import sys
+
+import pytest
+
+SWEEP = """
+run_dir: runs
+epochs: 1
+data: {name: digits, batch_size: 32}
+optimizer: {name: sgd, lr: 0.05}
+compute: {share_devices: true}
+sweep:
+  variants:
+    Local SGD: {exchange: {name: local_sgd, tau: 8, compress: none}}
+    Gossip: {exchange: {name: gossip, rho: 0.125, compress: none}, resources.ranks: 2}
+"""
+
+
+@pytest.mark.slow
+def test_the_caption_names_each_exchange_and_one_that_lacked_ranks(tmp_path, environment):
+    def run(*arguments):
+        line = [sys.executable, "-m", "structlearn.jobs", *arguments]
+        return subprocess.check_output(line, cwd=tmp_path, env=environment, stderr=subprocess.STDOUT, text=True)
+
+    (tmp_path / "sweep.yaml").write_text(SWEEP)
+    assert "exchange: gossip in 12.5 % of steps, uncompressed" in run("submit", "sweep.yaml", "--cluster", "debug")
+    assert "Local SGD (1 run): exchange: local_sgd needs several ranks" in run("paper", "runs")
+    table = (tmp_path / "paper" / "table.tex").read_text()
+    assert "Gossip & 2 &" in table
+    assert r"gossip in 12.5 \% of steps, uncompressed" in table
+    assert "local SGD on one rank" in table
