@@ -123,10 +123,10 @@ def test_trials_neither_compete_for_a_row_nor_count_as_left_out(records) -> None
     assert comparison.rivals.empty
     assert set(comparison.runs["stage"]) == {"final"}
     assert set(load_comparison(records, rows="variant").rivals["variant"]) == {"SHADE"}
-    # Without the cells, whose notes are about the trials, the trials must change no note.
-    plain = with_cells(records, [])
-    finals = replace(plain, runs=plain.runs[plain.runs["stage"] == "final"])
-    assert load_comparison(plain).notes == load_comparison(finals).notes
+    trials = records.runs[records.runs["stage"] == "tuning"]
+    fewer = replace(records, runs=records.runs.drop(trials.index[trials["config.optimizer.lr"] == 0.1]))
+    assert len(fewer.runs) == len(records.runs) - 2
+    assert load_comparison(fewer).notes == comparison.notes
 
 
 def test_the_table_counts_the_replaced_runs(records, tmp_path) -> None:
