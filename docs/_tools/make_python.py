@@ -154,8 +154,8 @@ def _scripts() -> Iterator[Part]:
 
 def _extending() -> Iterator[Part]:
     yield (
-        "Tasks and metrics need no base class. A [task](../configuration.md#task) is any object with\n"
-        "`loss(model, batch)`. A [metric](../configuration.md#metrics) is a `torchmetrics.Metric`, a class with\n"
+        "Tasks and metrics need no base class. A [task](../configuration/task.md) is any object with\n"
+        "`loss(model, batch)`. A [metric](../configuration/metrics.md) is a `torchmetrics.Metric`, a class with\n"
         "`update` and `compute`, or a function of outputs and targets."
     )
     yield from _top_level("extending")

@@ -86,9 +86,9 @@ class EntryDirective(ObjectDescription[str]):
         anchors = (numbered_anchor(base, number) for number in range(1, 100))
         anchor = next(each for each in anchors if each not in self.state.document.ids)
         signode["ids"].append(anchor)
-        signode["names"].append(entry_label(self.env.docname, anchor))
         self.state.document.note_explicit_target(signode)
         domain = self.env.domains.standard_domain
+        domain.anonlabels[entry_label(self.env.docname, anchor)] = self.env.docname, anchor
         kind = "cmdoption" if self.options["owner"] else "confval"
         if (kind, name) not in domain.objects:
             domain.note_object(kind, name, anchor, location=signode)
