@@ -228,8 +228,10 @@ def _check_optimizer(use: CodeUse, named: Any) -> None:
     from structlearn.hpc.methods.optim.custom_arguments import check_closure_argument, optimizer_arguments
 
     section = CustomOptimizer(name=use.name, options=use.options, closure=use.closure)
+    weights = [torch.zeros(4, 4, requires_grad=True)]
+    parameters = [{**use.group, "params": weights}] if use.group else weights
     try:
-        optimizer = named([torch.zeros(4, 4, requires_grad=True)], **optimizer_arguments(use.key, section))
+        optimizer = named(parameters, **optimizer_arguments(use.key, section))
     except ConfigError as error:  # its base optimizer may be installed only on the nodes
         raise NotCheckedError(str(error)) from error
     except TypeError as error:

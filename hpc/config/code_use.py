@@ -1,7 +1,7 @@
 """What `submit` asks the process that checks custom code (``hpc/code_check.py``), and what that answers."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from structlearn import methods
@@ -18,6 +18,8 @@ class CodeUse:
     name: str
     options: dict[str, Any]
     closure: bool = False
+    group: dict[str, Any] = field(default_factory=dict)
+    """For an optimizer, the options of one of its groups, since it may require a flag in each."""
 
     @property
     def kind(self) -> str:
@@ -38,7 +40,8 @@ def code_uses(config: Config) -> Iterator[CodeUse]:
     """Yield the custom code that a run names."""
     for key, section in config.custom_sections.items():
         if isinstance(section, CustomOptimizer):
-            yield CodeUse(key, section.name, section.optimizer_options(), section.closure)
+            group = next((each.options for each in section.groups if each.options and not each.name), {})
+            yield CodeUse(key, section.name, section.optimizer_options(), section.closure, group)
         else:
             yield CodeUse(key, section.name, section.options)
     collate = getattr(config.data, "collate", None) or ""

@@ -35,6 +35,10 @@ def decorated(**options):
 def wrapper(params, base, **options):
     return base(params, **options)
 
+def flagged(groups):
+    import torch
+    return torch.optim.SGD([group for group in groups if group["use_sgd"]])
+
 if False:
     class OnlyWithGpu: ...
 """
@@ -92,6 +96,11 @@ def test_what_fails_on_every_machine_is_a_problem(use, word):
 )
 def test_correct_code_passes(use):
     assert check_use(use) == Finding()
+
+
+def test_an_optimizer_that_needs_a_flag_in_each_group_is_checked_with_it():
+    config = validate_config({"optimizer": {"name": "checked:flagged", "groups": [{"use_sgd": True}]}})
+    assert list(map(check_use, code_uses(config))) == [Finding()]
 
 
 @pytest.mark.parametrize("name", ["incomplete:Task", "checked:OnlyWithGpu", "checked:decorated"])
