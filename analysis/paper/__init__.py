@@ -22,6 +22,7 @@ from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.curve_figure import build_figure, curve_frame
 from structlearn.analysis.paper.latex_floats import append_comments
 from structlearn.analysis.paper.notes import Place, texts_for
+from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.what_ran import describe_custom_methods
@@ -73,9 +74,10 @@ def table(
     comparison = load_comparison(source, reach=reach, **selection)
     built = build_table(comparison, score)
     compared = compare_with_baseline(comparison, built, baseline)
+    fitted = fit_published_values(built)
     if out is not None:
         file = _output_file(out, ".tex")
-        built.write(file)
+        fitted.write(file)
         details, caption = (
             [*texts_for(Place.APPENDIX, built.notes), *describe_custom_methods(comparison.runs)],
             built.caption,
@@ -83,7 +85,7 @@ def table(
         append_comments(file, [text for text in details if text not in caption])
         for name, added in compared.tables.items():
             added.write(file.with_stem(f"{file.stem}_{name}"))
-    _log([*comparison.warnings, *built.warnings, *compared.notes])
+    _log([*comparison.warnings, *fitted.warnings, *compared.notes])
     return built.as_text().assign(**compared.columns)
 
 

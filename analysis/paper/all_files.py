@@ -10,6 +10,7 @@ from structlearn.analysis.paper.comparison import split_words
 from structlearn.analysis.paper.curve_figure import CurveFigure, NoCurveError, build_figure, figure_inches
 from structlearn.analysis.paper.key_figure import build_key_figure
 from structlearn.analysis.paper.notes import essential
+from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.size_figure import build_size_figure
 from structlearn.analysis.paper.tuned_methods import arrange_methods
@@ -41,7 +42,7 @@ def write_paper(
     """Write tables, figures and appendix; return their paths, and the text for a terminal. Raises OptionError."""
     tables, figures, notes = {"table": build_table(comparison, scores)}, {}, list(comparison.warnings)
     compared = compare_with_baseline(comparison, tables["table"], baseline)
-    tables |= compared.tables
+    tables |= {"table": fit_published_values(tables["table"]), **compared.tables}
     notes += compared.notes
     try:
         figures["figure"] = build_figure(comparison, curve, width_cm, zoom)

@@ -88,7 +88,8 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
             if beside:
                 published = _published_numbers(beside, score)
                 name = "Published" if score == block_scores[0] else f"Publ. {heading}"
-                columns.append(TableColumn(block, name, _published_cells(beside, score, rows, factor, marks)))
+                cells = _published_cells(beside, score, rows, factor, marks)
+                columns.append(TableColumn(block, name, cells, is_published=True))
                 summary = summary.merge(published, on="setting", how="left")
             numbers.append(summary)
             gaps += _describe_gaps(runs, block, score)

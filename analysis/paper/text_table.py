@@ -33,6 +33,8 @@ class TableColumn:
     bold: list[int] = field(default_factory=list)
     is_score: bool = False
     is_text: bool = False
+    is_published: bool = False
+    """Whether it has the published values of the column before it."""
 
     @property
     def width(self) -> int:
@@ -67,10 +69,15 @@ class ScoreTable:
         return compose_caption(self.notes)
 
     @property
+    def fits_page(self) -> bool:
+        """Whether it is probably no wider than a page."""
+        return self._width() <= _PAGE_CHARS
+
+    @property
     def warnings(self) -> list[str]:
         """The notes for a terminal, and a warning if it will not fit a page."""
         warnings = texts_for(Place.TERMINAL, self.notes)
-        if self._width() > _PAGE_CHARS:
+        if not self.fits_page:
             warnings.append(
                 "the table is probably wider than a page; choose fewer with --score or --only, or shorten with --label"
             )

@@ -18,6 +18,8 @@ from structlearn.analysis.html_report.report_options import OptionError, read_op
 from structlearn.analysis.html_report.run_selection import arrange_records
 from structlearn.analysis.paper.all_files import write_paper
 from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.paper.published_rows import fit_published_values
+from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.size_figure import build_size_figure
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_figures import build_tuning_figures
@@ -291,6 +293,26 @@ def test_published_values_stand_beside_ours_or_are_said_to_be_absent(copy, tmp_p
     assert pd.read_csv(tmp_path / "t.csv")["published"].dropna().tolist() == [0.9856] * 4
     assert "SGD, SVHN" in caplog.text
     assert "test_f1" in caplog.text
+
+
+def test_published_values_get_rows_if_their_columns_do_not_fit_a_page(copy, tmp_path) -> None:
+    rows = [
+        {"variant": "SGD", "point": {"data.name": "mnist"}, "scores": {"test_accuracy": 0.91}},
+        {"variant": "Lasso", "point": {}, "scores": {"test_accuracy": 0.92, "valid_accuracy": 0.93}},
+    ]
+    (copy / "sweep" / "published.json").write_text(json.dumps({"rows": [row | {"source": "Doe"} for row in rows]}))
+    scores = "test_accuracy,valid_accuracy"
+    table = build_table(load_comparison(copy), scores)
+    fitted = fit_published_values(table)
+    assert (table.fits_page, fitted.fits_page) == (False, True)
+    assert fitted.as_text().to_numpy().tolist() == [
+        *([name, digits, digits, mnist, mnist] for name, digits, mnist in TABLE),
+        ["SGD (published)", "–", "–", "91", "–"],
+        ["Lasso (published)", "92", "93", "92", "93"],
+    ]
+    assert [column.bold for column in fitted.columns[1:]] == [[0]] * 4
+    assert paper.table(copy, tmp_path / "t.tex", score=scores).equals(table.as_text())
+    assert fitted.columns[0].cells[-1] in (tmp_path / "t.tex").read_text()
 
 
 def test_published_values_keep_their_last_zeros_and_may_lack_a_source(copy, tmp_path) -> None:
