@@ -1,6 +1,26 @@
 # Source: structlearn
 # Table: nine optimizers on four workloads
 # Data: Fashion-MNIST, Tiny Shakespeare
+# Cost: 2.5 CPU-hours, measured on a 2 GHz Xeon; one added variant takes about a tenth of that
+#
+# Our benchmark of optimizers. Its published values are our own results, so you need to train only your method.
+# Add it at the end of this file, and run:
+#     structlearn submit optimizers.yaml --cluster local --only variant=Mine
+#     structlearn paper runs/optimizers --columns model
+# The published values have no times, since those hold only for our machine. For speed-ups, train a baseline too
+# (`--only variant=Mine,AdamW`), and give `paper` the options `--baseline variant=AdamW --x seconds`.
+#
+# Muon, SOAP, Schedule-Free, Prodigy and SPlus need these packages, which we used with torch 2.13.0:
+#     pip install pytorch_optimizer==4.1.2 schedulefree==1.4.1 prodigyopt==1.1.2
+# `structlearn data` says where to get Fashion-MNIST. Save this text as data/shakespeare.txt:
+#     https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt
+#
+# No workload is new to `auto`: it was developed on a GPT and an LSTM with this text, on a CNN with BatchNorm and MLPs
+# with other data, and on an autoencoder of Fashion-MNIST.
+#
+# For a GPU, add `resources: {gpus_per_rank: 1}`, give each model `width: 8`, multiply the batch sizes by 8, and use
+# larger data, such as cifar10 and a text of 100 MB. Set `steps: 10000`, and Schedule-Free's `warmup_steps: 500`. Delete
+# `evaluation.samples`, SPlus's `ema_rate` and `inverse_steps`, and `published`, which holds only for these workloads.
 run_dir: runs/optimizers
 steps: 600
 monitor: valid_loss
@@ -8,6 +28,7 @@ answer: last
 schedule: {name: linear, warmup_fraction: 0.05}
 sweep:
   seeds: 3
+  published: optimizers.csv
   zip:
     model:
       - {name: mlp, widths: [96, 96]}
@@ -20,14 +41,14 @@ sweep:
       - {name: text, root: data/shakespeare.txt, length: 32, batch_size: 16}
       - {name: text, root: data/shakespeare.txt, length: 32, batch_size: 16, carry: false}
     evaluation.samples: [5000, 1500, 400, 400]
-  variants:
+  variants:   # the value of a tuned key is only the start of its climb
     SGD:
       optimizer: {name: sgd, lr: 0.1, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4, clip_norm: 1}
       tune: [optimizer.lr]
     AdamW:
       optimizer: {name: adamw, lr: 0.003, betas: [0.9, 0.99], weight_decay: 0.01, decay: weights, clip_norm: 1}
       tune: [optimizer.lr, optimizer.weight_decay]
-    Muon:
+    Muon:   # AdamW trains the vectors, the embeddings, the first convolution and the output layer
       optimizer:
         name: "pytorch_optimizer:Muon"
         weight_decay: 0.01
@@ -42,16 +63,17 @@ sweep:
     SOAP:
       optimizer: {name: "pytorch_optimizer:SOAP", lr: 0.006, weight_decay: 0.01, clip_norm: 1}
       tune: [optimizer.lr]
-    Schedule-Free:
+    Schedule-Free:   # AdamW with a warm-up of its own, and an average in place of the decay
       optimizer: {name: "schedulefree:AdamWScheduleFree", lr: 0.01, warmup_steps: 30, weight_decay: 0.01, clip_norm: 1}
       schedule: {name: constant}
       tune: [optimizer.lr]
-    Prodigy:
+    Prodigy:   # its authors advise a cosine, and to keep lr at 1 and change d_coef instead
       optimizer: {name: "prodigyopt:Prodigy", weight_decay: 0.01, clip_norm: 1}
       schedule: {name: cosine}
       tune: [optimizer.d_coef]
-    SPlus:
+    SPlus:   # its defaults average over 1,000 steps and renew the bases every 100, which suits longer runs
       optimizer: {name: "pytorch_optimizer:SPlus", lr: 0.5, ema_rate: 0.97, inverse_steps: 20, clip_norm: 1}
       tune: [optimizer.lr]
     Alrao: {optimizer: {name: alrao}}
     auto: {optimizer: {name: auto}, schedule: {name: constant}}
+    # Mine: {optimizer: {name: "mine:Optimizer", clip_norm: 1}, tune: [optimizer.lr]}

@@ -1,0 +1,21 @@
+#!/bin/sh
+# Run in an empty folder, on an idle machine: run.sh DATA, where DATA has fashion-mnist/ and shakespeare.txt.
+# The study's file names the packages that it needs.
+set -e
+ln -sfn "$1" data
+export STRUCTLEARN_DATA="$PWD/data"
+[ -e optimizers.yaml ] || structlearn init --study optimizers
+structlearn submit optimizers.yaml --cluster local --sweep.published null
+structlearn status runs/optimizers --follow
+
+# Where a slower rival ends ahead, auto gets as much time.
+structlearn submit optimizers.yaml --cluster local --sweep.published null --run_dir runs/longer \
+    --only variant=auto --only model=mlp,lstm --steps 2400 --evaluation.every_steps 60
+structlearn status runs/longer --follow
+
+paper="structlearn paper --columns model --width 17"
+$paper runs/optimizers --baseline variant=AdamW --x steps --out steps
+$paper runs/optimizers --baseline variant=AdamW --x seconds --score test_loss,seconds --out seconds
+$paper runs/longer --answer best --out longer
+$paper runs/optimizers --only variant=SGD,AdamW,Muon,SOAP,auto --x steps --curve test_loss --out by_steps
+$paper runs/optimizers runs/longer --only variant=SGD,AdamW,Muon,SOAP,auto --x seconds --curve test_loss --out by_seconds
