@@ -74,7 +74,7 @@ def submit_sweep(
     if expanded.earlier:
         print_notice("this sweep keeps the earlier defaults of its runs; a new run_dir has today's")
     _print_warnings(expanded)
-    published = _check_published(source, proposal.whole)
+    published = _check_published(source, [*proposal.whole.runs, *proposal.finals.values()])
     if cluster == "slurm":
         _check_torch(expanded.runs, dry_run=dry_run)
     launches = _describe_launches(expanded.runs, cluster)
@@ -139,11 +139,11 @@ def _print_preview(
             print_line(text, sys.stdout)
 
 
-def _check_published(source: SweepSource, expanded: ExpandedSweep) -> list[PublishedRow]:
+def _check_published(source: SweepSource, runs: Sequence[Run]) -> list[PublishedRow]:
     """Return the published values that the file names, and print what was assumed. Raises ConfigError."""
     if source.file.sweep.published is None:
         return []
-    rows, warnings = read_published(Path(source.file.sweep.published), expanded.runs)
+    rows, warnings = read_published(Path(source.file.sweep.published), runs)
     for warning in warnings:
         print_notice(warning)
     return rows

@@ -59,6 +59,7 @@ class Proposal:
 
     Attributes:
         whole: all that the file itself tells of its runs. That includes templates, and with TPE it is only a sample.
+        finals: a run like the final ones for each cell of the file, by its key.
         part: the runs and cells that meet the conditions.
         samples: those runs, and runs like the ones that these cells will get.
 
@@ -82,6 +83,7 @@ class Proposal:
             print_notice(LOSSES_DIFFER)
         runs = [run for run in self.whole.runs if run.id not in self.whole.templates]
         self.part = Submitted(self.source, os.path.relpath(path), runs, make_cells(self.source, self.whole))
+        self.finals = sample_finals(self.source, self.whole, self.part.cells)
         if only:
             self.part = self._select_part(only)
             if isinstance(source.kind, TrainingKind):
@@ -117,15 +119,14 @@ class Proposal:
         sweep, everything = self.source.file.sweep, self.part
         if sweep.sampler != "random":
             raise ConfigError("--only: the runs of tpe follow from each other's results, so none can be left out")
-        finals = sample_finals(self.source, self.whole, everything.cells)
-        conditions = RunFilter(only, [*self.whole.runs, *finals.values()], sweep.seed_values)
+        conditions = RunFilter(only, [*self.whole.runs, *self.finals.values()], sweep.seed_values)
         trials = {run for cell in everything.cells for run in cell.trial_runs}
         selected = {run.id for run in everything.runs if run.id not in trials and conditions.accepts(run)}
         seeds = [seed for seed in sweep.seed_values if conditions.accepts_seed(seed)]
         keys = set()
         for cell in everything.cells:
             chosen = [*cell.space, *self.source.searches[cell.variant].inherited]
-            if seeds and conditions.accepts(finals[cell.key], ignored=["seed", *chosen]):
+            if seeds and conditions.accepts(self.finals[cell.key], ignored=["seed", *chosen]):
                 if tuned := [key for key in conditions.keys if key in chosen]:
                     raise ConfigError(f"--only: tuning chooses {tuned[0]} for {cell.variant}; select by another key")
                 if seeds != sweep.seed_values:
