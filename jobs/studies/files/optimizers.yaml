@@ -1,7 +1,7 @@
 # Source: structlearn
 # Table: nine optimizers on four workloads
 # Data: Fashion-MNIST, Tiny Shakespeare
-# Cost: 2.5 CPU-hours, measured on a 2 GHz Xeon; one added variant takes about a tenth of that
+# Cost: 2.6 CPU-hours, measured on a 2 GHz Xeon; one added variant takes about a tenth of that
 #
 # Our benchmark of optimizers. Its published values are our own results, so you need to train only your method.
 # Add it at the end of this file, and run:
