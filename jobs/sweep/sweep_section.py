@@ -82,7 +82,8 @@ class Sweep:
     settings. Its `tune` has the keys whose values validation chooses, each alone or with a list or a distribution;
     see `tuning`.
     These four replace the variant's fixed values. In a script's sweep, such a word is an ordinary key if the command
-    has a placeholder for it.
+    has a placeholder for it. A variant's `zip` that has a key of `sweep.zip` goes row by row with that: it replaces the
+    lists that both have, and adds its others.
 
     `extends: NAME` gives a variant the fixed values, `grid`, `zip` and `random` of another one, and in each cell the
     values of that one's winner. Its own keys then act like overrides. `model.weights: {variant: NAME}` starts each run
