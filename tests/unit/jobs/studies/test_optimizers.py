@@ -19,7 +19,7 @@ def stored_rows(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("STRUCTLEARN_DATA", str(tmp_path / "data"))
     monkeypatch.setattr(submit, "submit_runs", lambda *_: [])
-    write_study_data(tmp_path / "data", full_counts=False)
+    write_study_data(tmp_path / "data", full_counts=True)
     write_study("optimizers", None, force=False)
     study = Path("optimizers.yaml")
     study.write_text(study.read_text().replace("# Mine:", "Mine:").replace("mine:Optimizer", "rmsprop"))
