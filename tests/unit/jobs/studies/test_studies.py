@@ -127,7 +127,7 @@ def test_each_variant_trains_each_of_its_models(name, data, environment, capfd):
         else:
             command = [sys.executable, "-m", "structlearn.jobs", "train", "short.yaml", "--json", "--ranks", "2"]
             subprocess.run([*command, "--progress", "none"], env=environment, timeout=300, check=True)
-        result = json.loads(capfd.readouterr().out)
+        result = json.loads(capfd.readouterr().out.splitlines()[-1])  # prodigyopt prints a line before it
         assert result["test_loss"] is not None, run.label
 
 
