@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from structlearn.hpc.config.sections.custom_code import CustomSection, missing_module_problem
+from structlearn.hpc.config.sections.src_layout import src_layout_advice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, find_object
-from structlearn.hpc.runtime.src_layout import src_layout_advice
 
 
 def load_user_function(key: str, section: CustomSection) -> Callable[..., Any]:

@@ -11,8 +11,8 @@ from pathlib import Path, PurePath
 from typing import Final
 
 from structlearn.hpc.code_copy.overlay import effective_path
+from structlearn.hpc.config.sections.src_layout import src_layout_advice
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.hpc.runtime.src_layout import src_layout_advice
 from structlearn.jobs.scripts.process_tree import SHELLS
 
 CHOSEN_PYTHON_VARIABLE: Final = "STRUCTLEARN_CHOSEN_PYTHON"

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, Field, JsonValue, model_validator
 
 from structlearn.hpc.config.sections.named_unions import name_to_section
+from structlearn.hpc.config.sections.src_layout import src_layout_advice
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, find_object, missing_object_message
-from structlearn.hpc.runtime.src_layout import src_layout_advice
 from structlearn.methods.options import IMPORT_PATH as IMPORT_PATH  # noqa: PLC0414
 from structlearn.methods.options import Text, section
 
