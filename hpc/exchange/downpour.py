@@ -40,7 +40,7 @@ class DownpourStrategy(ParameterServerExchange):
 
     _config: DownpourConfig
     _sent_statistics: torch.Tensor
-    """Those of the request in flight, flat. No request outlasts a pause, so they are no part of the state."""
+    """The flat running statistics of the request in flight. No request outlasts a pause, so they are not saved."""
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training with no accumulated update, or resume after a pause. Collective."""
