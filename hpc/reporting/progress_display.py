@@ -22,7 +22,8 @@ terminal even if it goes to a file.
 """
 
 LINE_EVERY_S: Final = 30.0
-BAR_EVERY_S: Final = 0.3
+BAR_EVERY_S: Final = 1.0
+"""Training waits 3 to 4 ms while the bar is drawn. Every 0.3 s, that cost more than 1 % of any run on a CPU."""
 EPOCHS_SHOWN: Final = 50
 """Number of first epochs that each get a line, however short they are."""
 EPOCH_EVERY_S: Final = 1.0
@@ -133,7 +134,7 @@ class ThrottledDisplay(ProgressDisplay, ABC):
         self._epochs_shown, self._withheld = 0, ""
 
     def due(self) -> bool:
-        """Return whether to show a step: half a minute after the last line, or on a bar a few times a second."""
+        """Return whether to show a step: half a minute after the last line, or on a bar once a second."""
         return time.monotonic() >= self._next_step_at
 
     def epoch(self, line: str, epoch: int, step: int) -> None:
