@@ -53,6 +53,7 @@ class Engine:
         self._compiled: ForwardFn | None = None
         """None while the model runs eagerly, and from a change of the model until training continues."""
         self._graph = components.optimizer.graph if isinstance(components.optimizer, RunOptimizer) else None
+        self._takes_closure = components.config.optimizer.takes_closure
         components.connect_training(self.reporter.log)
 
     def _compile_if_due(self) -> None:
@@ -242,11 +243,16 @@ class Engine:
     def _train_step(self, batches: Iterator[Batch]) -> None:
         """Compute the gradients of the next batches, exchange them, and update the weights."""
         batches = self._step_batches(batches)
-        if self.components.config.optimizer.takes_closure:
+        if self._takes_closure:
             with closing(ClosureStep(self.components, self.state, self._forward_backward)) as closure:
-                self._optimizer_step(closure.first_pass(batches), closure)
+                loss = closure.first_pass(batches)
+                with closure.refusing_changes():
+                    self.components.callbacks.after_backward(loss)
+                self._optimizer_step(loss, closure)
         else:
-            self._optimizer_step(self._forward_backward(batches).loss())
+            loss = self._forward_backward(batches).loss()
+            self.components.callbacks.after_backward(loss)
+            self._optimizer_step(loss)
 
     def _step_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         """Yield the batches of one step, and tell the callbacks of the first."""
@@ -259,8 +265,9 @@ class Engine:
             if number == 0:
                 self._timer.enter("forward")
                 trial = state.recurrent_state.wrap(self._forward, keep=False)
-                with self._shares.waiting():
-                    components.callbacks.before_step(state.local_steps + 1, trial, batch)
+                self._shares.stop_work()  # a callback may wait for other ranks
+                components.callbacks.before_step(state.local_steps + 1, trial, batch)
+                self._shares.start_work()
                 if not components.config.compute.compile:
                     components.training.rate_control.watch_first_step()
             yield batch
@@ -271,10 +278,10 @@ class Engine:
         exchange, scaler = components.exchange, self.state.scaler
         exchange.loss_scale = scaler.factor
         mean_batches = None if shares.are_equal else components.config.accumulate
-        graph = self._graph
+        graph, own_batches = self._graph, shares.own
         step = GradientAccumulator(
-            components.task, components.model, shares.own, exchange.step_comm, mean_batches, shares.waiting,
-            on_divide=None if graph is None else graph.divide,
+            components.task, components.model, own_batches, exchange.step_comm, mean_batches, shares.waiting,
+            on_divide=None if graph is None else graph.divide, keeps_objective=self._takes_closure,
         )  # fmt: skip
         forward = self.state.recurrent_state.wrap(self._forward)
         shares.start_work()
@@ -283,7 +290,7 @@ class Engine:
                 timer.enter("forward")
                 scaled_loss = step.add(forward, batch)
                 timer.enter("backward")
-                exchange.before_backward(last=number == shares.own)
+                exchange.before_backward(last=number == own_batches)
                 scaler.scale(scaled_loss).backward(create_graph=graph is not None)
         shares.stop_work()
         timer.enter("exchange")
@@ -295,8 +302,6 @@ class Engine:
     def _optimizer_step(self, loss: torch.Tensor, closure: ClosureStep | None = None) -> None:
         """Take the step, in whose hooks the methods act, and note its loss."""
         training, state = self.components.training, self.state
-        with closure.refusing_changes() if closure else nullcontext():
-            self.components.callbacks.after_backward(loss)
         training.observe_loss(loss)
         recoveries = training.rate_control.recoveries
         step_loss = state.scaler.step(loss, closure.step if closure else None)  # optimizer.step() and zero_grad()

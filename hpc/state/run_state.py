@@ -188,7 +188,7 @@ class RunState:
     @property
     def loader_step(self) -> int:
         """The step at which the loader stands. A ticket level repeats the first level's batches."""
-        if self.level and self._rewinds:
+        if self._rewinds and self.level:
             return self.local_steps % self.length.steps  # a slow rank is in the last one
         return self.local_steps
 

@@ -33,6 +33,7 @@ class GradientAccumulator:
         mean_batches: the mean of their numbers of batches, if these differ.
         waiting: returns the context in which :meth:`add` waits for them.
         on_divide: called with the total weight when the earlier gradients are divided by it.
+        keeps_objective: whether :meth:`objective` will be called.
     """
 
     def __init__(
@@ -44,8 +45,10 @@ class GradientAccumulator:
         mean_batches: int | None = None,
         waiting: Callable[[], AbstractContextManager[None]] = nullcontext,
         on_divide: Callable[[Tensor], None] | None = None,
+        *,
+        keeps_objective: bool = False,
     ) -> None:
-        self._on_divide = on_divide
+        self._on_divide, self._keeps_objective = on_divide, keeps_objective
         self._task, self._comm, self._waiting = task, comm, waiting
         self._batches, self._mean_batches = batches, mean_batches or batches
         self._has_equal_shares = mean_batches is None
@@ -60,7 +63,8 @@ class GradientAccumulator:
     def add(self, forward: ForwardFn, batch: Batch) -> Tensor:
         """Return the scaled loss of the next batch, to call ``backward`` on. Collective for the last one."""
         scaled_loss = self._scaled_loss(forward, batch)
-        self._scaled_losses.append(scaled_loss.detach())
+        if self._keeps_objective:
+            self._scaled_losses.append(scaled_loss.detach())
         return scaled_loss
 
     def _scaled_loss(self, forward: ForwardFn, batch: Batch) -> Tensor:
@@ -99,6 +103,7 @@ class GradientAccumulator:
 
     def objective(self) -> Tensor:
         """Return the value that this rank's gradients are the derivative of, with the regularizers' terms."""
+        assert self._keeps_objective
         *earlier, objective = self._scaled_losses
         divisor = 1.0 if self._total is None else torch.where(self._total == 0, 1.0, self._total)
         for loss in earlier:

@@ -25,7 +25,7 @@ class LossBuffer:
 
     def add(self, loss: torch.Tensor) -> None:
         """Add the loss of a step, a scalar on the device."""
-        if self._count == len(self._values):
+        if self._count == self._values.numel():
             self._values = torch.cat([self._values, torch.zeros_like(self._values)])
         self._values[self._count].copy_(loss)
         self._count += 1

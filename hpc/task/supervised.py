@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -124,8 +123,11 @@ class SupervisedTask(Task):
         self._check_outputs(logits, targets.changed)
         if self.criterion is not None:
             self.regularizers.observe_criterion(partial(self._loss_of_output, targets=targets.changed))
-        with self._checking_targets(logits, targets.changed):
+        self._check_probabilities(logits, targets.changed)
+        try:
             found = objective.of_logits(logits, targets, self._weight if self.batch_reduction == "weighted" else None)
+        except TargetShapeError as error:
+            raise RunError(str(error)) from None
         if self.deviation is not None and self.criterion is None:
             assert found.outputs is not None
             found.unscaled = self._unscaled_mse(found.outputs.detach(), found.targets)
@@ -136,12 +138,14 @@ class SupervisedTask(Task):
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mean loss of outputs against targets, or against class probabilities of the same shape."""
-        with self._checking_targets(outputs, targets):
+        self._check_probabilities(outputs, targets)
+        try:
             return self.objective.loss(outputs, targets)
+        except TargetShapeError as error:
+            raise RunError(str(error)) from None
 
-    @contextmanager
-    def _checking_targets(self, outputs: Tensor, targets: Tensor) -> Iterator[None]:
-        """Raise RunError if the built-in loss, which is computed in this context, cannot compare the two."""
+    def _check_probabilities(self, outputs: Tensor, targets: Tensor) -> None:
+        """Raise RunError if the built-in loss would get probabilities of another number of classes."""
         kind = self.target_kind
         are_probabilities = self.criterion is None and kind.has_classes and targets.is_floating_point()
         if are_probabilities and self._count_classes(outputs) != targets.shape[kind.class_axis]:
@@ -149,10 +153,6 @@ class SupervisedTask(Task):
                 f"model: it has {self._count_classes(outputs)} outputs, but the targets are probabilities of "
                 f"{targets.shape[kind.class_axis]} classes; give the network an output for each class, and no more"
             )
-        try:
-            yield
-        except TargetShapeError as error:
-            raise RunError(str(error)) from None
 
     def _weight(self, outputs: Tensor, targets: Tensor, given: Tensor) -> Tensor:
         """Return the denominator of a batch's weighted mean, float64, in a unit that is the same for all batches.

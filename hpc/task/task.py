@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Literal
 
 import torch
@@ -48,7 +49,7 @@ class Task(ABC):
     metric_names: Sequence[str] = ()
     """Keys of `Score.metrics` that the task computes itself."""
 
-    @property
+    @cached_property
     def target_kind(self) -> TargetKind:
         """The formulas of the task's kind."""
         return TARGET_KINDS.get(self.kind, CUSTOM_KIND)

@@ -11,8 +11,9 @@ from structlearn.torch_utils.shards import is_sharded, total_norm
 def densify_gradients(parameters: Iterable[Tensor]) -> None:
     """Replace the sparse gradients of some parameters by dense ones."""
     for parameter in parameters:
-        if parameter.grad is not None and parameter.grad.is_sparse:
-            parameter.grad = parameter.grad.to_dense()
+        gradient = parameter.grad
+        if gradient is not None and gradient.is_sparse:
+            parameter.grad = gradient.to_dense()
 
 
 def clip_gradient_norm(parameters: Iterable[Tensor], max_norm: float) -> Tensor:

@@ -85,10 +85,11 @@ class OptimizerHooks:
         self._check_step(optimizer)
         _unscale_gradients(optimizer)
         share: Tensor | float = 1.0
-        for each in self._hooks:
+        hooks = self._hooks
+        for each in hooks:
             if (factor := each.before_step()) is not None:
                 share = share * factor
-        for each in self._hooks:
+        for each in hooks:
             each.share = share
         if self.pruner is not None and self.pruner.factor != 1:
             self._scale_rates(optimizer, self.pruner.factor)
@@ -124,8 +125,7 @@ class OptimizerHooks:
 
     def _check_step(self, optimizer: Optimizer) -> None:
         """Raise RuntimeError if gradients or regularizer terms are missing."""
-        parameters = _parameters(optimizer)
-        if all(each.grad is None for each in parameters):
+        if not _has_gradients(optimizer):
             raise RuntimeError("no parameter has a gradient; call run.loss(outputs, targets).backward() first")
         unheard = [] if self._regularizers.heard else self._regularizers.each
         if unheard and (missing := ", ".join(regularizers_needing_loss(self._regularizers))):
@@ -154,6 +154,14 @@ class OptimizerHooks:
 
 def _parameters(optimizer: Optimizer) -> list[nn.Parameter]:
     return [each for group in optimizer.param_groups for each in group["params"]]
+
+
+def _has_gradients(optimizer: Optimizer) -> bool:
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None:
+                return True
+    return False
 
 
 def _unscale_gradients(optimizer: Any) -> None:

@@ -64,7 +64,7 @@ class GradientScaler:
 
     def scale(self, loss: Tensor) -> Tensor:
         """Return the loss to call ``backward`` on."""
-        return self._scaler.scale(loss)
+        return self._scaler.scale(loss) if self.enabled else loss
 
     def unscale(self) -> None:
         """Give the complete gradients of a step their true size, and adapt the scale."""
