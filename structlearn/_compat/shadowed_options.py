@@ -9,22 +9,30 @@ import ast
 import inspect
 import sys
 from collections.abc import Callable
+from dataclasses import fields
 from functools import cache
 from operator import attrgetter
 from typing import Any, Final
 
 from structlearn.hpc.config.sections.data import CustomData, is_collate_name
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
+from structlearn.hpc.config.sections.pruning import CustomPruning
 from structlearn.hpc.config.source_checksums import find_source_file
+from structlearn.methods.custom_pruning import StoppingRule
 
 
 def _is_flag(value: Any) -> bool:
     return str(value).lower() in {"true", "false", "yes", "no", "on", "off"}
 
 
+def _is_stopping_rule(value: Any) -> bool:
+    return isinstance(value, dict) and value.keys() <= {field.name for field in fields(StoppingRule)}
+
+
 ADDED_KEYS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
     CustomData: {"collate": is_collate_name},
     CustomOptimizer: {"closure": _is_flag, "create_graph": _is_flag},
+    CustomPruning: {"stopping_rule": _is_stopping_rule},
 }
 """For each section, its keys that are newer than its options, and whether a value is one of the key's."""
 
@@ -69,7 +77,11 @@ def _takes_in_source(source: bytes, function: str, key: str) -> bool | None:
     if isinstance(found, ast.ClassDef):
         earlier = {name for name, node in definitions.items() if node.lineno < found.lineno}
         bases = [base.id for base in found.bases if isinstance(base, ast.Name) and base.id in earlier]
+        parents = [ast.unparse(base).removeprefix("structlearn.") for base in found.bases]
+        is_plain_pruner = parents == ["CustomPruner"] and not bases and not found.decorator_list
         found = {getattr(each, "name", ""): each for each in found.body}.get("__init__")
+        if found is None and is_plain_pruner:  # it inherits a constructor without parameters
+            return False
     if isinstance(found, ast.FunctionDef):
         if key in {each.arg for each in (*found.args.args, *found.args.kwonlyargs)}:
             return True

@@ -1,12 +1,10 @@
 """The sections ``pruning`` (structured) and ``sparsity`` (unstructured). Methods come from ``structlearn.methods``."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any, Literal
-
-from pydantic import model_validator
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments.sizes import Size, UnitKind
-from structlearn.hpc.config.sections.custom_code import CustomSection, collect_options
+from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import method_union
 from structlearn.methods.budget import budget
 from structlearn.methods.custom_pruning import StoppingRule
@@ -36,18 +34,8 @@ class CustomPruning(CustomSection, UnitRemoval):
     units: Annotated[tuple[UnitKind, ...], *units_field("channels", "heads", "width")] = ("channels",)
     """What it may remove, as for `budget`."""
     stopping_rule: StoppingRule | None = None
-    """End pruning and the run as the methods with a penalty do; null: the pruner acts until the run's last epoch."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _pass_on_own_rule(cls, given: Any) -> Any:
-        """Leave a `stopping_rule` that is no section, such as a word, to a pruner with an option of that name."""
-        values = collect_options(cls, given)
-        if not isinstance(values, dict) or not isinstance(values["options"], dict):
-            return given
-        if isinstance(values.get("stopping_rule"), str | int | float | list):
-            values["options"]["stopping_rule"] = values.pop("stopping_rule")
-        return values
+    """End pruning and the run as the methods with a penalty do; null: the pruner acts until the run's last epoch.
+    If your constructor has a parameter of this name, it gets the value instead, unless `options` gives it one."""
 
 
 if TYPE_CHECKING:
