@@ -4,7 +4,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -15,14 +15,15 @@ from structlearn.hpc.code_copy.checksums import file_checksum
 from structlearn.hpc.code_copy.current_code import CurrentCode
 from structlearn.hpc.code_copy.run_code import RunCode
 from structlearn.hpc.code_copy.snapshot import LATEST, CodeStore
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import VARIANT_FILE
 from structlearn.hpc.run_warnings import save_warnings
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.jobs.sweep.code_section import Code
-from structlearn.jobs.sweep.run_kind import Run, RunKind
+from structlearn.jobs.sweep.run_kind import Run, RunKind, Variant
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.submitted_code import describe_copy, store_code, takes_current_code
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
 
 OUTDATED_DIR: Final = "outdated"
 """The folder in `sweep/` for the results that ``--outdated`` has replaced."""
@@ -62,6 +63,7 @@ class CodeReview:
         self._receivers = [LATEST]
         self._variants: set[str] = set()
         self._with_jobs: set[str] = set()
+        self._retired: dict[str, Variant] = {}
         self.restarted: list[str] = []
 
     def find_restarted(self, states: Sequence[RunStatus]) -> set[str]:
@@ -72,8 +74,15 @@ class CodeReview:
 
     def is_outdated(self, run: str) -> bool:
         """Return whether ``--outdated`` is given, and a run has trained with other code."""
-        code = RunCode.read(self._folder.run_dir(run)) if self._retrain else None
-        return code is not None and bool(self._changed_files(code.root, code.files))
+        return self._retrain and bool(self._changed_since_training(run))
+
+    def retire(self, runs: Iterable[PlannedRun], variants: Collection[str]) -> set[str]:
+        """Note which of the runs that leave a study will move aside as outdated, and return their ids.
+
+        A search that starts over has not yet chosen its later trials and its winner, so their runs leave it.
+        """
+        self._retired = {run.id: run.variant for run in runs if run.variant and self._moves_aside(run, variants)}
+        return set(self._retired)
 
     def review(self, runs: Sequence[Run], states: Sequence[RunStatus], variants: Iterable[str]) -> list[RunStatus]:
         """Say which runs have other code, and return their states, in which those that start over are new.
@@ -129,6 +138,8 @@ class CodeReview:
             self._folder.remove_runs(replaced)
         for run in replaced:
             self._folder.run_dir(run).rename(aside / run)
+            if run in self._retired:  # it has just been marked as replaced, which would hide it among the old results
+                write_atomically(aside / run / VARIANT_FILE, json.dumps(self._retired[run].to_dict()) + "\n")
         for run in self.restarted:
             run_dir = self._folder.run_dir(run)
             run_dir.rename(aside / run)
@@ -140,22 +151,27 @@ class CodeReview:
     def _outdated_replaced_runs(self) -> Iterator[str]:
         """Yield the obsolete runs whose old results would return if a search chose them again."""
         for run in self._folder.runs().values():
-            if run.id in self._with_jobs:
-                continue
-            is_searched = run.variant and run.variant.stage and run.variant.name in self._variants
-            if run.obsolete and is_searched and self.is_outdated(run.id):
+            if run.obsolete and self._moves_aside(run, self._variants):
                 yield run.id
 
+    def _moves_aside(self, run: PlannedRun, variants: Collection[str]) -> bool:
+        is_searched = bool(run.variant and run.variant.stage and run.variant.name in variants)
+        return is_searched and run.id not in self._with_jobs and self.is_outdated(run.id)
+
     def _report(self, trained: dict[str, set[str]], active: dict[str, set[str]], variants: set[str]) -> None:
+        trained = trained | {run: self._changed_since_training(run) for run in self._retired}
         if trained:
             advice = "submit --outdated trains only these again, and keeps their results aside"
+            if self._retired:
+                advice = "--outdated sets these aside, and trains again those that the study still needs"
+            elif self._retrain:
+                advice = "--outdated starts these over"
             # A package's __init__.py loads a fixed optimizer for the baselines, too.
             choice = (
                 "; add --only variant=NAME to keep the variants that do not use the change" if len(variants) > 1 else ""
             )
             print_notice(
-                f"{_describe_change(trained)} since it trained {format_count(len(trained), 'run')}; "
-                f"{'--outdated starts these over' if self._retrain else advice}{choice}"
+                f"{_describe_change(trained)} since it trained {format_count(len(trained), 'run')}; {advice}{choice}"
             )
         if active:
             print_notice(
@@ -177,6 +193,10 @@ class CodeReview:
 
     def _changed_files(self, root: str, files: Mapping[str, Sequence[str]]) -> set[str]:
         return {file for file in files.keys() - self._outputs if set(files[file]) != {self._checksum(root, file)}}
+
+    def _changed_since_training(self, run: str) -> set[str]:
+        code = RunCode.read(self._folder.run_dir(run))
+        return set() if code is None else self._changed_files(code.root, code.files)
 
     def _changed_since_submit(self, run: Run, identifier: str) -> set[str]:
         snapshot = self._load(identifier)

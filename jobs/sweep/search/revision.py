@@ -149,7 +149,8 @@ class Revision:
         left_out = self._proposal.source.file.sweep.variants.keys() - self._proposal.part.variants
         self._restarting = {run for run in restarting if self._states[run].variant not in left_out}
         self._study = plan_study(self._proposal.part, self._restarting, self._proposal.site.place, self._follow_rule)
-        for sentence in self._study.describe():
+        outdated = self._code.retire([*self._study.dropped, *self._study.replaced], self._proposal.part.variants)
+        for sentence in self._study.describe(outdated):
             print_notice(sentence)
         self._obsolete, self.stopped = [run.id for run in self._study.dropped], self._study.stopped
         self.expanded = replace(self.expanded, runs=(*self.expanded.runs, *self._study.derived))

@@ -36,19 +36,21 @@ class StudyRevision(NamedTuple):
     replaced: list[PlannedRun]
     stopped: list[str]
 
-    def describe(self) -> list[str]:
-        """Return a sentence on each kind of run that becomes obsolete."""
+    def describe(self, outdated: Collection[str]) -> list[str]:
+        """Return a sentence on each kind of run that becomes obsolete, except for those that move aside."""
+        dropped = [run for run in self.dropped if run.id not in outdated]
+        replaced = [run for run in self.replaced if run.id not in outdated]
         sentences = []
-        if self.dropped:
-            variants = ", ".join(dict.fromkeys(run.variant.name for run in self.dropped if run.variant))
+        if dropped:
+            variants = ", ".join(dict.fromkeys(run.variant.name for run in dropped if run.variant))
             sentences.append(
-                f"not in this file, and so no longer competing: {format_count(len(self.dropped), 'earlier trial run')} "
+                f"not in this file, and so no longer competing: {format_count(len(dropped), 'earlier trial run')} "
                 f"of {variants}; the unfinished ones are cancelled"
             )
-        if self.replaced:
+        if replaced:
             sentences.append(
-                f"this file replaces {format_count(len(self.replaced), 'final run')} in the tables, such as "
-                f"{self.replaced[0].label}. Their folders stay, and a file that lists them too shows them again"
+                f"this file replaces {format_count(len(replaced), 'final run')} in the tables, such as "
+                f"{replaced[0].label}. Their folders stay, and a file that lists them too shows them again"
             )
         return sentences
 

@@ -218,6 +218,25 @@ def test_a_winner_gets_the_submitted_code_and_is_chosen_again_after_a_fix(while_
     assert (losses(), mixed(capsys)) == ([2, 2, 2], (0, 0))
 
 
+@pytest.mark.slow
+def test_a_climb_that_starts_over_counts_and_keeps_all_its_old_results(capsys):
+    variants = {"mine": {"tune": ["optimizer.lr"]}, "ablation": {"extends": "mine", "optimizer.momentum": 0.5}}
+    values = TRAINING | {"monitor": "valid_loss", "sweep": {"seeds": 1, "variants": variants}}
+    submit(values)
+    before = analysis.load("runs").runs
+    assert list(before["stage"]).count("final") == 2
+    set_level(2)
+    for dry_run in (True, False):
+        capsys.readouterr()
+        submit(values, outdated=True, dry_run=dry_run)
+        notices = capsys.readouterr().err
+        assert f"trained {len(before)} runs" in notices
+        assert "this file" not in notices  # it has not changed
+    (aside,) = Path("runs/sweep/outdated").iterdir()
+    columns = ["variant", "stage", "valid_loss"]
+    assert analysis.load(aside).runs[columns].equals(before[columns])
+
+
 def test_a_winner_that_one_fix_replaces_and_the_next_brings_back_trains_the_last_code():
     Path("own_loss.py").write_text(LOSS_BY_BATCH)
     values = TRAINING | {
