@@ -11,7 +11,7 @@ from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.init import as_argument, check_paths
 from structlearn.jobs.commands.status_table import printable
-from structlearn.jobs.studies.catalog import describe_study, find_study
+from structlearn.jobs.studies.catalog import describe_study, find_study, paper_options
 
 
 def write_study(name: str, out: Path | None, *, force: bool) -> int:
@@ -44,13 +44,14 @@ def write_study(name: str, out: Path | None, *, force: bool) -> int:
         write_atomically(path, text)
     limit = "up to " if study.climbs else ""
     submit = f"structlearn submit {shlex.quote(as_argument(out))}"
+    paper = shlex.join(["structlearn", "paper", f"runs/{study.name}", *paper_options(shipped)])
     for line in (
         f"{study.source}, {study.table}: {limit}{format_count(study.runs, 'run')} on {study.data}",
         f"rough cost: {study.cost}",
         f"wrote {' and '.join(map(str, texts))}; read the comments, get the data, and then:",
         f"    {submit} --rehearse   # measures time and memory on your hardware",
         f"    {submit} --cluster {'slurm' if study.device == 'GPU' else 'local'}",
-        f"    structlearn paper runs/{study.name}",
+        f"    {paper}",
     ):
         print_line(printable(line), sys.stdout)
     return 0

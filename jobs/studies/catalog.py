@@ -2,7 +2,8 @@
 
 A study is a sweep file ``NAME.yaml`` that opens with the comments ``# Source:``, ``# Table:``, ``# Data:`` and
 ``# Cost:``, one line each. The cost has GPU-hours or CPU-hours, and says how they were found. If the source prints
-figures, they are in ``NAME.csv``. Nothing else registers it.
+figures, they are in ``NAME.csv``. Nothing else registers it. ``init`` prints the first `paper --OPTIONS` that the
+comments quote in backticks.
 
 All that its methods share stands above the variants, so that an added one has it too. The file ends with such a variant
 as a comment, ``# Mine:``, which also has the others' tuning.
@@ -10,6 +11,7 @@ as a comment, ``# Mine:``, which also has the others' tuning.
 
 import difflib
 import re
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -84,6 +86,14 @@ def describe_study(path: Path) -> StudyEntry:
         device=hours[2],
         cost=header["Cost"],
     )
+
+
+def paper_options(path: Path) -> list[str]:
+    """Return the options with which ``paper`` makes a study's main table or figure."""
+    lines = path.read_text(encoding="utf-8").splitlines()
+    comments = " ".join(line.removeprefix("#") for line in lines if line.startswith("#"))
+    quoted = re.search(r"`paper +(--[^`]+)`", comments)
+    return shlex.split(quoted[1]) if quoted else []
 
 
 def _count_runs(source: SweepSource) -> int:

@@ -6,7 +6,7 @@
 # Our benchmark of optimizers. Its published values are our own results, so you need to train only your method.
 # Add it at the end of this file, and run:
 #     structlearn submit optimizers.yaml --cluster local --only variant=Mine
-#     structlearn paper runs/optimizers --columns model
+# Then `paper --columns model` makes the table.
 # The published values have no times, since those hold only for our machine. For speed-ups, train a baseline too
 # (`--only variant=Mine,AdamW`), and give `paper` the options `--baseline variant=AdamW --x seconds`.
 #

@@ -6,7 +6,8 @@
 # Alrao against tuned SGD and default Adam, on three networks at their usual width and at three times that.
 # `paper --columns model` makes the table. Our copy of the source has lost most of its cells. Those at the usual width
 # are from docs/index.md of https://github.com/leonardblier/alrao. That page has the same accuracies for Adam as the
-# thesis, but another experiment with Alrao on the Penn Treebank, so it is cited by itself.
+# thesis, but another experiment with Alrao on the Penn Treebank, so it is cited by itself. It lacks the wide
+# networks, so SGD and Alrao have no published accuracy on the wide MobileNet and VGG19 here.
 # The source leaves open: how SGD's rate is chosen (by the validation loss of three seeds);
 # momentum and weight decay (none) and the initial weights (torch's), as in the authors' code.
 # Differences from the source: each seed draws its own 10,000 validation images.

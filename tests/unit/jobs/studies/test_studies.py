@@ -65,6 +65,20 @@ def test_init_gives_the_cost_and_the_rehearsal_before_the_submission(capsys):
     assert text.index("GPU-hours") < text.index("--rehearse") < text.index("--cluster slurm")
 
 
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("optimizers", " --columns model"),
+        ("blot-weldon-imagenet", " --score test_accuracy,test_top5_accuracy"),
+        (MNIST, " --rows variant"),
+        ("blot-maxmin-mnist", ""),
+    ],
+)
+def test_init_gives_the_command_for_the_studys_table(name, options, capsys):
+    write_study(name, None, force=False)
+    assert capsys.readouterr().out.endswith(f"structlearn paper runs/{name}{options}\n")
+
+
 @pytest.mark.parametrize("name", [MNIST, "wolinski-alrao-ptb", "wolinski-alrao-imagenet"])
 def test_the_error_for_missing_data_says_where_to_get_them(name, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
