@@ -23,7 +23,7 @@ terminal even if it goes to a file.
 
 LINE_EVERY_S: Final = 30.0
 BAR_EVERY_S: Final = 1.0
-"""Training waits 3 to 4 ms while the bar is drawn. Every 0.3 s, that cost more than 1 % of any run on a CPU."""
+"""Training waits 3 to 4 ms while the bar is drawn, so this keeps its cost below 0.5 % of a run."""
 EPOCHS_SHOWN: Final = 50
 """Number of first epochs that each get a line, however short they are."""
 EPOCH_EVERY_S: Final = 1.0

@@ -101,6 +101,9 @@ def _advise_list(outward: Sequence[float], listed: Sequence[float], is_valid: Ca
     if cancelled:
         return f"the trial of {cancelled[0]:g} was cancelled"
     further = [f"{value:g}" for value in _continue_values(outward) if is_valid(value)]
+    halfway = (outward[-1] + 1) / 2
+    if not further and 0 <= outward[-2] < outward[-1] < 1 and is_valid(halfway):  # a rate whose next step passes 1
+        further = [f"{halfway:g}"]
     return f"add {' and '.join(further)}" if further else ""
 
 

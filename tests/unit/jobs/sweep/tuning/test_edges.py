@@ -63,6 +63,10 @@ def test_values_that_a_run_would_refuse_are_not_advised():
     assert advice([0.5, 1.0], 1.0, is_valid=lambda _, value: value <= 1) == ""
 
 
+def test_a_rate_has_an_edge_even_if_its_next_step_would_pass_one():
+    assert advice([0.05, 0.15, 0.35], 0.35, is_valid=lambda _, value: value < 1) == "add 0.675"
+
+
 OPTIMIZERS = {"choice": [{"name": name, "lr": {"log_uniform": [0.001, high]}} for name, high in (("a", 1), ("b", 100))]}
 
 
