@@ -11,6 +11,7 @@
 # Differences from the source: the rate decays after each epoch, not each batch. The ResNet that Blot describes has 25
 # ReLUs, so for his layers 56 and 25 we take the 25th and the 11th.
 # The ResNet (N = 4, k = 10) is read as depth 28. Section 5.4 gives that depth to a ResNet which it calls different.
+# WARNING: on CIFAR-10, the ResNet stalls at the rate 0.7. The comments of blot-shade-cifar10 say why, and what to do.
 run_dir: runs/blot-binary-cifar10
 answer: last
 data:

@@ -11,6 +11,7 @@
 # (as for CIFAR).
 # Blot says that this ResNet (depth 28, k = 10) differs from that of his chapter 4 (N = 4, k = 10), but not how. Four
 # blocks in each group make a depth of 28, so blot-shade-cifar10 has the same network.
+# WARNING: on CIFAR-10, the ResNet stalls at the rate 0.7. The comments of blot-shade-cifar10 say why, and what to do.
 run_dir: runs/blot-reve-svhn
 answer: last
 data:

@@ -13,6 +13,16 @@
 # Differences from the source: the rate decays after each epoch. Blot says after each batch, which would divide it by 30
 # to 40,000 within the first epoch.
 # The ResNet (N = 4, k = 10) is read as depth 28. Section 5.4 gives that depth to a ResNet which it calls different.
+#
+# WARNING: the ResNet stalls at Blot's rate of 0.7. Watch one run before you submit the rest, and lower the last value
+# of `optimizer.lr` if it stays at chance; Zagoruyko and Komodakis train this network at 0.1. We have trained the starts
+# of these networks at full width, on a JPEG copy of CIFAR-10:
+# - The ResNet (one seed, images at half their size) was still at chance after 74 steps. Its loss rises to 7 in the
+#   first steps, and 94 % of the channels before the classifier stop firing. With a warm-up of 30 steps, 58 % had
+#   stopped by step 40, and the loss had only reached 2.2. We do not know whether longer training recovers.
+# - Inception learns at 0.8 (one seed). It stays near chance for about 30 steps, and has 20 % after 100.
+# - AlexNet learns at 0.1: eight seeds had 29 to 39 % after 100 steps, and one run 50 % after 350. In a separate test,
+#   one of four seeds fell back to chance before it recovered. `status` and `paper` name a run that stays there.
 run_dir: runs/blot-shade-cifar10
 answer: last
 data:
