@@ -44,7 +44,7 @@ def test_commands_are_found_in_code_blocks_tables_and_docstrings():
         "python -m benchmarks.distributed.sync",
         "mpiexec -n 2 python -m benchmarks.distributed.sync",
         "python -m benchmarks.sweeps.tpe quality",
-        "cd experiments/reproductions/blot/small_samples && python run.py longer.yaml --results results/longer",
+        "cd experiments/reproductions/hayou/sparse_start && python figure.py",
     } <= set(map(str, COMMANDS))
 
 

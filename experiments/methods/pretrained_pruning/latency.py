@@ -1,59 +1,36 @@
-"""Time a model with the widths of each run beside the uncut one, on one thread of an otherwise idle machine."""
-
-from __future__ import annotations
+"""Print the latency of a study's final models beside the uncut ones, on one thread. A run's record has no latency."""
 
 import argparse
-import copy
-import statistics
-import sys
+import json
 import time
 from pathlib import Path
-from typing import Final
-
-sys.path.append(str(Path(__file__).resolve().parents[3]))
 
 import pandas as pd
 import torch
-from torch import Tensor, nn
 
-from experiments._shared.image_tasks import TASKS, example, load
-from structlearn.analysis.experiment import save_measurements
-from structlearn.structure import Plan, Structure
+import structlearn
 
-BATCH_SIZES: Final = {"mlp": 256, "vgg": 64, "resnet": 64, "resnet18": 8}
-ROUNDS: Final = 15
+BATCH = (8, 3, 64, 64)
+ROUNDS = 15
 
 
 @torch.no_grad()
-def seconds(model: nn.Module, images: Tensor) -> float:
-    """Return the time of one forward pass."""
-    start = time.perf_counter()
-    model(images)
-    return time.perf_counter() - start
-
-
 def main() -> None:
-    """Write the latency of each shape as a fraction of the uncut model's."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("data", type=Path, help="the folder with the data sets")
-    parser.add_argument("--results", type=Path, default=Path(__file__).parent / "results")
-    options = parser.parse_args()
+    parser.add_argument("study", type=Path, help="the study's run_dir")
+    study = parser.parse_args().study
     torch.set_num_threads(1)
-    runs, rows = pd.read_csv(options.results / "runs.csv"), []
-    for name, task in TASKS.items():
-        images, uncut = example(task, load(task, options.data, "train"), BATCH_SIZES[name]), task.model().eval()
-        structure, models = Structure(uncut, images[:2]), {}
-        for widths in runs[runs.task == name].widths.unique():
-            if len(widths.split()) < len(structure.widths):  # a layer was cut to one unit, which is no set any more
-                continue
-            pruned = structure.of(copy.deepcopy(uncut))
-            pairs = zip(pruned.widths, map(int, widths.split()), strict=True)
-            pruned.apply(Plan({layer: tuple(range(width)) for layer, width in pairs}))
-            models[widths] = pruned.model
-        timed = [{key: seconds(each, images) for key, each in {"": uncut, **models}.items()} for _ in range(ROUNDS)]
-        medians = {key: statistics.median(each[key] for each in timed) for key in timed[0]}
-        rows += [{"task": name, "widths": key, "latency": medians[key] / medians[""]} for key in models]
-    save_measurements({"latency": pd.DataFrame(rows)}, options.results)
+    torch.set_flush_denormal(True)
+    variants = {file.parent: json.loads(file.read_text()) for file in sorted(study.glob("*/variant.json"))}
+    models = [(each["name"], structlearn.load(run)) for run, each in variants.items() if each["stage"] == "final"]
+    images, rows = torch.randn(BATCH), []
+    for _ in range(ROUNDS):
+        for variant, model in models:
+            start = time.process_time()
+            model(images)
+            rows.append({"variant": variant, "latency": time.process_time() - start})
+    medians = pd.DataFrame(rows).groupby("variant").latency.median()
+    print((medians / medians["Uncut"]).round(2).to_csv(), end="")
 
 
 if __name__ == "__main__":

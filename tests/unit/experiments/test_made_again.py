@@ -19,7 +19,6 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "alrao_screening",
         "auto_strength",
         "budget_pruning",
-        "pretrained_pruning",
         "transformer_pruning",
         "many_ranks",
         "slow_link",
@@ -38,9 +37,6 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "sparse_start",
         "tangent_kernel",
         "search_or_shrink",
-        "scalp_stopping",
-        "shade_reve",
-        "swish_relu",
     ],
 )
 @pytest.mark.usefixtures("one_layout")

@@ -1,0 +1,8 @@
+#!/bin/sh
+# Run in an empty folder: run.sh DATA, where DATA/fashion-mnist has the four files of Fashion-MNIST.
+set -e
+ln -sfn "$1" data
+here=$(dirname "$0")
+cp "$here"/study.yaml "$here"/../../../_shared/half_size.py .
+structlearn submit study.yaml --cluster debug
+structlearn paper runs/scalp_stopping --score test_accuracy,parameters,widths,epochs --baseline variant=ScaLP --width 17
