@@ -35,15 +35,11 @@ class Task(NamedTuple):
 
     title: str
     model: Callable[..., nn.Module]
-    """Returns the model; one that is not pretrained takes a factor on its widths."""
+    """Returns the model, and takes a factor on its widths."""
     dataset: str
     train_samples: int
     batch_size: int
     steps: int
-    middle_lr: float = 1e-2
-    """Where the grid of AdamW's learning rates is centered."""
-    weight_decay: float = 0.3
-    pretrained: bool = False
 
 
 def _read_fashion(folder: Path, split: str) -> tuple[np.ndarray, np.ndarray]:
@@ -156,20 +152,9 @@ def pretrained_resnet18() -> nn.Module:
 
 
 TASKS: Final = {
-    "mlp": Task("MLP, Fashion-MNIST", mlp, "fashion-mnist", 30_000, 256, 2500, 1e-2),
-    "vgg": Task("VGG, CIFAR-10", vgg, "cifar10", 4000, 64, 1250, 1e-2),
-    "resnet": Task("ResNet-8, CIFAR-10", resnet, "cifar10", 4000, 64, 1250, 1e-2),
-    "resnet18": Task(
-        "Pretrained ResNet-18, Imagenette",
-        pretrained_resnet18,
-        "imagenette",
-        2000,
-        32,
-        200,
-        1e-2,
-        0.05,
-        pretrained=True,
-    ),
+    "mlp": Task("MLP, Fashion-MNIST", mlp, "fashion-mnist", 30_000, 256, 2500),
+    "vgg": Task("VGG, CIFAR-10", vgg, "cifar10", 4000, 64, 1250),
+    "resnet": Task("ResNet-8, CIFAR-10", resnet, "cifar10", 4000, 64, 1250),
 }
 
 
@@ -179,7 +164,7 @@ def batches(task: Task, samples: Samples, steps: int, seed: int) -> Iterator[tup
     order = torch.cat([torch.randperm(count, generator=generator) for _ in range(needed // count + 1)])
     for step, indices in enumerate(order.split(task.batch_size)[:steps]):
         images = samples.images[indices]
-        mirrored = step % 2 and task.dataset in {"cifar10", "imagenette"}
+        mirrored = step % 2 and task.dataset == "cifar10"
         yield _in_layout(task, images.flip(3) if mirrored else images), samples.classes[indices]
 
 
