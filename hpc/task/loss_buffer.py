@@ -20,14 +20,22 @@ class LossBuffer:
     """
 
     def __init__(self, steps: int, device: torch.device) -> None:
-        self._values = torch.zeros(steps, device=device)
+        self._set_storage(torch.zeros(steps, device=device))
         self._count = 0
+
+    def _set_storage(self, values: torch.Tensor) -> None:
+        self._values = values
+        # A CPU has nothing to wait for, and there a write to memory is much cheaper than two operators.
+        self._host_view: Any = values.numpy().data if values.is_cpu and values.dtype == torch.float32 else None
 
     def add(self, loss: torch.Tensor) -> None:
         """Add the loss of a step, a scalar on the device."""
         if self._count == self._values.numel():
-            self._values = torch.cat([self._values, torch.zeros_like(self._values)])
-        self._values[self._count].copy_(loss)
+            self._set_storage(torch.cat([self._values, torch.zeros_like(self._values)]))
+        if self._host_view is None:
+            self._values[self._count].copy_(loss)
+        else:
+            self._host_view[self._count] = loss.item()
         self._count += 1
 
     def last(self) -> float:

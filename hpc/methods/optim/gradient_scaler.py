@@ -94,8 +94,18 @@ class GradientScaler:
             update = update or self._optimizer.step
             update()  # the methods act right before and after it: see structlearn.training
             self._last_loss_finite = True
-        self._optimizer.zero_grad(set_to_none=True)
+        self._clear_gradients()
         return loss
+
+    def _clear_gradients(self) -> None:
+        """Do what ``zero_grad`` does. torch's own version spends 1 % of a LeNet's step on profiler and compiler."""
+        optimizer = self._optimizer
+        if getattr(optimizer.zero_grad, "__func__", None) is not Optimizer.zero_grad:
+            optimizer.zero_grad(set_to_none=True)
+            return
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the scale and the steps until it grows; nothing without float16."""

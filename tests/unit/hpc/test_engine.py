@@ -32,7 +32,7 @@ class Operators(TorchDispatchMode):
 
 
 @pytest.mark.cpu("the bare loop is written for the CPU")
-def test_a_plain_step_adds_only_the_two_operators_that_store_its_loss(tmp_path):
+def test_a_plain_step_adds_only_the_operator_that_reads_its_loss(tmp_path):
     config = resolve_config(
         {
             "run_dir": str(tmp_path),
@@ -59,6 +59,6 @@ def test_a_plain_step_adds_only_the_two_operators_that_store_its_loss(tmp_path):
             optimizer.zero_grad()
             losses.append(loss.detach())
 
-    assert ours.counts - bare.counts == {"select": STEPS, "copy_": STEPS}
+    assert ours.counts - bare.counts == {"_local_scalar_dense": STEPS}
     assert torch.equal(engine.state.losses.state_dict()["values"], torch.stack(losses))
     torch.testing.assert_close(components.model.state_dict(), model.state_dict(), rtol=0, atol=0)

@@ -109,3 +109,12 @@ def test_a_loss_that_is_no_number_is_seen():
     mean, spans = filled([1.0, float("nan"), 3.0]).reduce_and_reset(SingleProcess(), 1)
     assert mean != mean  # noqa: PLR0124 - nan
     assert spans[::2] == [1.0, 3.0]
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
+def test_losses_of_other_formats_are_rounded_as_by_torch(dtype):
+    values = torch.tensor([0.1, 1e-300, 1e300, -1e300], dtype=torch.float64).to(dtype)
+    losses = LossBuffer(1, DEVICE)
+    for value in values:
+        losses.add(value)
+    assert losses.state_dict()["values"].tolist() == values.float().tolist()
