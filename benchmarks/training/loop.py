@@ -6,6 +6,9 @@ The bare loop is the least that trains the same network on the same samples with
 forward, backward, fused SGD with momentum, the loss added up on the device. Its optimizer is torch's own, without
 our hooks. The engine has today's defaults for a run with SGD. It adds phase timing, schedule, signals, heartbeat, and
 the progress bar, which nobody sees. Evaluation, record and checkpoint are outside on both sides.
+
+A round is an epoch of 200 steps on each side. The sides take turns every five steps, because the speed of a virtual
+machine changes within a second, by more than the difference that is measured.
 """
 
 import os
@@ -15,19 +18,21 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from copy import deepcopy
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 from torch.nn.functional import cross_entropy
 
-from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
+from benchmarks.measure import format_median, format_ratio, make_parser, pin_to_one_core, publish_table
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.reporting.progress_display import open_display
+from structlearn.hpc.reporting import progress_display
 from structlearn.hpc.run import build_components
 
 EPOCHS, STEPS = 1000, 200
+STEPS_PER_TURN = 5
 LR, MOMENTUM = 0.02, 0.9
 
 
@@ -38,8 +43,8 @@ class NoStop:
 
 
 @contextmanager
-def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[str, Callable[[], float]]]:
-    """One epoch of each side, as functions that return seconds a step."""
+def paired_epochs(model: dict[str, object], batch: int, folder: Path) -> Iterator[Callable[[], tuple[float, float]]]:
+    """Yield a function that trains an epoch on both sides, and returns the ms a step of engine and bare loop."""
     config = resolve_config(
         {
             "run_dir": str(folder),
@@ -60,33 +65,49 @@ def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[s
     images = torch.cat([inputs for inputs, _ in batches])
     labels = torch.cat([targets for _, targets in batches])
 
-    def with_engine() -> float:
-        start = time.perf_counter()
-        engine._train_epoch()  # noqa: SLF001 - what is measured
-        engine.state.progress.epoch += 1
-        seconds = (time.perf_counter() - start) / STEPS
-        engine.reporter.record_losses()
-        return seconds
-
-    def by_hand() -> float:
+    def by_hand() -> Iterator[float]:
+        """Train an epoch, and yield the seconds of each turn."""
         start = time.perf_counter()
         total = torch.zeros(())
         order = torch.randperm(len(images))
-        for chosen in order.view(STEPS, batch):
-            inputs, targets = images.index_select(0, chosen), labels.index_select(0, chosen)
-            loss = cross_entropy(net(inputs), targets)
-            loss.backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            total += loss.detach()
-        return (time.perf_counter() - start) / STEPS
+        for turn in order.view(-1, STEPS_PER_TURN, batch):
+            for chosen in turn:
+                inputs, targets = images.index_select(0, chosen), labels.index_select(0, chosen)
+                loss = cross_entropy(net(inputs), targets)
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                total += loss.detach()
+            yield time.perf_counter() - start
+            start = time.perf_counter()
+
+    def train_both() -> tuple[float, float]:
+        turns, show_step = by_hand(), engine.reporter.show_step
+        bare_seconds = 0.0
+
+        def end_step() -> None:
+            nonlocal bare_seconds
+            show_step()
+            if engine.state.local_steps % STEPS_PER_TURN == 0:
+                bare_seconds += next(turns)
+
+        with patch.object(engine.reporter, "show_step", end_step):
+            start = time.perf_counter()
+            engine._train_epoch()  # noqa: SLF001 - what is measured
+            seconds = time.perf_counter() - start
+        assert next(turns, None) is None, "both sides take the same number of steps"
+        engine.state.progress.epoch += 1
+        engine.reporter.record_losses()
+        return 1e3 * (seconds - bare_seconds) / STEPS, 1e3 * bare_seconds / STEPS
 
     run = {"epochs": EPOCHS, "steps": EPOCHS * STEPS, "first_step": 0, "samples_per_step": batch}
     with (
         Path(os.devnull).open("w") as nowhere,
-        closing(open_display("bar", **run, out=nowhere)) as engine.reporter.display,
+        closing(progress_display.open_display("bar", **run, out=nowhere)) as engine.reporter.display,
+        # Half of the time is the bare loop's, so the engine draws as many bars an epoch as it does alone.
+        patch.object(progress_display, "BAR_EVERY_S", 2 * progress_display.BAR_EVERY_S),
     ):
-        yield {"engine": with_engine, "by hand": by_hand}
+        yield train_both
 
 
 def main() -> None:
@@ -96,10 +117,9 @@ def main() -> None:
     models = {"sFC": {"name": "mlp", "widths": [1000, 1000, 10]}, "LeNet": {"name": "lenet"}}
     for name, model in models.items():
         for batch in (32, 128):
-            with tempfile.TemporaryDirectory() as folder, sides(model, batch, Path(folder)) as both:
-                interleave(both, 2)  # warm up
-                found = interleave(both, rounds)
-            ours, theirs = ([1e3 * seconds for seconds in found[side]] for side in ("engine", "by hand"))
+            with tempfile.TemporaryDirectory() as folder, paired_epochs(model, batch, Path(folder)) as train_both:
+                train_both()  # warm up
+                ours, theirs = zip(*(train_both() for _ in range(rounds)), strict=True)
             lines.append(
                 f"| {name} | {batch} | {format_median(ours)} | {format_median(theirs)} | {format_ratio(ours, theirs)} |"
             )
