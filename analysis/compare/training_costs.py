@@ -39,6 +39,19 @@ def describe_estimate(records: Records, cost: str) -> list[str]:
     ]
 
 
+def describe_unequal_counts(runs: pd.DataFrame, cost: str) -> list[str]:
+    """Return a sentence if the bytes of some runs count an all-reduce's values, and those of others whole messages."""
+    if cost != "bytes_sent":
+        return []
+    exchanges = runs[runs["world_size"] > 1].reindex(columns=["config.exchange.name", "config.exchange.mode"])
+    names, modes = exchanges["config.exchange.name"], exchanges["config.exchange.mode"]
+    averages = names.isin(["sync", "persyn"]) | (names.isin(["easgd"]) & modes.isin(["sync"]))
+    others = names.notna() & ~names.isin(["none"]) & ~averages
+    if not (averages.any() and others.any()):
+        return []
+    return ["An all-reduce sends up to twice its counted bytes; other messages count in full."]
+
+
 def against_cost(
     records: Records, runs: pd.DataFrame, points: pd.DataFrame, cost: str, *, with_first_training: bool = False
 ) -> tuple[pd.DataFrame, list[str]]:
@@ -47,7 +60,7 @@ def against_cost(
     if with_first_training:
         values = values + points["run"].map(runs.set_index("run")[FIRST_TRAINING_COLUMNS[cost]]).astype("float64")
     totals = values.groupby(points["run"]).max()
-    notes = describe_estimate(records, cost)
+    notes = describe_estimate(records, cost) + describe_unequal_counts(runs, cost)
     reasons = {f"whose {cost} are unknown": totals.isna(), f"with 0 {cost}": totals == 0}
     which = " with the first training" if with_first_training else ""
     for reason, applies in reasons.items():

@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis import formatting, grouping
-from structlearn.analysis.compare.training_costs import describe_estimate
+from structlearn.analysis.compare.training_costs import describe_estimate, describe_unequal_counts
 from structlearn.analysis.evaluated_scores import advise_on_absent_score
 from structlearn.analysis.first_training import (
     FIRST_TRAINING_COLUMNS,
@@ -151,6 +151,8 @@ def _describe_columns(
         sentences.append(Note.fact(describe_loss(group_by_cell(comparison.finished))))
     if "bytes_sent" in scores:
         sentences.append(Note.fact("The data sent are those of all ranks."))
+    if "bytes_sent" in scores or (goals and comparison.options.x == "bytes_sent"):
+        sentences += map(Note.caveat, describe_unequal_counts(comparison.finished, "bytes_sent"))
     if has_first_training(comparison.finished) and (goals or scores & FIRST_TRAINING_COLUMNS.keys()):
         sentences.append(Note.fact(f"{FIRST_TRAINING_NOTE} A total includes it.", "Totals include the starting model."))
         unknown = comparison.finished[comparison.finished[FIRST_TRAINING_COLUMNS["seconds"]].isna()]

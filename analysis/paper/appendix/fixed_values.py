@@ -169,6 +169,8 @@ def _applies(column: str, texts: Values) -> bool:
         return False
     if column == "config.model.initialisation":
         return texts.get(grouping.WEIGHTS_COLUMN, "null") == "null"
+    if column == "config.exchange.rank" and texts.get("config.exchange.name") == "sync":
+        return texts["world_size"] != "1" and texts.get("config.exchange.compress") == "powersgd"
     if column in {"world_size", "config.compute.shard"} or column.startswith("config.exchange."):
         return texts["world_size"] != "1"
     if column in {"config.epochs", "config.evaluation.every_epochs"}:

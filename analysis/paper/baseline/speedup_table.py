@@ -12,7 +12,7 @@ import pandas as pd
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.mean_estimates import estimate_mean
 from structlearn.analysis.compare.speedups import CostCurve, SeedSpeedup, compare_curves, log_speedups
-from structlearn.analysis.compare.training_costs import COST_NEEDS, describe_estimate
+from structlearn.analysis.compare.training_costs import COST_NEEDS, describe_estimate, describe_unequal_counts
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS, has_first_training
 from structlearn.analysis.formatting import MISSING, describe_seeds
 from structlearn.analysis.metric_columns import higher_is_better
@@ -205,6 +205,7 @@ def _describe_costs(records: Records, columns: Sequence[BaselineColumn], cost: s
     sentences = [BYTES_ESTIMATED] if describe_estimate(records, cost) else []
     for column in columns:
         runs = column.runs[grouping.is_averaged(column.runs)]
+        sentences += describe_unequal_counts(runs, cost)
         if has_first_training(runs):
             sentences.append("Costs include training the initial model.")
         if cost == "seconds" and grouping.differs(runs["world_size"]):

@@ -17,6 +17,7 @@ from structlearn.analysis.html_report.figure_sections import ReportData, build_s
 from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.html_report.run_selection import arrange_records
 from structlearn.analysis.paper.all_files import write_paper
+from structlearn.analysis.paper.appendix.fixed_values import find_fixed_values
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
@@ -134,7 +135,9 @@ def test_trials_neither_compete_for_a_row_nor_count_as_left_out(records) -> None
 def test_the_table_counts_the_replaced_runs(records, tmp_path) -> None:
     study = replace(records.study, replaced=[f"old{number}" for number in range(37)])
     accuracies(replace(records, study=study), out=tmp_path / "t.tex")
+    accuracies(records, out=tmp_path / "none.tex")
     assert "37" in (tmp_path / "t.tex").read_text()
+    assert "37" not in (tmp_path / "none.tex").read_text()
 
 
 def test_tuned_and_derived_keys_split_no_row_where_another_variant_varies_them(records) -> None:
@@ -330,6 +333,29 @@ def test_curves_and_goals_count_what_was_spent(records, tmp_path, cost, per_epoc
     assert axes.lines[0].get_xdata().tolist() == [per_epoch, 2 * per_epoch, 3 * per_epoch]
     paper.table(records, tmp_path / "t.tex", score="bytes_sent", reach=0.41, **selection)
     assert pd.read_csv(tmp_path / "t.csv")["mean"].tolist() == [3000, 2.5 * per_epoch]
+
+
+def with_exchanges(records, **values):
+    """Give each key of `exchange` its first value in the runs of SGD, and its second in the others."""
+    is_sgd = records.runs["variant"] == "SGD"
+    columns = {f"config.exchange.{key}": np.where(is_sgd, *pair) for key, pair in values.items()}
+    return replace(records, runs=records.runs.assign(**columns))
+
+
+@pytest.mark.parametrize(("other", "differs"), [("gossip", True), ("persyn", False)])
+def test_table_and_curves_say_if_bytes_are_counted_in_two_ways(records, caplog, other, differs) -> None:
+    mixed = with_exchanges(records, name=("sync", other))
+    paper.table(mixed, score="bytes_sent", only=["data=digits"])
+    assert ("all-reduce" in caplog.text) == differs
+    caplog.clear()
+    paper.curves(mixed, x="bytes_sent", only=["data=digits"])
+    assert ("all-reduce" in caplog.text) == differs
+
+
+def test_the_appendix_lists_the_rank_of_powersgd_only_where_it_is_used(records) -> None:
+    mixed = with_exchanges(records, name=("sync", "sync"), compress=("powersgd", "none"), rank=(4, 4))
+    by_row = find_fixed_values(load_comparison(mixed)).of_row
+    assert [row for row, values in by_row.items() if "config.exchange.rank" in values] == ["SGD"]
 
 
 def test_a_pruned_model_sends_less_and_a_resized_run_has_no_known_bytes(records, caplog) -> None:
