@@ -29,8 +29,8 @@ class LayerPenalty(Method):
     characters).
     """
     share: Positive = DEFAULT_SHARE
-    """With `strength: null`, the strength relative to that of a prior, 1 / N. The best value is usually 0.01 to 0.1
-    (``experiments/reproductions/wolinski/penalty_factors``).
+    """With `strength: null`, the strength relative to that of a prior, 1 / N. The share 1 is too high, and
+    on some networks no penalty helps (``experiments/reproductions/wolinski/penalty_factors``).
     """
     factors: Factors = defaults.PENALTY_FACTORS
     """Factor of each layer. bayesian: by the layer's size, so that the penalty is a prior from which weights could be
