@@ -8,7 +8,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.pruning import CustomPruning
 from structlearn.hpc.config.user_code import call_user_function, load_user_function, load_user_object
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.methods.budget import budget
+from structlearn.methods.budget import budget, is_import_path
 from structlearn.methods.custom_pruning import CustomPrunerMethod
 from structlearn.methods.method import Method
 from structlearn.pruning.criterion import CustomPruningError, UnitCriterion
@@ -28,7 +28,7 @@ def load_pruning_method(config: Config) -> Method:
             total_epochs=config.total_epochs,
             stopping_rule=section.stopping_rule,
         )
-    if isinstance(section, budget) and isinstance(section.criterion, str):
+    if isinstance(section, budget) and is_import_path(section.criterion):
         function = load_user_object("pruning.criterion", section.criterion)
         check_criterion(function, section.criterion_options)
         return replace(section, criterion=function)

@@ -5,6 +5,7 @@
 | ``cut_schedule.py`` | after which steps are units removed? |
 | ``importance.py``, ``outgoing_weights.py`` | how much does the loss depend on each unit? |
 | ``criterion_pruner.py`` | or: how does the user's function score each unit? |
+| ``baseline_criteria.py`` | or: what is its norm, or a random score? |
 | ``unit_scales.py`` | which units fade before they are cut? |
 | ``cost_model.py`` | about how large is the model with given widths? |
 | ``measures.py``, ``latency.py`` | how large is it really? |

@@ -4,7 +4,7 @@ import pkgutil
 import re
 from collections.abc import Callable
 from dataclasses import InitVar
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeGuard
 
 from pydantic import Field, JsonValue, PlainSerializer, PlainValidator, WithJsonSchema
 from pydantic_core import PydanticCustomError
@@ -27,9 +27,16 @@ if TYPE_CHECKING:
 
 
 def _check_criterion(given: Any) -> Any:
-    if callable(given) or (isinstance(given, str) and re.fullmatch(IMPORT_PATH, given)):
+    if callable(given) or (isinstance(given, str) and (given in ("norm", "random") or is_import_path(given))):
         return given
-    raise PydanticCustomError("criterion", "give module:function, or in Python the function itself")
+    raise PydanticCustomError(
+        "criterion", "give norm, random, module:function, or in Python the function; null is the Taylor importance"
+    )
+
+
+def is_import_path(criterion: object) -> TypeGuard[str]:
+    """Return whether a criterion names the user's code, which has to be imported."""
+    return isinstance(criterion, str) and re.fullmatch(IMPORT_PATH, criterion) is not None
 
 
 def _criterion_name(given: Any) -> str:
@@ -109,7 +116,10 @@ class budget(UnitRemoval, SizeTarget):
     heads keeps all or half of its width. false: each layer finds its own size, and `structlearn.load_pruned` loads the
     model."""
     criterion: CriterionOption | None = None
-    """Your own importance of units, as `module:function`, or in Python the function. It is called for each dependency
+    """How units are scored. norm: by the L1 norm of their incoming weights; random: at random. Both give each layer
+    the same sum of scores, so the layers' costs largely decide their widths.
+
+    Or your own importance of units, as `module:function`, or in Python the function. It is called for each dependency
     group, and returns a tensor with a finite, non-negative score for each unit. The lowest scores go first. A group
     with a larger sum of scores for its cost keeps more units, and one with only zeros is ranked by its weights. The
     names of the function's parameters say what it gets. Each tensor is a copy, with the units on its first axis:
@@ -128,7 +138,7 @@ class budget(UnitRemoval, SizeTarget):
     turns off the learned scales, and leaves the schedule, merging and distillation as they are. It cannot be used with
     a sharded model. null: the Taylor importance."""
     criterion_options: dict[str, JsonValue] | None = None
-    """Further keyword arguments of `criterion`, which a sweep can vary."""
+    """Further keyword arguments of a custom `criterion`, which a sweep can vary."""
     copies: InitVar[Copies] = None
     """In your own loop: the copies of the model that are pruned with it, such as an average or a target network. Each
     is a module that is or holds a copy, or a list of tensors in the order of the parameters, the trainable ones or the
@@ -187,8 +197,8 @@ class budget(UnitRemoval, SizeTarget):
         for option in ("copies", "examples"):
             if not context.is_own_loop and getattr(self, option) is not None:
                 yield option, "only structlearn.optimizer and structlearn.prepare take it; leave it out of a run"
-        if self.criterion_options and self.criterion is None:
-            yield "criterion_options", "there is no criterion to take them; give one, or leave them out"
+        if self.criterion_options and not (callable(self.criterion) or is_import_path(self.criterion)):
+            yield "criterion_options", "there is no custom criterion to take them; give one, or leave them out"
         for option in ("distill", "latency", "criterion"):
             if context.sharded_by and getattr(self, option):
                 yield option, f"it needs a whole model on one device, but {context.sharded_by} splits it; leave one out"
@@ -215,6 +225,7 @@ class budget(UnitRemoval, SizeTarget):
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "BudgetPruner":
         """Return the pruner for the model."""
         from structlearn.budget import BudgetPruner
+        from structlearn.budget.baseline_criteria import CRITERIA
         from structlearn.budget.criterion_pruner import CriterionPruner
         from structlearn.pruning.criterion import UnitCriterion
 
@@ -222,7 +233,9 @@ class budget(UnitRemoval, SizeTarget):
         if self.criterion is None:
             pruner = BudgetPruner(limit, schedule)
         else:
-            function = pkgutil.resolve_name(self.criterion) if isinstance(self.criterion, str) else self.criterion
+            function = pkgutil.resolve_name(self.criterion) if is_import_path(self.criterion) else self.criterion
+            if isinstance(function, str):
+                function = CRITERIA[function]
             pruner = CriterionPruner(limit, schedule, UnitCriterion(function, self.criterion_options), setting.example)
         pruner.adapt(pretrained=setting.is_pretrained(structure.model))
         return pruner

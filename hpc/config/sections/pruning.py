@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from structlearn.arguments.sizes import Size, UnitKind
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import method_union
-from structlearn.methods.budget import budget
+from structlearn.methods.budget import budget, is_import_path
 from structlearn.methods.custom_pruning import StoppingRule
 from structlearn.methods.method import Method
 from structlearn.methods.options import Flag, PathText, section
@@ -69,7 +69,7 @@ else:
 
 def custom_pruning_sections(pruning: Method) -> dict[str, CustomSection]:
     """Return a custom pruner or criterion, by its dotted key."""
-    if isinstance(pruning, budget) and isinstance(pruning.criterion, str):
+    if isinstance(pruning, budget) and is_import_path(pruning.criterion):
         return {"pruning.criterion": CustomSection(name=pruning.criterion, options=pruning.criterion_options or {})}
     return {"pruning": pruning} if isinstance(pruning, CustomPruning) else {}
 

@@ -96,6 +96,27 @@ def test_custom_pruning_resumes_between_cuts_and_selects_a_pruned_model(run, tmp
     assert whole.epochs["flops"][-1] == 2 * 12 * (64 + 10)
 
 
+def test_the_built_in_random_criterion_resumes_between_cuts(run, tmp_path):
+    pruning = BUDGET | {"criterion": "random"}
+    whole = run(tmp_path / "whole", pruning=pruning).train()
+    run(tmp_path / "stopped", pruning=pruning).train(stop_after=11)
+    run(tmp_path / "stopped", pruning=pruning).train().assert_same_bits(whole)
+    assert whole.epochs["flops"][-1] == 2 * 12 * (64 + 10)
+
+
+def test_a_function_with_a_built_in_name_stays_the_users(run, tmp_path):
+    widths = []
+
+    def norm(weights):
+        widths.append(len(weights))
+        return weights.norm(dim=1)
+
+    pruning = structlearn.methods.budget(flops=0.5, criterion=norm)
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 24), torch.nn.ReLU(), torch.nn.Linear(24, 10))
+    structlearn.train(run_dir=tmp_path, **COMMON, model=model, pruning=pruning)
+    assert 24 in widths
+
+
 def test_a_stopping_rule_gives_a_custom_pruner_the_phases_of_the_built_in_ones(run, tmp_path):
     def start(name, pruning):
         return run(tmp_path / name, pruning=pruning, epochs=40, answer="best", schedule={"name": "constant"})

@@ -8,6 +8,7 @@ from torch import nn
 
 import structlearn
 from structlearn import methods
+from structlearn.budget import baseline_criteria
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.method import Method
 from structlearn.pruning.unit_tensors import UnitTensors
@@ -53,12 +54,13 @@ def test_each_row_holds_the_tensors_of_one_unit():
     torch.testing.assert_close(activations["3"], model[:4](inputs).transpose(0, 1).flatten(2))
 
 
-@pytest.mark.parametrize("kind", ["weights", "gradients", "activations"])
+@pytest.mark.parametrize("kind", ["weights", "gradients", "activations", "norm"])
 def test_a_budget_keeps_the_units_with_the_highest_scores(kind):
     method = {
         "weights": halve(lambda weights, column: weights[:, column].abs(), criterion_options={"column": 2}),
         "gradients": halve(taylor),
         "activations": halve(active_share),
+        "norm": halve("norm"),
     }[kind]
     run, train, model, inputs = start(method)
     train()
@@ -67,9 +69,24 @@ def test_a_budget_keeps_the_units_with_the_highest_scores(kind):
         "weights": weight[:, 2].abs(),
         "gradients": (weight * weight.grad).sum(1).abs(),
         "activations": (model[0](inputs) > 0).sum(0),
+        "norm": torch.linalg.vector_norm(weight, 1, dim=1),
     }[kind]
     kept = scores.argsort(descending=True, stable=True)[:8].sort().values
     assert run.export_model()[0].weight.equal(weight[kept])
+
+
+def test_the_built_in_criteria_give_each_group_the_same_sum():
+    weights = torch.tensor([[10.0, -20.0], [0.0, 10.0]])
+    assert baseline_criteria.norm(weights).tolist() == [0.75, 0.25]
+    assert baseline_criteria.norm(0 * weights).tolist() == [0, 0]
+    first, second = baseline_criteria.random(weights), baseline_criteria.random(weights)
+    assert float(first.sum()) == pytest.approx(1)
+    assert not first.equal(second)
+
+
+def test_a_built_in_criterion_takes_no_options():
+    with pytest.raises(ValueError, match="criterion_options"):
+        start(halve("norm", criterion_options={"p": 2}))
 
 
 @pytest.mark.parametrize(
