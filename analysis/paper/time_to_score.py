@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from structlearn.analysis.compare.counted_evaluations import could_be_result
 from structlearn.analysis.compare.training_costs import COST_NEEDS
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.metric_columns import ACCURACIES
@@ -87,5 +88,6 @@ def spent_until(comparison: Comparison, column: str, goal: Goal, cost: str, dire
         raise OptionError(f"--reach: the {cost} of the runs are unknown; that needs {COST_NEEDS[cost]}")
     gains = scores - goal.value if direction == "max" else goal.value - scores
     reached = gains >= -1e-7 * abs(goal.value)  # scores may have been computed in single precision
+    reached &= could_be_result(records, points)
     first = costs.where(reached, math.inf)[scores.notna() & costs.notna()].groupby(points["run"]).min()
     return runs["run"].map(first).astype("float64")

@@ -38,6 +38,13 @@ _BOOKKEEPING: Final = (
 )
 _MAX_LISTED: Final = 12  # more numbers are given by their range
 _OFF: Final = ("null", "none", "false", "0", "[]", "")
+_ON_BY_DEFAULT: Final = (
+    "config.optimizer.rescue",
+    "config.pruning.distill",
+    "config.pruning.fine_tuning",
+    "config.sparsity.remove_units",
+)
+_CRITERION_OPTIONS: Final = "config.pruning.criterion_options"
 
 
 @dataclass(frozen=True)
@@ -156,7 +163,8 @@ def _custom_defaults(run: Mapping[Any, Any], given: Mapping[str, Any]) -> dict[s
     """Return the options that custom methods have taken from their signatures."""
     defaults = {}
     for key, method in json.loads(run.get(CUSTOM_METHODS) or "{}").items():
-        for column, value in flatten_config(method["options"], f"config.{key}.options").items():
+        prefix = _CRITERION_OPTIONS if key == "pruning.criterion" else f"config.{key}.options"
+        for column, value in flatten_config(method["options"], prefix).items():
             is_unset = given.get(column) is None and given.get(_as_written(column)) is None
             if is_unset and value is not None:
                 defaults[column] = value
@@ -180,7 +188,9 @@ def _applies(column: str, texts: Values) -> bool:
 
 def _is_on(column: str, text: str) -> bool:
     """Return whether a value is worth listing. An option of custom code may mean anything when it is off."""
-    return text not in _OFF or ".options." in column or column.endswith((".weight_decay", ".momentum"))
+    is_custom = ".options." in column or column.startswith(f"{_CRITERION_OPTIONS}.")
+    is_switched_off = text == "false" and column in _ON_BY_DEFAULT
+    return text not in _OFF or is_custom or is_switched_off or column.endswith((".weight_decay", ".momentum"))
 
 
 def _value_text(column: str, value: Any) -> str:

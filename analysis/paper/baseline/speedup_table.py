@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis import grouping
+from structlearn.analysis.compare.counted_evaluations import could_be_result
 from structlearn.analysis.compare.mean_estimates import estimate_mean
 from structlearn.analysis.compare.speedups import CostCurve, SeedSpeedup, compare_curves, log_speedups
 from structlearn.analysis.compare.training_costs import COST_NEEDS, describe_estimate, describe_unequal_counts
@@ -128,6 +129,7 @@ def _read_curves(records: Records, runs: pd.DataFrame, score: str, cost: str) ->
         values, costs = points[score], spent(records, points, cost)
         if score in {"valid_task_loss", "test_task_loss"}:  # runs without a custom loss have it as their loss
             values = values.fillna(points[score.replace("task_", "")])
+        values = values.where(could_be_result(records, points))
         if has_first_training(runs):
             costs = costs + points["run"].map(named[FIRST_TRAINING_COLUMNS[cost]]).astype("float64")
         xs, ys = costs.to_numpy(dtype="float64"), sign * values.to_numpy(dtype="float64")

@@ -1,0 +1,86 @@
+"""What a paper says of pruned runs: when they reach a score, and with which values they have trained."""
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from structlearn.analysis import load, paper
+from structlearn.analysis.compare.counted_evaluations import could_be_result
+from structlearn.analysis.paper.appendix.fixed_values import find_fixed_values, key_as_written
+from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.setting_labels import SettingLabels
+
+CURVES = {"Dense": [0.5, 0.6, 0.7, 0.8], "Cut": [0.9, 0.9, 0.9, 0.7]}
+PHASES = {"p": "pruning", "f": "fine_tuning"}
+
+
+@pytest.fixture
+def study(tmp_path, write_run, config_of, columns_of):
+    def build(pruning, **attributes):
+        for position, (name, curve) in enumerate(CURVES.items()):
+            columns = columns_of(4, 0, 0.4, 2)
+            columns["epochs"] |= {"valid_accuracy": np.array(curve), "step": np.array([10, 20, 30, 40])}
+            own = {"config": config_of(pruning=pruning), **attributes} if name == "Cut" else {}
+            file = write_run(tmp_path / "runs" / name, columns=columns, **own)
+            file.with_name("variant.json").write_text(json.dumps({"name": name, "position": position}))
+        return load(tmp_path / "runs")
+
+    return build
+
+
+def with_cuts(records, phases, digests):
+    rows = {"run": "Cut", "epoch": [1, 2, 3, 4], "phase": map(PHASES.get, phases), "digest": list(digests)}
+    return replace(records, pruning=pd.DataFrame(rows)) if phases else records
+
+
+def first_steps(records):
+    return records.epochs[could_be_result(records, records.epochs)].groupby("run")["step"].min().to_dict()
+
+
+def test_a_model_above_its_budget_reaches_no_score(study, tmp_path) -> None:
+    records = with_cuts(study({"name": "budget"}), "ppff", "abcc")
+    cells = paper.table(records, tmp_path / "t.tex", reach=0.8, x="steps", baseline="variant=Dense")
+    assert cells["Steps to 80 %"].astype(float).tolist() == [40, 30]
+    assert pd.read_csv(tmp_path / "t_speedup.csv")["speedup"].tolist() == pytest.approx([1, 40 / 30])
+
+
+@pytest.mark.parametrize(
+    ("pruning", "phases", "digests", "step"),
+    [
+        ({"name": "budget"}, "pppf", "abcd", 40),
+        ({"name": "budget", "sizes": [0.5, 0.1]}, "fpff", "abcc", 30),
+        ({"name": "scalp"}, "ppff", "abbb", 30),
+        ({"name": "scalp"}, "pppp", "abcc", 30),
+        ({"name": "scalp", "fine_tuning": False}, "pppp", "abcd", 10),
+        ({"name": "own:Pruner"}, "ffff", "abbb", 20),
+        ({"name": "scalp"}, "", "", 10),
+    ],
+)
+def test_only_a_possible_result_counts(study, pruning, phases, digests, step) -> None:
+    assert first_steps(with_cuts(study(pruning), phases, digests)) == {"Dense": 10, "Cut": step}
+
+
+def test_only_the_last_level_of_sparsity_counts(study) -> None:
+    levels = pd.DataFrame({"run": "Cut", "level": [0, 1], "epoch": [1, 3]})
+    assert first_steps(replace(study(None), sparsity=levels)) == {"Dense": 10, "Cut": 30}
+
+
+def test_a_missing_budget_does_not_read_as_zero() -> None:
+    key = "config.pruning.flops"
+    assert SettingLabels().phrase(key, np.nan) == "no flops budget"
+    assert SettingLabels(headings={key: "limit"}).phrase(key, np.nan) == "no limit"
+
+
+def test_the_appendix_has_pruning_as_it_is_written(study) -> None:
+    pruning = {"name": "budget", "distill": False, "uniform": False, "criterion_options": {"p": 0}}
+    methods = {"pruning.criterion": {"name": "own:norm", "options": {"p": 0, "power": 2}}}
+    values = find_fixed_values(load_comparison(study(pruning, custom_methods=json.dumps(methods)))).of_row["Cut"]
+    assert {key_as_written(key): text for key, text in values.items() if "pruning" in key} == {
+        "pruning": "budget",
+        "pruning.distill": "false",
+        "pruning.criterion_options.p": "0",
+        "pruning.criterion_options.power": "2",
+    }
