@@ -23,7 +23,6 @@ _SPELLINGS: Final = (
     "MNIST", "MNIST-M", "Fashion-MNIST", "CIFAR-10", "CIFAR-100", "SVHN", "ImageNet",
     "ReLU", "leaky ReLU", "ELU", "SELU", "GELU", "SiLU", "MaxMin",
 )  # fmt: skip
-_BUDGETS: Final = ("config.pruning.flops", "config.pruning.parameters", "config.pruning.latency")
 
 
 def _normalize_spelling(text: str) -> str:
@@ -81,8 +80,7 @@ class SettingLabels:
         if (name, value_text(value)) in self.texts:
             return text
         if is_missing(value) or value is False:
-            is_budget = name in _BUDGETS and not self.headings.get(name)  # "no flops" would read as zero
-            return f"no {self.key(name)} budget" if is_budget else f"no {self.key(name)}"
+            return f"no {self.key(name)}"
         if _is_self_explanatory(name) or self.headings.get(name) == "":
             return text
         if name == "world_size" and name not in self.headings:

@@ -11,7 +11,6 @@ from structlearn.analysis import load, paper
 from structlearn.analysis.compare.counted_evaluations import could_be_result
 from structlearn.analysis.paper.appendix.fixed_values import find_fixed_values, key_as_written
 from structlearn.analysis.paper.comparison import load_comparison
-from structlearn.analysis.setting_labels import SettingLabels
 
 CURVES = {"Dense": [0.5, 0.6, 0.7, 0.8], "Cut": [0.9, 0.9, 0.9, 0.7]}
 PHASES = {"p": "pruning", "f": "fine_tuning"}
@@ -66,12 +65,6 @@ def test_only_a_possible_result_counts(study, pruning, phases, digests, step) ->
 def test_only_the_last_level_of_sparsity_counts(study) -> None:
     levels = pd.DataFrame({"run": "Cut", "level": [0, 1], "epoch": [1, 3]})
     assert first_steps(replace(study(None), sparsity=levels)) == {"Dense": 10, "Cut": 30}
-
-
-def test_a_missing_budget_does_not_read_as_zero() -> None:
-    key = "config.pruning.flops"
-    assert SettingLabels().phrase(key, np.nan) == "no flops budget"
-    assert SettingLabels(headings={key: "limit"}).phrase(key, np.nan) == "no limit"
 
 
 def test_the_appendix_has_pruning_as_it_is_written(study) -> None:
