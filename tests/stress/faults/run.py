@@ -222,6 +222,8 @@ def main() -> None:
             number += 1
             if row["kind"]:
                 wanted.pop()
+            elif row["state"] == "failed":
+                raise SystemExit(f"the run failed before any fault: {row['message']}")
             steps = sorted(run_dir.glob("checkpoints/step-*/manifest.json"))
             expected = int(steps[-1].parent.name.split("-")[1]) if steps else None
             done = row["state"] == "done"

@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import wraps
+from importlib import import_module
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
@@ -163,7 +164,7 @@ class _AfterEngine(MetaPathFinder):
             execute(module)
             for place, function in ENTERED_BY[self._fault.phase]:
                 owner, attribute = function.split(".")
-                part = getattr(sys.modules[place], owner)
+                part = getattr(import_module(place), owner)
                 setattr(part, attribute, self._fault.inside(getattr(part, attribute)))
 
         loader.exec_module = execute_and_wrap  # type: ignore[method-assign]
