@@ -172,6 +172,7 @@ def test_what_eval_merges_into_weights_is_merged_once(run):
     torch.testing.assert_close(adapted[-1].bias - usual[-1].bias, torch.eye(10)[0])
 
 
+@skip_before("safetensors", "0.7", "cannot write uint32")
 def test_uncommon_state_is_resumed_exported_and_loaded(run, tmp_path):
     keys = {"answer": "last", "optimizer": {"name": "adam"}}
     run("Uncommon", folder="resumed", **keys)
