@@ -13,6 +13,23 @@ from pathlib import Path
 
 from website.entries import numbered_anchor
 
+_REMOVED_TABLES = {
+    "methods/pretrained_pruning": ("table", "table-costs"),
+    "reproductions/blot/shade_reve": ("table", "table-search"),
+    "reproductions/blot/small_samples": (
+        *("table", "table-cluttered", "table-cluttered-strengths", "table-last"),
+        *("table-longer", "table-strengths", "table-stronger"),
+    ),
+    "reproductions/hayou/swish_relu": ("table", "table-search"),
+    "reproductions/wolinski/penalty_factors": ("table", "table-grid", "table-tuning"),
+    "reproductions/wolinski/pruning_pareto": (
+        *("table", "table-300", "table-best"),
+        *("table-starts", "table-steps", "table-tuning"),
+    ),
+    "reproductions/wolinski/scala_start": ("table",),
+    "reproductions/wolinski/scalp_stopping": ("table", "table-search"),
+}
+"""For each experiment, the pages that are gone from its ``results/``. They lead to the result in its README."""
 MOVED = {
     "guides/own-method.html": {
         "": "guides/custom-code.html",
@@ -38,6 +55,12 @@ MOVED = {
         "shrink-it-on-two-ranks": "tutorial.html#prune-a-model-on-two-ranks",
         "run-a-sweep": "tutorial.html#tune-it-and-a-baseline",
         "read-the-report": "guides/sweeps.html#read-the-report",
+    },
+    "tests/stress/README.html": {"results-for-0-2-0": "tests/stress/README.html#the-short-form"},
+    **{
+        f"experiments/{experiment}/results/{table}.html": {"": f"experiments/{experiment}/README.html#result"}
+        for experiment, tables in _REMOVED_TABLES.items()
+        for table in tables
     },
 }
 """For each old page, the new address of each anchor that has moved.
@@ -93,6 +116,7 @@ def write_redirects(site: Path, moved: Mapping[str, Mapping[str, str]]) -> list[
         relative = {old: posixpath.relpath(target, posixpath.dirname(page) or ".") for old, target in targets.items()}
         text = (site / page).read_text(encoding="utf-8") if page in anchors else _STUB.format(target=relative[""])
         script = _SCRIPT % json.dumps(relative)
+        (site / page).parent.mkdir(parents=True, exist_ok=True)
         (site / page).write_text(text.replace("</head>", f"{script}</head>", 1), encoding="utf-8")
     return problems
 
