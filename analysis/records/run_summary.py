@@ -120,7 +120,13 @@ def _last_scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
 
 
 def _best_epoch(run: RunRecord) -> float:
-    """Return the best epoch by the monitor, else by validation accuracy, else by loss."""
+    """Return the best epoch by the monitor, else by validation accuracy, else by loss.
+
+    A run that prunes often scores best while it is still too large. If it has selected its best epoch, that counts.
+    """
+    prunes = "pruning" in run.groups or "sparsity" in run.groups
+    if prunes and run.config.get("answer") == "best" and run.attributes[SELECTED_EPOCH]:
+        return float(run.attributes[SELECTED_EPOCH])
     epochs, modes = run.groups["epochs"], {"accuracy": "max", "top5_accuracy": "max"} | run.metrics
     for column in filter(epochs.__contains__, (run.attributes[MONITOR], "valid_accuracy", "valid_loss")):
         if not math.isnan(best := best_epoch(epochs, column, high=modes.get(column.removeprefix("valid_")) == "max")):

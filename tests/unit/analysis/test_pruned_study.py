@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 
+import h5py
 import numpy as np
 import pandas as pd
 import pytest
@@ -65,6 +66,23 @@ def test_only_a_possible_result_counts(study, pruning, phases, digests, step) ->
 def test_only_the_last_level_of_sparsity_counts(study) -> None:
     levels = pd.DataFrame({"run": "Cut", "level": [0, 1], "epoch": [1, 3]})
     assert first_steps(replace(study(None), sparsity=levels)) == {"Dense": 10, "Cut": 30}
+
+
+@pytest.mark.parametrize(("answer", "epoch"), [("best", 3), ("last", 1)])
+def test_the_best_epoch_of_a_pruned_run_is_the_one_that_it_has_selected(
+    tmp_path, write_run, config_of, columns_of, answer, epoch
+) -> None:
+    columns = columns_of(4, 0, 0.4, 2)
+    columns["epochs"]["valid_accuracy"] = np.array([0.9, 0.8, 0.7, 0.6])
+    config = config_of(pruning={"name": "budget"}, answer=answer)
+    file = write_run(tmp_path / "cut", columns=columns, config=config, answer_epoch=3 if answer == "best" else 4)
+    with h5py.File(file, "a") as record:
+        record["structure/layers"] = np.array([b"hidden"])
+        record["structure/widths"] = np.array([[8], [4], [2], [2]])
+        record["structure/phase"] = np.array([PHASES[letter].encode() for letter in "ppff"])
+        record["structure/digest"] = np.array([letter.encode() for letter in "abcc"])
+        record["structure/floor"] = np.zeros(4, int)
+    assert load(file.parent).runs["best_epoch"].tolist() == [epoch]
 
 
 def test_the_appendix_has_pruning_as_it_is_written(study) -> None:
