@@ -151,11 +151,13 @@ COLLECT: Final = unwrap("""
 `report` and `structlearn.analysis.load` read the file as they read the folder. An earlier collected file is replaced
 atomically.
 
-Exit codes: 0, every run is done or paused, and its record is in the file. 1, a run or a record is missing, a TPE search
-has settings left to draw, or the file cannot be written. 2, bad usage.
+Exit codes: 0, every run is done or paused, and its record is in the file. Runs that a search no longer needs, and
+trials that you have cancelled by their ids, do not count. 1, a run or a record is missing, a TPE search has settings
+left to draw, a tuned cell has no winner, or the file cannot be written. 2, bad usage.
 
 `--json` prints `file`, `bytes`, the counts `runs` and `records`, `missing` (each with `id`, `label`, `state`, `record`
-and `reason`), and `unknown`: folders that the sweep does not list, which are left out.
+and `reason`), and `unknown`: folders that the sweep does not list, which are left out. With TPE it adds `undrawn`, and
+with `tune`, `without_winner` and `given_up`.
 
 With `--artifact` it adds `own_files`, their `code_bytes`, `possible_data` (those that may be data),
 `left_out` (a reason for each file), `mentions` (the recorded

@@ -15,7 +15,7 @@ class Code:
     """What the [copy of your code](../../guides/editing-code.md) adds to the project's files, and what it leaves out.
 
     The project is the git repository around the directory of `submit`, or else that directory. A repository of your
-    whole home folder counts only below that directory. These stay out:
+    whole home folder, or one that does not fit whole, counts only below that directory. These stay out:
 
     - **Data:** files above 1 MB that are not Python, binary files, tables, logs, and what is no source file in `data/`,
       `datasets/` or `data.root`. So do more than 200 untracked files in one folder, except source files and YAML.

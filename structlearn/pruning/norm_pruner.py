@@ -60,7 +60,7 @@ class Norm(PenaltyPruner):
         threshold: Units whose norm is at most this are cut.
         proximal: See :class:`structlearn.pruning.pruner.PenaltyPruner`. With SGD it should be True (except for
             "l2", which makes no exact zeros). With subgradients, norms hover above the threshold, the further the
-            larger the learning rate, and few units or none are cut
+            larger the learning rate, and far fewer units are cut
             (``experiments/reproductions/wolinski/pruning_pareto`` has both).
         mix: Weight of the L1 penalty in the sparse group Lasso, alpha in Wolinski 2020, where it is 0.5. The other
             penalties do not use it.
