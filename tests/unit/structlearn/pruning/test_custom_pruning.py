@@ -79,9 +79,21 @@ def test_the_built_in_criteria_give_each_group_the_same_sum():
     weights = torch.tensor([[10.0, -20.0], [0.0, 10.0]])
     assert baseline_criteria.norm(weights).tolist() == [0.75, 0.25]
     assert baseline_criteria.norm(0 * weights).tolist() == [0, 0]
-    first, second = baseline_criteria.random(weights), baseline_criteria.random(weights)
+    first, second = baseline_criteria.random("first", weights), baseline_criteria.random("second", weights)
     assert float(first.sum()) == pytest.approx(1)
     assert not first.equal(second)
+
+
+def test_the_random_criterion_follows_the_seed_and_leaves_the_global_generator_alone():
+    kept = []
+    for seed in (1, 1, 2):
+        run, train, _, _ = start(halve("random"))
+        state = torch.manual_seed(seed).get_state()
+        train()
+        kept.append(run.export_model()[0].weight)
+        assert torch.get_rng_state().equal(state)
+    assert kept[0].equal(kept[1])
+    assert not kept[0].equal(kept[2])
 
 
 def test_a_built_in_criterion_takes_no_options():
