@@ -40,14 +40,17 @@ def describe_estimate(records: Records, cost: str) -> list[str]:
 
 
 def describe_unequal_counts(runs: pd.DataFrame, cost: str) -> list[str]:
-    """Return a sentence if the bytes of some runs count an all-reduce's values, and those of others whole messages."""
+    """Return a sentence if some runs may count an all-reduce's values, and others whole messages."""
     if cost != "bytes_sent":
         return []
     exchanges = runs[runs["world_size"] > 1].reindex(columns=["config.exchange.name", "config.exchange.mode"])
     names, modes = exchanges["config.exchange.name"], exchanges["config.exchange.mode"]
     averages = names.isin(["sync", "persyn"]) | (names.isin(["easgd"]) & modes.isin(["sync"]))
-    others = names.notna() & ~names.isin(["none"]) & ~averages
-    if not (averages.any() and others.any()):
+    sends = names.notna() & ~names.isin(["none"])
+    # A record does not say which calls a custom exchange has made, so each is a kind of its own. So is `auto`.
+    is_unknown = names.isin(["auto"]) | names.astype(str).str.contains(":")
+    kinds = {*averages[sends & ~is_unknown], *names[is_unknown]}
+    if len(kinds) < 2:
         return []
     return ["An all-reduce sends up to twice its counted bytes; other messages count in full."]
 

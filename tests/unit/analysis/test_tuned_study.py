@@ -342,9 +342,17 @@ def with_exchanges(records, **values):
     return replace(records, runs=records.runs.assign(**columns))
 
 
-@pytest.mark.parametrize(("other", "differs"), [("gossip", True), ("persyn", False)])
-def test_table_and_curves_say_if_bytes_are_counted_in_two_ways(records, caplog, other, differs) -> None:
-    mixed = with_exchanges(records, name=("sync", other))
+@pytest.mark.parametrize(
+    ("names", "differs"),
+    [
+        (("sync", "gossip"), True),
+        (("sync", "persyn"), False),
+        (("own:RandomK", "gossip"), True),
+        (("own:RandomK", "own:RandomK"), False),
+    ],
+)
+def test_table_and_curves_say_if_bytes_are_counted_in_two_ways(records, caplog, names, differs) -> None:
+    mixed = with_exchanges(records, name=names)
     paper.table(mixed, score="bytes_sent", only=["data=digits"])
     assert ("all-reduce" in caplog.text) == differs
     caplog.clear()
