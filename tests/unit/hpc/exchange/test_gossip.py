@@ -408,15 +408,15 @@ def test_the_consensus_error_is_measured_while_they_train(progress):
         weights = torch.cat([parameter.detach().reshape(-1) for parameter in run.model.parameters()]).double()
         run.until_pause(lambda: 0.001)
         run.exchange.close()
-        return weights, run.exchange.consensus_errors
+        return weights, run.exchange.consensus_errors, run.taken
 
-    weights, errors = zip(*together(World(3), body), strict=True)
+    weights, errors, taken = zip(*together(World(3), body), strict=True)
     expected = float(((torch.stack(weights) - torch.stack(weights).mean(0)) ** 2).sum())
     assert errors[0] == errors[1] == errors[2]
     assert len(errors[0]) >= 1
     steps = [step for step, _ in errors[0]]
     assert steps == sorted(set(steps))
-    assert max(steps) <= 60
+    assert max(steps) <= round(sum(taken) / 3)  # asynchronous ranks may overshoot the 60 steps
     # several parameters share places of the sketch under random signs: right on average, within some per cent here
     assert all(error == pytest.approx(expected, rel=0.6) for _, error in errors[0])
     assert len({error for _, error in errors[0]}) == 1
