@@ -27,9 +27,10 @@ STOPPED = {
     "frozen": (1, 50),
     "custom": (2, 25),
     "balanced": (2, 25),
+    "attributes": (1, 50),
 }
 """Runs that are stored in their middle, with their numbers of ranks and the step that asks for the stop."""
-REPRODUCIBLE = ("stopped", "frozen", "custom", "balanced")
+REPRODUCIBLE = ("stopped", "frozen", "custom", "balanced", "attributes")
 """Those of them whose summary without a stop is stored too."""
 
 
@@ -98,6 +99,16 @@ def make_study(folder):
     shutil.rmtree(folder / "paper")
 
 
+def make_climb(folder):
+    """Finish a study that climbs, add a score to its runs, and pack it for a reviewer."""
+    structlearn(folder, "submit climbed.yaml --cluster debug")
+    structlearn(folder, "evaluate climbed --metrics smooth:margin")
+    structlearn(folder, "collect climbed --artifact climbed.zip")
+    structlearn(folder, "paper climbed --out paper --score test_accuracy,test_margin")
+    shutil.move(folder / "paper/table.csv", folder / "climbed-table.csv")
+    shutil.rmtree(folder / "paper")
+
+
 def main():
     release = RELEASES / __version__
     if release.exists():
@@ -109,6 +120,7 @@ def main():
         make_data(folder)
         make_runs(folder)
         make_study(folder)
+        make_climb(folder)
         shutil.copytree(NEXT, release)
         pack(folder, release)
     (release / "surface.txt").write_text("".join(f"{line}\n" for line in added))
