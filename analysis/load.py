@@ -40,6 +40,7 @@ from structlearn.analysis.records.record_schema import (
     REQUIRED_GROUPS,
     SELECTED_EPOCH,
     SERIES_COLUMN,
+    SOURCE_ATTRIBUTES,
     STRENGTH_COLUMNS,
     VARIANT,
     WARNINGS,
@@ -130,7 +131,8 @@ class Records:
         alrao: One row for each run, record and output layer.
         heads_and_units: One row for each run and record: how many output layers, and how many of the units, are lost.
         rates: One row for each run, layer and unit.
-        sources: One row per run: file, size, hash and the versions it was written with.
+        sources: One row per run: file, size, hash and the versions it was written with. `devices`, `used_values`
+            and `split_sizes` are the record's attributes, as JSON; they are empty for older records.
         problems: The errors of records that could not be read.
         sparsity: One row for each run, level and layer of a sparse run: the level's first epoch, the layer's weights,
             how many are kept, lie between live units, and are kept by the guard alone, and the factor of rescaling.
@@ -385,4 +387,5 @@ def _source_row(root: Path, name: str, run: RunRecord) -> dict[str, Any]:
         "sha256": run.sha256,
         "config": run.attributes["config"],
         "versions": json.dumps(run.versions, sort_keys=True),
+        **{name: run.attributes[name] for name in SOURCE_ATTRIBUTES},
     }

@@ -75,6 +75,14 @@ CODE_FILES: Final = "code_files"
 """The attribute with the user's files that have trained a run, as JSON: the checksums of each, oldest first."""
 CODE_ATTRIBUTES: Final[dict[str, int | str]] = {"code_checksum": "", CODE_FILES: "", "git_commit": "", "git_dirty": 0}
 """They are also columns of `Records.runs`, if any record has them."""
+DEVICES: Final = "devices"
+"""The attribute with each kind of device on which a rank has trained in any attempt, as a JSON list."""
+USED_VALUES: Final = "used_values"
+"""The attribute with the values that the run has used where its file left the choice open, as JSON."""
+SPLIT_SIZES: Final = "split_sizes"
+"""The attribute with the number of samples in each split, as JSON."""
+SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES)
+"""They are also columns of `Records.sources`."""
 OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
@@ -90,6 +98,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     MONITOR_MODE: "",
     MONITOR_ANSWER: "",
     **CODE_ATTRIBUTES,
+    **dict.fromkeys(SOURCE_ATTRIBUTES, ""),
 }
 """Attributes that a record may lack, with their defaults."""
 

@@ -83,6 +83,12 @@ ATTRIBUTES: Final = {
         "`transport`, the backend that has carried tensors since the last start, and `hardware`, the model of the "
         "writing rank's GPU or CPU. For a script, that has the CPU and the NVIDIA GPUs of its first node.",
     ),
+    "devices": Field(
+        str,
+        "JSON: the list of each kind of device on which a rank has trained, in any attempt. Older records lack it.",
+    ),
+    "used_values": Field(str, "JSON: the values that the run has used. Older records lack it."),
+    "split_sizes": Field(str, "JSON: the number of samples in each split. Older records lack it."),
     "code_checksum": Field(str, "12 hexadecimal digits: a hash of `code_files`. Older records lack these four."),
     "code_files": Field(
         str, "JSON: for each file of your own code, its checksums. It has several if the run resumed after an edit."
