@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
@@ -14,11 +14,13 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.arguments.exchange_labels import describe_exchange
+from structlearn.arguments.used_values import UsedValue
 from structlearn.hpc import data, exchange
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
+from structlearn.hpc.callbacks.gradient_statistics import GradientNoiseCallback
 from structlearn.hpc.code_copy.activation import note_imported_modules
 from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.code_copy.run_code import RunCode, begin_run_code, update_run_code
@@ -64,6 +66,12 @@ from structlearn.hpc.methods.build_model import is_sized_by_data
 from structlearn.hpc.methods.pretrained import data_inheritance, load_weights
 from structlearn.hpc.methods.resolved_options import custom_method_attributes
 from structlearn.hpc.methods.run_model import build_run_model
+from structlearn.hpc.methods.used_values.attribute import UsedValues
+from structlearn.hpc.methods.used_values.of_data import data_choices
+from structlearn.hpc.methods.used_values.of_methods import pruner_choices
+from structlearn.hpc.methods.used_values.of_optimizer import auto_choices
+from structlearn.hpc.methods.used_values.of_ranks import rank_choices
+from structlearn.hpc.methods.used_values.of_scores import monitor_choice
 from structlearn.hpc.recovery.abort import abort_all_ranks
 from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
 from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkpoint
@@ -93,6 +101,15 @@ from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
 EXIT_DONE: Final = 0
+
+
+@dataclass(kw_only=True)
+class RunComponents(Components):
+    """The components, with the sources of the record's attributes that outlive a set of ranks."""
+
+    used_values: UsedValues
+    recorded_splits: str
+    """The attribute `split_sizes`."""
 
 
 def train_run(
@@ -174,8 +191,15 @@ def _start_engine(
         _show_opening_lines(display, _opening_line(config, comm, components, engine, loaded), engine)
         _show_changes_and_warnings(display, changed, engine)
         _keep_earlier_result(display, Path(config.run_dir), loaded)
+        _resume_used_values(engine, components.used_values, resumes=loaded is not None)
         _note_code(engine, resumes=loaded is not None)
     return engine, display
+
+
+def _resume_used_values(engine: Engine, used_values: UsedValues, *, resumes: bool) -> None:
+    if resumes:
+        record_file = Path(engine.components.config.run_dir) / RECORD_FILE
+        used_values.resume(record_file, trains=not engine.state.progress.ended_by)
 
 
 def _note_code(engine: Engine, *, resumes: bool) -> None:
@@ -242,7 +266,7 @@ def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDispl
     return TeeDisplay(open_on(progress, out=message_stream(as_json)), open_on("plain", out=log))
 
 
-def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: Callable[[str], None]) -> Components:
+def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: Callable[[str], None]) -> RunComponents:
     """Build the components of a run, ready for an engine. Collective.
 
     Args:
@@ -287,15 +311,19 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
         built.training.shards.reshard()  # after the trials of the task
     choice = kept or choose_exchange(given, built, loader, comm)
     config = apply_choice(given, choice, comm.size)
+    of_model = built._asdict()
+    choices = of_model.pop("choices") | data_choices(config, dataset, loader) | rank_choices(config, comm, device)
+    used_values = UsedValues(given, config, choices, lambda record: _current_choices(components, record))
+    splits = _split_sizes_json(split_counts, dataset)
     of_ranks = _build_rank_components(
-        config, given, comm, loader, built.model, built.optimizer, built.data, device, groups
+        config, given, comm, loader, built.model, built.optimizer, built.data, device, used_values, splits, groups
     )
 
     def training_inputs(count: int) -> Iterator[Any]:
         for batch in loader.unaugmented_batches(count):
             yield built.scoring_batches.inputs(batch)
 
-    components: Components = Components(
+    components: RunComponents = RunComponents(
         config=config,
         device=device,
         callbacks=build_callbacks(
@@ -317,12 +345,34 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
         rung=requested_rung(),
         exchange_choice=choice if isinstance(given.exchange, AutoExchange) else None,
         measuring_s=choice["measured"]["seconds"] if choice and not kept else 0.0,
-        **built._asdict(),
+        used_values=used_values,
+        recorded_splits=splits,
+        **of_model,
         **of_ranks,
     )
     if built.training.shards is not None:  # a hook may call the model without a backward pass
         components.callbacks.after_hook = built.training.shards.reshard
     return components
+
+
+def _current_choices(components: Components, record: Record) -> dict[str, UsedValue]:
+    """Return the choices that a checkpoint or the training may change."""
+    config, training = components.config, components.training
+    entries = pruner_choices(config, training) | auto_choices(config, training) | monitor_choice(config, record)
+    entries["record.noise_every"] = {"reason": "the gradient noise is not measured"}
+    for callback in components.callbacks.builtin:
+        if isinstance(callback, GradientNoiseCallback) and callback.interval is not None:
+            entries["record.noise_every"] = {"value": callback.interval}
+    return entries
+
+
+def _split_sizes_json(counts: dict[str, int], scored: DataSet) -> str:
+    """Return the attribute `split_sizes`, given the sizes of the splits and the data after `evaluation.samples`."""
+    sizes: dict[str, int | None] = {name: counts.get(name) for name in scored.parts()}
+    for name, part in (("valid", scored.valid), ("test", scored.test)):
+        if len(part) != sizes[name]:
+            sizes[f"{name}_scored"] = len(part)
+    return json.dumps(sizes)
 
 
 def _load_data_and_weights(
@@ -381,12 +431,13 @@ def _stage_data(config: DataConfig, comm: Communicator, notify: Callable[[str], 
 
 def _rebuild_for_survivors(components: Components, comm: Communicator) -> Components:
     """Rebuild the components for the surviving ranks, with the same model and samples. Collective over them."""
+    assert isinstance(components, RunComponents)
     if comm.rank == 0:
         remove_heartbeats_from(Path(components.config.run_dir), comm.size)
     loader = components.loader.for_rank(comm.rank, comm.size)
     rebuilt = _build_rank_components(
         components.config, components.given_config, comm, loader, components.model, components.optimizer,
-        components.data, components.device,
+        components.data, components.device, components.used_values, components.recorded_splits,
     )  # fmt: skip
     survivors = replace(components, **rebuilt)
     survivors.exchange.structure_version = components.training.version
@@ -402,6 +453,8 @@ def _build_rank_components(
     optimizer: Optimizer,
     about: dict[str, Any],
     device: torch.device,
+    used_values: UsedValues,
+    split_sizes: str,
     groups: ShardGroups | None = None,
 ) -> dict[str, Any]:
     """Build the components that depend on the set of ranks. Collective. ``given`` may have ``exchange.name: auto``."""
@@ -417,6 +470,7 @@ def _build_rank_components(
             "config": config_to_yaml(with_original_paths(given)),
             "added_keys": json.dumps(added_key_defaults(given), separators=(",", ":")),
             "versions": _versions_json(comm.vendor, comm.transport, device),
+            "split_sizes": split_sizes,
             **custom_method_attributes(given),
         }
 
@@ -431,6 +485,7 @@ def _build_rank_components(
             heartbeat.set_fact("code_checksum", code.checksum)
         return {
             **constant(),
+            **used_values.attributes(record),
             **(code.record_attributes() if code else {}),
             "world_size": len(record["exchange"]),
             "state": state,

@@ -63,6 +63,11 @@ class GradientNoiseCallback(RecordingCallback):
         """In such a step: squared norms of the buckets of this rank's gradient; for a single rank, the variance."""
         self._pending: list[tuple[int, Tensor]] = []
 
+    @property
+    def interval(self) -> int | None:
+        """Steps between two measurements; None if there are none."""
+        return self._every
+
     def on_step_start(self, context: CallbackContext) -> None:
         """Start a measurement if one is due."""
         if self._every is None or context.step % self._every:

@@ -3,7 +3,8 @@
 A new run takes the latest set, and its frozen configuration stores the number as ``defaults_version``; so does a sweep.
 A resumed run, and a run that is added to a sweep, take the stored set, so an upgrade changes no experiment.
 
-- **To add a key**, add a field whose default keeps the old behavior. Nothing is needed here.
+- **To add a key**, add a field whose default keeps the old behavior. Nothing is needed here. If that default is
+  null, ``structlearn/arguments/used_values.py`` says what the record needs.
 - **To change a default**, change the field, and add a :class:`Changed` with the old value under a new number. The same
   goes for a new key whose default is a new behavior: ``before`` is the value that gives the old one.
 - **To make a default depend on other keys**, write a rule in ``derived_defaults.py``, and add a :class:`Derived` under

@@ -88,13 +88,18 @@ def apply_derived_defaults(config: Config, given: Mapping[str, Any]) -> Config:
         given: the user's values by dotted key. They are kept, except that ``auto`` or an empty section leaves a key
             to the rules.
     """
-    derived: dict[str, Any] = {}
-    for name in active_rules(config.defaults_version):
-        derived |= RULES[name](config, given)
-    for key, value in derived.items():
+    for key, value in derive_defaults(config, given).items():
         if given.get(key, "auto") in ("auto", {}):
             config = replace_dotted_key(config, key, value)
     return config
+
+
+def derive_defaults(config: Config, given: Collection[str]) -> dict[str, Any]:
+    """Return the defaults that the rules give a configuration, by dotted key."""
+    derived: dict[str, Any] = {}
+    for name in active_rules(config.defaults_version):
+        derived |= RULES[name](config, given)
+    return derived
 
 
 def _rule(function: Callable[..., Mapping[str, Any]]) -> Rule:

@@ -147,7 +147,7 @@ def _section_identity(found: FoundSection) -> dict[str, Any]:
                 values[key] = inner
         elif isinstance(value, tuple) and any(map(is_dataclass, value)):
             values[key] = [_section_identity(found.child(key, each)) for each in value]
-        elif always or not (_is_ignored(found, key) or _to_plain(value) == _to_plain(default)):
+        elif always or not (is_overridden(found, key) or _to_plain(value) == _to_plain(default)):
             values[key] = _to_plain(value)
     return values
 
@@ -160,7 +160,8 @@ def _is_always_hashed(found: FoundSection, key: str) -> bool:
     return key == "name" or (found.path, found.choice, key) in ALWAYS_HASHED
 
 
-def _is_ignored(found: FoundSection, key: str) -> bool:
+def is_overridden(found: FoundSection, key: str) -> bool:
+    """Return whether another key of the section is given, beside which this one has no effect."""
     return getattr(found.section, _IGNORED_BESIDE.get(found.path_of(key), ""), None) is not None
 
 

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator
 
+from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.default_sets import check_defaults_version, latest_defaults_version
 from structlearn.hpc.config.sections.checkpoint import Checkpoint
 from structlearn.hpc.config.sections.compute import Compute
@@ -47,7 +48,7 @@ class Config:
     depends on `epochs`, as `cosine` does. Set it to the epochs that are done to finish a stopped run. A run that early
     stopping has ended resumes with more epochs or another `early_stopping`, and its patience restarts.
     """
-    steps: Count | None = None
+    steps: Annotated[Count | None, IfNull(reason="epochs gives the length")] = None
     """Number of optimizer steps, in place of ``epochs``: fewer or more than a pass over the data. An epoch is then a
     stretch of ``evaluation.every_steps`` steps, for all keys that count epochs but ``data.grow``; the last one may be
     shorter. Raise ``steps`` to extend a finished run, which keeps its ``evaluation.every_steps``. With other ranks or
@@ -57,11 +58,11 @@ class Config:
     """The data set."""
     model: ModelConfig = Mlp()
     """The model. Built-in ones are plain PyTorch, and `structlearn models` lists the inputs that each takes."""
-    task: TaskSection | None = None
+    task: Annotated[TaskSection | None, IfNull(reason="there is no custom task")] = None
     """A task of your own, which computes the loss from the model and a batch; null: the model's own loss if it returns
     one, else that of `data.task`.
     """
-    loss: Loss | None = None
+    loss: Annotated[Loss | None, IfNull(reason="the task or the model computes it")] = None
     """The loss that is minimized and recorded in all evaluations; null: the task's own, which is cross-entropy or the
     mean squared error.
     """
@@ -79,11 +80,11 @@ class Config:
     nan in the epochs in which it was not computed. A regression with one row of targets for each sample also records
     `rmse` and `r2` without being asked, unless its loss comes from the model or a `task`, or is a `loss` that does not
     measure the distance to the targets."""
-    monitor: MonitorConfig = None
+    monitor: Annotated[MonitorConfig, IfNull(reason="there is no validation score")] = None
     """The validation score that selects the best model, and that early stopping, plateaus, pruning and halving watch;
     null: the accuracy selects (in a regression, the loss), and early stopping and plateaus watch the loss.
     """
-    early_stopping: EarlyStopping | None = None
+    early_stopping: Annotated[EarlyStopping | None, OFF] = None
     """Rule for ending the run before its last epoch; null: none. If ``pruning`` removes units, it applies only in
     fine-tuning; with ``pruning.sizes``, in that of the last size."""
     answer: Literal["best", "last"] = "best"
@@ -113,7 +114,7 @@ class Config:
     fine-tuned model with the best validation accuracy. With ``fine_tuning: false``, pruning continues until training
     ends.
     """
-    sparsity: SparsityConfig | None = None
+    sparsity: Annotated[SparsityConfig | None, OFF] = None
     """Unstructured pruning of the weights of linear layers and convolutions, identically on all ranks; null: none.
     Pruned weights stay 0, and units that are left without connections are removed. Every layer keeps a path from inputs
     to outputs. Not with ``pruning`` that removes units. Masks are not part of an export or of ``model.weights``: a run
@@ -124,9 +125,9 @@ class Config:
     regularizers that measure a batch, and a custom loss that is no mean or sum over samples see the individual batches.
     All steps that are counted or configured are optimizer steps.
     """
-    ema: Ema | None = None
+    ema: Annotated[Ema | None, OFF] = None
     """null: no average."""
-    swa: Swa | None = None
+    swa: Annotated[Swa | None, OFF] = None
     """null: no mean."""
     evaluation: Evaluation = Evaluation()
     """When the model is evaluated, and on what."""

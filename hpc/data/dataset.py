@@ -162,6 +162,7 @@ class RawDataset:
         finish: encodes the training, validation and test samples as model inputs after the split; None: they need no
             encoding.
         overlap: indices of the samples of ``train`` that must not be trained on, since ``valid`` or ``test`` has them.
+        chosen: what the reader has found for keys of the section ``data`` that may be null.
     """
 
     train: Samples
@@ -173,6 +174,7 @@ class RawDataset:
     details: Mapping[str, Any] = field(default_factory=dict)
     finish: Callable[[Sequence[TensorSamples]], EncodedParts] | None = None
     overlap: Sequence[int] = ()
+    chosen: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, eq=False)
@@ -201,6 +203,8 @@ class DataSet:
         split: the origin of each part; None if the parts were not split from a ``RawDataset``.
         example_batch: if batches are trees that reach the task as they are, one of two training samples, on the host.
         preprocessing: turns images into inputs of `input_shape`, if that takes more than `mean` and `std`.
+        chosen: ``RawDataset.chosen``.
+        published: those of "valid" and "test" that the data have, so that they were not held out.
     """
 
     name: str
@@ -221,6 +225,8 @@ class DataSet:
     split: Split | None = None
     example_batch: Batch | None = None
     preprocessing: ImagePreprocessing | None = None
+    chosen: Mapping[str, Any] = field(default_factory=dict)
+    published: tuple[str, ...] = ()
 
     @property
     def example(self) -> Batch:

@@ -107,7 +107,8 @@ def load_dataset(
     else:
         partition = split_dataset(source, config, seed, pretrained)
     build = _tree_dataset if source.train.is_tree else _pair_dataset
-    dataset = build(source, partition, config, pretrained)
+    published = tuple(name for name, part in (("valid", source.valid), ("test", source.test)) if part is not None)
+    dataset = replace(build(source, partition, config, pretrained), chosen=source.chosen, published=published)
     dataset = _with_preprocessing(dataset, ImageSteps.from_config(config), prior, comm)
     if not len(dataset.valid) and not len(dataset.test):
         return replace(dataset, notes=(*dataset.notes, _NO_SCORE_NOTE))

@@ -226,9 +226,14 @@ def _unreadable_advice(config: ImageFolders) -> str:
     )
 
 
+def final_training_size(config: ImageFolders) -> int:
+    """Return the side length of the training images once they have grown."""
+    return config.train_crop_size or config.size
+
+
 def image_size_at(config: ImageFolders, epoch: int) -> int:
     """Return the side length of the training images in an epoch."""
-    grow, final_size = config.grow, config.train_crop_size or config.size
+    grow, final_size = config.grow, final_training_size(config)
     if grow is None or epoch >= grow.epochs:
         return final_size
     return grow.size + (final_size - grow.size) * epoch // grow.epochs // 32 * 32
@@ -304,7 +309,9 @@ def read_image_dataset(
         classes, class_notes = _match_scored_classes(config.root, classes, prior.evaluated["labels"])
         notes += class_notes
     details = {"centre": config.centre, **({"pixel_ranges": ranges} if ranges else {})}
-    return RawDataset(items["train"], items.get("valid"), items.get("test"), classes, notes=notes, details=details)
+    chosen = {f"columns.{key}": column for key, column in found.columns.items()}
+    valid, test = items.get("valid"), items.get("test")
+    return RawDataset(items["train"], valid, test, classes, notes=notes, details=details, chosen=chosen)
 
 
 def _enlargement_notes(listing: ImageListing, config: ImageFolders) -> list[str]:

@@ -70,6 +70,7 @@ class ImageListing:
         changed: how packing has recoded the images; empty: not at all.
         notes: notes for the user on what was found and skipped.
         skipped: number of files in the class folders that are not read as images, by extension.
+        columns: if a table lists the images, its columns that were taken for "path", "label" and "split".
     """
 
     classes: tuple[str, ...]
@@ -79,6 +80,7 @@ class ImageListing:
     changed: str = ""
     notes: tuple[str, ...] = ()
     skipped: Mapping[str, int] = field(default_factory=dict)
+    columns: Mapping[str, str] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.labels)

@@ -5,6 +5,7 @@ import unicodedata
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -49,6 +50,8 @@ class _Rows(NamedTuple):
     labels: list[str]
     parts: list[str] | None
     note: str
+    columns: Mapping[str, str]
+    """The columns that were taken for the path, the label and the split."""
 
 
 def find_tables(folder: Path) -> list[Path]:
@@ -84,10 +87,13 @@ def open_path_tables(root: Path, files: Sequence[Path], wanted: ImageColumns, re
     by_file = parts_of_files(root, files, base)
     rows: dict[bytes, tuple[str, str]] = {}
     notes, repeated = [], 0
+    columns: Mapping[str, str] = {}
     for file in files:
         table = _read_rows(file, wanted, read, optional=by_file.get(file) == "test")
         notes.append(table.note)
         part = by_file.get(file, "train")
+        if part == "train" or not columns:
+            columns = table.columns
         parts = table.parts if table.parts and part == "train" else [part] * len(table.paths)
         for path, row in zip(table.paths, zip(table.labels, parts, strict=True), strict=True):
             name = _relative_name(path, base)
@@ -105,7 +111,7 @@ def open_path_tables(root: Path, files: Sequence[Path], wanted: ImageColumns, re
     images = LabelledImages(
         list(rows), [label for label, _ in rows.values()], ["train" if single else part for _, part in rows.values()]
     )
-    return ImageFolder(base, list_labelled(root, images, notes, {})[0])
+    return ImageFolder(base, replace(list_labelled(root, images, notes, {})[0], columns=columns))
 
 
 def _count_unlisted_images(base: Path, names: Collection[bytes]) -> int:
@@ -147,7 +153,7 @@ def _read_rows(file: Path, wanted: ImageColumns, read: TableReader, *, optional:
     except ConfigError:
         if not optional:
             raise
-        return _Rows([], [], None, f"{file}: is left out: it has no column of labels")
+        return _Rows([], [], None, f"{file}: is left out: it has no column of labels", {})
     if not wanted.label and not look_like_classes(labels := columns[label]):
         raise ConfigError(
             f"{file}: the column {label!r} has {len(set(labels)):,} different values in {len(labels):,} rows: too many "
@@ -155,7 +161,8 @@ def _read_rows(file: Path, wanted: ImageColumns, read: TableReader, *, optional:
         )
     parts = None if split is None else _parse_splits(file, split, columns[split])
     note = f"{file}: paths from the column {path!r}, classes from {label!r}{f', splits from {split!r}' * bool(split)}"
-    return _Rows(_locate_files(file, columns[path]), columns[label], parts, note)
+    taken = {"path": path, "label": label} | ({"split": split} if split else {})
+    return _Rows(_locate_files(file, columns[path]), columns[label], parts, note, taken)
 
 
 def _with_header(file: Path, columns: Columns) -> Columns:

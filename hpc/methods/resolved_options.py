@@ -24,7 +24,7 @@ def custom_method_attributes(config: Config) -> dict[str, str]:
             options = _defaults(key, section) | _given_options(config, key, section)
             methods[key] = {
                 "name": section.name.removeprefix(OBJECT_PREFIX),
-                "options": {name: _plain(value) for name, value in options.items()},
+                "options": {name: plain_value(value) for name, value in options.items()},
             }
     return {"custom_methods": json.dumps(methods)} if methods else {}
 
@@ -48,7 +48,7 @@ def _defaults(key: str, section: CustomSection) -> dict[str, Any]:
     return {name: value.default for name, value in parameters.items() if value.default is not value.empty}
 
 
-def _plain(value: Any) -> Any:
+def plain_value(value: Any) -> Any:
     """Return a short JSON value as it is, and name any other. A `repr` may hold an address."""
     with suppress(TypeError, ValueError):
         if len(json.dumps(value)) <= MAX_VALUE_CHARS:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from structlearn.arguments.used_values import UsedValue
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.processes_adapter import RankProcesses
@@ -26,11 +27,15 @@ from structlearn.hpc.methods.build_training import as_config_errors, begin_train
 from structlearn.hpc.methods.code_change_probe import probe_model
 from structlearn.hpc.methods.custom_pruning import load_pruning_method
 from structlearn.hpc.methods.model_check import check_model, example_output
-from structlearn.hpc.methods.optim.parameter_groups import UserParameters
+from structlearn.hpc.methods.optim.parameter_groups import UserParameters, divide_parameters
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.sharded_analysis import ShardedAnalysis
+from structlearn.hpc.methods.used_values.of_methods import method_choices
+from structlearn.hpc.methods.used_values.of_model import model_choices
+from structlearn.hpc.methods.used_values.of_optimizer import optimizer_choices
+from structlearn.hpc.methods.used_values.of_scores import score_choices
 from structlearn.hpc.run_warnings import show_and_save
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
@@ -68,6 +73,8 @@ class RunModel(NamedTuple):
     scoring_batches: FixedBatches
     data: dict[str, Any]
     probe: Tensor | None
+    choices: dict[str, UsedValue]
+    """What was chosen for the keys of the model, the optimizer, the methods and the scores."""
 
 
 class _PlainModel(NamedTuple):
@@ -135,7 +142,7 @@ def build_run_model(
         training.analysis = analysis
         model = _place_model(config, training, device, groups)
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
-        optimizer = build_checked_optimizer(config, training, named.pop(), comm, notify, warn)
+        optimizer, of_optimizer = _build_optimizer(config, training, named.pop(), comm, notify, warn)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
         # The exchange comes later, since it may be chosen by timing a step.
         training.connect(RankProcesses(comm), lambda level, text: (warn if level >= logging.WARNING else notify)(text))
@@ -158,7 +165,25 @@ def build_run_model(
         about["constant"] = {}  # the loss is not that of the data's targets
     indices = [] if config.sparsity is None else saliency_batch_indices(dataset, config.data.batch_size, config.seed)
     metrics = prepare_metrics(config, task, model, dataset, loader, comm, groups.within if groups else None)
-    return RunModel(training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe)
+    return RunModel(
+        training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe,
+        of_optimizer | model_choices(config.model, dataset.input_shape, training.methods)
+        | method_choices(config, training) | score_choices(config, task, metrics, comm),
+    )  # fmt: skip
+
+
+def _build_optimizer(
+    config: Config,
+    training: TrainingCore,
+    user: UserParameters,
+    comm: Communicator,
+    notify: Callable[[str], None],
+    warn: Callable[[str], None],
+) -> tuple[Optimizer, dict[str, UsedValue]]:
+    """Return the optimizer, and what it has chosen for its keys."""
+    optimizer = build_checked_optimizer(config, training, user, comm, notify, warn)
+    parts = divide_parameters(config.optimizer, training.model, user)
+    return optimizer, optimizer_choices(config, training, optimizer, parts)
 
 
 def _warn_and_note(

@@ -1,8 +1,9 @@
 """The `bn_lasso` method: model slimming, which prunes channels by their BatchNorm scales."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.used_values import OFF
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, NonNegative, section
 from structlearn.methods.scala import add_scaling
@@ -34,7 +35,7 @@ class bn_lasso(UnitPruning):
     become exactly 0; with the gradient, they hover above the threshold. Needs ``optimizer: {name: sgd}``; null: true
     with that optimizer.
     """
-    scaling: Literal["uniform", "sqrt_log", "inverse"] | None = None
+    scaling: Annotated[Literal["uniform", "sqrt_log", "inverse"] | None, OFF] = None
     """Add a scaling before each layer, as `scala` does, and a BatchNorm after each layer that has none; then train with
     ``optimizer: {name: sgd, lr: 1, momentum: 0}``. null: leave the model as it is."""
 

@@ -10,6 +10,7 @@ from pydantic import Field, JsonValue, PlainSerializer, PlainValidator, WithJson
 from pydantic_core import PydanticCustomError
 
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.declarations import Copies, Examples
 from structlearn.methods.facts import Context, MethodFacts, OptionProblems
 from structlearn.methods.method import Setting
@@ -115,7 +116,7 @@ class budget(UnitRemoval, SizeTarget):
     load the model. This can cost accuracy, and with few heads the possible widths are coarse: a model with two key
     heads keeps all or half of its width. false: each layer finds its own size, and `structlearn.load_pruned` loads the
     model."""
-    criterion: CriterionOption | None = None
+    criterion: Annotated[CriterionOption | None, IfNull(rule="Taylor importance")] = None
     """How units are scored. norm: by the L1 norm of their incoming weights; random: at random. Both give each layer
     the same sum of scores, so the layers' costs largely decide their widths.
 
@@ -137,7 +138,7 @@ class budget(UnitRemoval, SizeTarget):
     fourth step instead. These scores are summed over steps and ranks, and each cut halves the sums so far. A criterion
     turns off the learned scales, and leaves the schedule, merging and distillation as they are. It cannot be used with
     a sharded model. null: the Taylor importance."""
-    criterion_options: dict[str, JsonValue] | None = None
+    criterion_options: Annotated[dict[str, JsonValue] | None, IfNull(reason="the criterion gets no options")] = None
     """Further keyword arguments of a custom `criterion`, which a sweep can vary."""
     copies: InitVar[Copies] = None
     """In your own loop: the copies of the model that are pruned with it, such as an average or a target network. Each

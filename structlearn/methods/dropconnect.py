@@ -1,7 +1,8 @@
 """The `dropconnect` method: dropout of single weights."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.method import LayerRegularizer, Setting, resolve_layer_names
 from structlearn.methods.options import Flag, Fraction, Layers, section
 
@@ -25,7 +26,7 @@ class dropconnect(LayerRegularizer):
     name: Literal["dropconnect"] = "dropconnect"
     rate: Fraction = 0.5
     """Probability that a weight is set to 0."""
-    layers: Layers = None
+    layers: Annotated[Layers, IfNull(rule="the linear layers")] = None
     """Names of the layers, linear or convolutions; null: all linear layers."""
     first_layer: Flag = False
     """With `layers: null`, act on the first linear layer, too, if there are others."""

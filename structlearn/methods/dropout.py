@@ -1,7 +1,8 @@
 """The `dropout` method: dropout before the linear layers of any model."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.method import LayerRegularizer, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, section
 
@@ -22,7 +23,7 @@ class dropout(LayerRegularizer):
     name: Literal["dropout"] = "dropout"
     rate: Fraction | Literal["auto"] = 0.5
     """Probability that an input is set to 0. `auto` sets it from the validation loss, up to 0.7."""
-    layers: Layers = None
+    layers: Annotated[Layers, IfNull(rule="all linear layers but those that see the input")] = None
     """Names of the layers whose inputs are dropped; null: all linear layers except those that see the model's
     input."""
 

@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal, Protocol, runtime_checkabl
 from pydantic import Field, Strict, model_validator
 from pydantic_core import ArgsKwargs
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.facts import Context, MethodFacts, OptionProblems
 from structlearn.methods.method import Method
 from structlearn.methods.options import Count, PathText, Positive, section
@@ -167,11 +168,11 @@ class local_sgd(ExchangeMethod):
     """
 
     name: Literal["persyn"] = "persyn"
-    tau: Count | None = None
+    tau: Annotated[Count | None, IfNull(reason="rate says how often")] = None
     """Steps between two averagings; give this or `rate`. If both are left out, it is 1, and `compress` defaults to
     `sign` where the other options allow that. An outer step has no default.
     """
-    rate: Annotated[float, Strict(), Field(gt=0, le=1)] | None = None
+    rate: Annotated[Annotated[float, Strict(), Field(gt=0, le=1)] | None, IfNull(reason="tau says how often")] = None
     """Fraction of the steps after which weights are averaged, evenly spread: 0.4 is after steps 3, 5, 8, 10, ..."""
     momentum: Literal["keep", "mix", "reset"] = "keep"
     """What happens to the optimizer's running averages. keep: each rank keeps its own; mix: they are averaged with the
@@ -185,7 +186,9 @@ class local_sgd(ExchangeMethod):
     """Send the changes of the trained weights in 16, 8 or 1 bit each, with error feedback. `sign` adds a scale for
     every 256 weights.
     """
-    delay: Annotated[int, Strict(), Field(ge=0)] | None = None
+    delay: Annotated[Annotated[int, Strict(), Field(ge=0)] | None, IfNull(reason="it is for compressed messages")] = (
+        None
+    )
     """With `compress`, the steps that a rank takes before it waits for the mean, at most until the next averaging. A
     shorter delay learns faster per step, and 0 waits at once. null: until the next averaging, or 1 with an outer step.
     """
@@ -201,6 +204,11 @@ class local_sgd(ExchangeMethod):
     def strategy_module(self) -> str:
         """The module that implements these options."""
         return "local_sgd" if self.compress == "none" else "compressed.local_sgd"
+
+    @property
+    def delay_steps(self) -> int | None:
+        """The option `delay`, or its default; None: until the next averaging."""
+        return 1 if self.delay is None and self.has_outer_step else self.delay
 
     @property
     def has_outer_step(self) -> bool:
@@ -268,7 +276,7 @@ class gossip(ExchangeMethod, AsynchronousOptions):
     """Receiver of a rank's weights. uniform: any other rank; ring: the next rank; exponential: the ranks at distance 1,
     2, 4, ... in turn; matrix: as `matrix` says.
     """
-    matrix: PathText | None = None
+    matrix: Annotated[PathText | None, IfNull(reason="it is for peers: matrix")] = None
     """With `peers: matrix`, the path of a text file: row r holds the probabilities that rank r sends to each of the
     ranks."""
     momentum: Literal["keep", "mix", "reset"] = "keep"

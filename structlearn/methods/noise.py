@@ -6,6 +6,7 @@ from pydantic import Field, Strict
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.option_error import OptionError
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.method import LayerRegularizer, Method, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, NonNegative, Positive, section
 from structlearn.methods.task_kinds import class_options, refuse_tasks
@@ -50,7 +51,7 @@ class weight_noise(LayerRegularizer):
     name: Literal["weight_noise"] = "weight_noise"
     deviation: Positive = 0.05
     """Standard deviation of the noise, as a fraction of the root mean square of each layer's weights."""
-    layers: Layers = None
+    layers: Annotated[Layers, IfNull(rule="all linear layers and convolutions")] = None
     """Names of the layers, linear or convolutions; null: all of them."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
@@ -88,10 +89,10 @@ class label_noise(Method):
     """Random errors in the targets during training, drawn for each batch. Not for a custom task."""
 
     name: Literal["label_noise"] = "label_noise"
-    rate: Fraction | None = None
+    rate: Annotated[Fraction | None, IfNull(reason="a regression takes deviation")] = None
     """In a classification, the probability that a label is replaced by one of the other classes; in a
     multi-label task, that a label is flipped. null: 0.1."""
-    deviation: Positive | None = None
+    deviation: Annotated[Positive | None, IfNull(reason="it is for a regression")] = None
     """In a regression, the standard deviation of Gaussian noise on the targets, in their own units; null: a tenth of
     their own deviation where the run standardizes them, else 0.1."""
 
@@ -103,15 +104,18 @@ class label_noise(Method):
         from structlearn import regularizers
 
         self.check_task(setting)
+        _, amount = self.amount(setting)
         if setting.task == "regression":
-            if self.deviation is None:
-                return regularizers.LabelNoise(model, deviation=_DEFAULT_LABEL_NOISE)
-            unit = 1.0 if setting.deviation is None else setting.deviation
-            return regularizers.LabelNoise(model, deviation=self.deviation / unit)
-        rate = _DEFAULT_LABEL_NOISE if self.rate is None else self.rate
+            unit = 1.0 if self.deviation is None or setting.deviation is None else setting.deviation
+            return regularizers.LabelNoise(model, deviation=amount / unit)
         if setting.task == "multilabel":
-            return regularizers.BinaryLabelNoise(model, rate)
-        return regularizers.LabelNoise(model, rate, **class_options(model, setting))
+            return regularizers.BinaryLabelNoise(model, amount)
+        return regularizers.LabelNoise(model, amount, **class_options(model, setting))
+
+    def amount(self, setting: Setting) -> tuple[str, float]:
+        """Return the option that the task takes, and its value or default."""
+        option, given = ("deviation", self.deviation) if setting.task == "regression" else ("rate", self.rate)
+        return option, _DEFAULT_LABEL_NOISE if given is None else given
 
     def check_task(self, setting: Setting) -> None:
         """Refuse a custom task, and the option that is for the other kind of targets."""

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import UnitKind
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, Fraction, NonNegative, section
@@ -44,8 +45,13 @@ class norm(UnitPruning):
     become exactly 0; with the gradient, their norms hover above the threshold. Needs ``optimizer: {name: sgd}``, and a
     penalty other than l2; null: true where possible.
     """
-    mix: Fraction | None = None
+    mix: Annotated[Fraction | None, IfNull(reason="it is for the penalty sparse_group_lasso")] = None
     """With `penalty: sparse_group_lasso`, the weight of l1 in the mixture; null: 0.5."""
+
+    @property
+    def l1_share(self) -> float:
+        """The option `mix`, or its default."""
+        return defaults.SPARSE_GROUP_LASSO_MIX if self.mix is None else self.mix
 
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps: by default, whenever the optimizer allows them."""
@@ -63,5 +69,5 @@ class norm(UnitPruning):
         return Norm(
             structure, penalty=self.penalty, strength=setting.share(self.strength), factors=self.factors,
             threshold=self.threshold, proximal=self.shrinks(sgd=is_torch_sgd(optimizer)),
-            mix=defaults.SPARSE_GROUP_LASSO_MIX if self.mix is None else self.mix, **self._phase_options(optimizer),
+            mix=self.l1_share, **self._phase_options(optimizer),
         )  # fmt: skip

@@ -8,7 +8,7 @@ from difflib import get_close_matches
 from functools import wraps
 from itertools import pairwise
 from textwrap import dedent
-from typing import Annotated, Any, Final, Literal, TypeVar, dataclass_transform, get_args
+from typing import Annotated, Any, Final, Literal, TypeVar, dataclass_transform, get_args, get_origin
 
 from pydantic import BeforeValidator, ConfigDict, Field, Strict, ValidationError
 from pydantic.dataclasses import dataclass
@@ -158,4 +158,6 @@ def initial_decay(weight_decay: Any) -> Any:
 def _nested_section(cls: Any, option: str) -> Any:
     """Return the section that an option holds; None if it holds none."""
     kind = next(field.type for field in fields(cls) if field.name == option)
+    if get_origin(kind) is Annotated:
+        kind = get_args(kind)[0]
     return next((each for each in (kind, *get_args(kind)) if is_dataclass(each)), None)

@@ -8,6 +8,7 @@ from pydantic_core import PydanticCustomError
 from structlearn._compat.auto_features import unsupported_options
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.auto_declarations import DECLARED_OPTIONS, Declarations
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.method import Setting
 from structlearn.methods.optimizer_method import OptimizerMethod, mark_auto_decay
 from structlearn.methods.options import (
@@ -160,13 +161,13 @@ class auto(ScheduleFreeMethod):
     pretrained: Annotated[Flag | tuple[Text, ...] | None, BeforeValidator(_check_pretrained)] = None
     """The layers that count as trained. true: all, even a new head; false: none; a list: those within these modules,
     named as in `model.named_modules()` or by patterns with `*`. null: each layer is judged by its weights."""
-    adversarial: Flag | None = None
+    adversarial: Annotated[Flag | None, IfNull(reason="the model has no opponent")] = None
     """Whether the model trains against another one, as in a GAN. null: in your own loop, this is detected."""
     lr_scale: Positive = 1.0
     """A factor on all the learning rates that `auto` chooses. For a small model that trains from scratch, try 2
     first, unless its batches are small. Try 0.3 if `auto` reports a divergence. For fine-tuning, try both
     directions."""
-    averaged_ranks: Count | None = None
+    averaged_ranks: Annotated[Count | None, IfNull(reason="the rates have no factor for other ranks")] = None
     """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The
     factor for the ranks is then its root, however slowly they mix; 1 turns it off. null: it follows the exchange."""
     rule: Annotated[Int, Field(ge=1, le=3)] = 3

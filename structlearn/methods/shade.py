@@ -1,7 +1,8 @@
 """The `shade` method: a regularizer on the conditional entropy of units."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Flag, LayerFactors, NonNegative, section
 
@@ -29,7 +30,7 @@ class shade(Method):
     logits: Flag = False
     """Whether the term has the outputs of the last layer, too (before the softmax; Blot 2018, section 4.3.2). Not with
     Alrao, which has several last layers."""
-    factors: LayerFactors | None = None
+    factors: Annotated[LayerFactors | None, IfNull(rule="1 for all layers")] = None
     """``{LAYER: factor, ...}``: a factor on `strength` for each layer (Blot 2018, equation 4.4), and layers that are
     not named are left out; null: 1 for all. Name the linear layer or convolution before a rectifier, and with `logits`
     the output layer. Across a normalization or a residual sum, a rectifier belongs to the last layer before it.

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import UnitKind
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Fraction, NonNegative, OneOrTwo, Positive, section
@@ -40,15 +41,25 @@ class shrinknets(UnitPruning):
     rule: Literal["threshold", "sign_change", "sign_variance"] = defaults.SHRINKNETS_RULE
     """A switch is off once it is close to 0 (threshold), once it changes its sign (sign_change), or once the running
     variance of its sign is above 0.5 (sign_variance)."""
-    threshold: Positive | None = None
+    threshold: Annotated[Positive | None, IfNull(reason="it is for the rule threshold")] = None
     """With `rule: threshold`, a switch is off when its absolute value is below this; null: 0.001."""
-    gamma: Fraction | None = None
+    gamma: Annotated[Fraction | None, IfNull(reason="it is for the rule sign_variance")] = None
     """With `rule: sign_variance`, the decay rate of the running averages of the sign; null: 0.99."""
     init: Literal["positive", "uniform", "normal"] = defaults.SHRINKNETS_INIT
     """Distribution from which switches are drawn at the start: U(0, 1], U(-1, 1) or N(0, 1)."""
 
     undecayed = "the switches"
     decay_option = "weight_strength"
+
+    @property
+    def switch_threshold(self) -> float:
+        """The option `threshold`, or its default."""
+        return defaults.PRUNING_THRESHOLD if self.threshold is None else self.threshold
+
+    @property
+    def sign_memory(self) -> float:
+        """The option `gamma`, or its default."""
+        return defaults.SHRINKNETS_GAMMA if self.gamma is None else self.gamma
 
     @property
     def removes_vanished_units(self) -> bool:
@@ -84,7 +95,5 @@ class shrinknets(UnitPruning):
 
         return ShrinkNets(
             structure, strength=self.strength, weight_strength=self.weight_strength, p=self.power, rule=self.rule,
-            memory=defaults.SHRINKNETS_GAMMA if self.gamma is None else self.gamma,
-            threshold=defaults.PRUNING_THRESHOLD if self.threshold is None else self.threshold,
-            **self._phase_options(optimizer),
+            memory=self.sign_memory, threshold=self.switch_threshold, **self._phase_options(optimizer),
         )  # fmt: skip

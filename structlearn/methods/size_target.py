@@ -6,6 +6,7 @@ from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 from pydantic_core import PydanticCustomError
 
 from structlearn.arguments.sizes import MeasureName, Size, parse_size
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.options import Count, section
 
 if TYPE_CHECKING:
@@ -44,21 +45,21 @@ AnySize = Annotated[float | str, *size_field(*MEASURES)]
 class SizeTarget:
     """A size to prune to. Give one of `flops`, `parameters` and `latency`."""
 
-    flops: FlopsSize | None = None
+    flops: Annotated[FlopsSize | None, IfNull(reason="another measure gives the size")] = None
     """FLOPs of the forward pass for one sample, as `torch.utils.flop_counter` counts them (two for a multiply-add): a
     fraction of the unpruned model's, such as 0.25 or 25%, or an amount such as 20M."""
-    parameters: ParametersSize | None = None
+    parameters: Annotated[ParametersSize | None, IfNull(reason="another measure gives the size")] = None
     """Parameters of the exported model, before its BatchNorms are merged: a fraction of the unpruned model's, or an
     amount such as 50K."""
-    latency: LatencySize | None = None
+    latency: Annotated[LatencySize | None, IfNull(reason="another measure gives the size")] = None
     """Time of the forward pass for one batch: a fraction of the unpruned model's, or a time such as 2ms. Copies are
     timed on the training device in evaluation mode, without autocast or compilation, with a margin of 2 %. Prefer a
     fraction: both models are then timed in turns, so other load mostly cancels. Timings vary by about a tenth, so the
     model can end above the budget, and two runs with one seed can end with different widths."""
-    latency_batch_size: Count | None = None
+    latency_batch_size: Annotated[Count | None, IfNull(reason="it is for a latency")] = None
     """Samples in the batch whose latency is measured; null: as many as in a training batch (for `prepare`: in the
     example)."""
-    multiple_of: Count | None = None
+    multiple_of: Annotated[Count | None, IfNull(rule="chosen for each layer, mostly 8")] = None
     """Pruned layers have a multiple of this many units. null: of 8, which devices compute fastest; from 256 units on of
     16, from 512 on of 32, and so on; below 32 of 4, except for a latency. Finer widths are then used where the size
     would be over 5 % below the budget. Attention heads and the groups of a GroupNorm go one by one."""

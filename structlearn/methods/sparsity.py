@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 from pydantic import Field, Strict
 
 from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Fraction, Layers, Natural, section
@@ -24,7 +25,7 @@ MAX_ROUNDS: Final = 1000
 class Sparsity(Method):
     """Keys common to the unstructured pruning methods, which prune single weights."""
 
-    layers: Layers = None
+    layers: Annotated[Layers, IfNull(rule="all linear layers and convolutions")] = None
     """Names of the layers to prune; null: all linear layers and convolutions. Biases, normalizations, recurrent cells,
     computed weights (`weight_norm`), embeddings and layers tied to them are not pruned, and do not count."""
     remove_units: Flag = True

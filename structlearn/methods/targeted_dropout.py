@@ -1,8 +1,9 @@
 """The `targeted_dropout` method: dropout of each unit's smallest weights."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.method import LayerRegularizer, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, section
 
@@ -25,7 +26,7 @@ class targeted_dropout(LayerRegularizer):
     """Fraction of a unit's incoming weights that are candidates: the smallest ones."""
     rate: Fraction = defaults.TARGETED_DROPOUT_RATE
     """Probability that a candidate is set to 0."""
-    layers: Layers = None
+    layers: Annotated[Layers, IfNull(rule="all linear layers and convolutions")] = None
     """Names of the layers, linear or convolutions; null: all of them."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":

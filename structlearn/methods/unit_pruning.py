@@ -8,6 +8,7 @@ from pydantic_core import PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
+from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.methods.declarations import Copies, Examples
 from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Method, Setting
@@ -107,18 +108,18 @@ class UnitPruning(UnitRemoval):
     ShrinkNets was published. The learning rate is then divided by 10 after every `patience` epochs without a better
     validation accuracy, and training ends where it would fall below `min_lr`. The best of all epochs is selected, with
     the units that it had."""
-    min_lr: Positive | None = None
+    min_lr: Annotated[Positive | None, IfNull(reason="it is for fine_tuning: false")] = None
     """With `fine_tuning: false`, the minimum learning rate; null: 1e-7."""
     every_epochs: Count = 1
     """Number of epochs between two removals of units."""
     absorb: Flag = False
     """Add the contribution of removed units to the biases of the next layers, if it is constant on validation samples
     (as for a unit whose incoming weights are 0)."""
-    until_epoch: Count | None = None
+    until_epoch: Annotated[Count | None, IfNull(reason="no epoch ends the pruning")] = None
     """Last epoch of pruning, if `patience` has not ended it earlier; fine-tuning follows. null: only `patience` ends
     it. A run of three epochs or more that sets neither key prunes for 70 % of its initial `epochs`.
     """
-    target: SizeTarget | None = None
+    target: Annotated[SizeTarget | None, OFF] = None
     """A size to reach, such as ``{parameters: 0.1}``. About 40 times until `target.until_step`, negligible units are
     removed, and the strength is raised or lowered. `strength` is only its initial value, and may be off by a factor of
     1,000. The current one is in the record's /structure/strength, or `run.pruner.strength`. A model that falls far
@@ -126,10 +127,15 @@ class UnitPruning(UnitRemoval):
     pretrained model, units that are not negligible are ranked as by `budget`. Fine-tuning without the penalty follows.
     Not with `patience`, `until_epoch`, `every_epochs`, `fine_tuning` or `min_lr`. null: the size follows from
     `strength`, and a method that is on course to remove nothing warns early."""
-    patience_from_epoch: Count | None = None
+    patience_from_epoch: Annotated[Count | None, IfNull(reason="all epochs count")] = None
     """First epoch that counts for the `patience` of pruning; null: 1. A weak penalty may need hundreds of epochs to
     remove its first unit, and a plateau of the accuracy would end pruning before that. `until_epoch` still ends it. Not
     with `target`, or without `fine_tuning`."""
+
+    @property
+    def lowest_lr(self) -> float:
+        """The option `min_lr`, or its default."""
+        return self.min_lr or MIN_LR
 
     @property
     def removes_vanished_units(self) -> bool:
@@ -158,7 +164,7 @@ class UnitPruning(UnitRemoval):
             yield "until_epoch", f"it is where fine-tuning begins, and {no_fine_tuning} has none; leave it out"
         if self.patience_from_epoch is not None:
             yield "patience_from_epoch", f"it delays fine-tuning, and {no_fine_tuning} has none; leave it out"
-        least, first = self.min_lr or MIN_LR, context.optimizer.lr if context.optimizer else None
+        least, first = self.lowest_lr, context.optimizer.lr if context.optimizer else None
         if first is not None and first <= least:
             yield "min_lr", f"the learning rate is {first:g} at first, and min_lr {least:g}; give a smaller min_lr"
 
@@ -203,7 +209,7 @@ class UnitPruning(UnitRemoval):
         if self.fine_tuning:
             return {"patience": self.patience}
         first = max(float(group["lr"]) for group in optimizer.param_groups)
-        return {"patience": self.patience, "min_factor": (self.min_lr or MIN_LR) / first}
+        return {"patience": self.patience, "min_factor": self.lowest_lr / first}
 
 
 def prunes_by_epochs(method: object) -> TypeGuard[UnitPruning]:

@@ -8,6 +8,7 @@ from pydantic_core import PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.prior_data import prior_data
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.method import (
     DEFAULT_SHARE,
     LayerRegularizer,
@@ -61,14 +62,14 @@ class variational(LayerRegularizer):
     """Prior distribution of each weight, scaled to `prior_deviation`. gaussian and laplace have the mean 0. A prior
     that ``structlearn.priors`` has found is given as its ``to_dict()``: ``{polynomial: [c0, c1, ...]}`` for the density
     exp(-(c0 + c1 w + ...)), or ``{points: [...], log_density: [...]}``. In Python, the result itself will do."""
-    prior_deviation: Positive | None = None
+    prior_deviation: Annotated[Positive | None, IfNull(rule="1 / sqrt(fan-in), or 1 in a scaled layer")] = None
     """Standard deviation of the prior; null: 1 over the square root of the number of a unit's incoming weights, so that
     weights could be drawn from it (with scaling layers: 1)."""
     deviation: Positive = defaults.VARIATIONAL_DEVIATION
     """Standard deviation of the weights at the start, in units of the prior's."""
     samples: Count = defaults.VARIATIONAL_SAMPLES
     """Number of draws that a prediction averages: their probabilities, or in a regression their outputs."""
-    layers: Layers = None
+    layers: Annotated[Layers, IfNull(rule="all linear layers and convolutions")] = None
     """Names of the layers, linear or convolutions; null: all of them."""
 
     undecayed = "the deviations of weights"

@@ -57,10 +57,15 @@ def alexnet(
     """
     shape = check_image("alexnet", input_shape)
     small = small_images(stem, shape)
-    form, published = (_small_alexnet, [1000]) if small else (_imagenet_alexnet, [4096, 4096])
-    units = [scale_width(size, width) for size in (published if hidden is None else hidden)]
+    form = _small_alexnet if small else _imagenet_alexnet
+    units = [scale_width(size, width) for size in (alexnet_hidden(small=small) if hidden is None else hidden)]
     sides = (kernel, pool)
     return form(shape, outputs, width=width, hidden=units, activation=activation, dropout=dropout, sides=sides)
+
+
+def alexnet_hidden(*, small: bool) -> tuple[int, ...]:
+    """Return the published widths of the hidden linear layers, in the form for small images or for ImageNet."""
+    return (1000,) if small else (4096, 4096)
 
 
 def _small_alexnet(

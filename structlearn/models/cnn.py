@@ -52,7 +52,7 @@ def cnn(
     shape = check_image("cnn", input_shape)
     if not channels:
         raise ValueError("cnn got no channels; give the filters of at least one convolution, such as [32, 32, 64]")
-    sides = [5] * len(channels) if kernels is None else list(kernels)
+    sides = default_kernels(channels) if kernels is None else list(kernels)
     if len(sides) != len(channels) or any(check_count("cnn: a kernel", side) % 2 == 0 for side in sides):
         raise ValueError(f"cnn got the kernels {sides}; give one odd number for each of the {len(channels)} channels")
     if pool not in {2, 3}:
@@ -66,6 +66,11 @@ def cnn(
         before = scale_width(filters, width) * channel_growth(activation)
     units = [scale_width(size, width) for size in hidden]
     return plain_convnet("cnn", shape, outputs, blocks=blocks, hidden=units, activation=activation, dropout=dropout)
+
+
+def default_kernels(channels: Sequence[int]) -> list[int]:
+    """Return the sides of the filters of a `cnn` without `kernels`."""
+    return [5] * len(channels)
 
 
 def cvnn(

@@ -15,6 +15,9 @@ from structlearn.arguments.checks import check_count
 from structlearn.models.activations import MaxMin, activation_layer, channel_growth
 from structlearn.models.base import Block, scale_width
 
+HIDDEN_FACTOR = 4
+"""Hidden units of an MLP for each unit of the embedding, unless `hidden` is given."""
+
 
 class SelfAttention(nn.Module):
     """Multi-head self-attention without its output projection: (batch, T, width) to (batch, T, heads * head_dim)."""
@@ -99,7 +102,7 @@ class Transformer(nn.Module):
         if check_count("embedding", embedding) % check_count("heads", heads):
             raise ValueError(f"embedding={embedding} cannot be split among heads={heads}; give a multiple of {heads}")
         size = heads * scale_width(embedding // heads, width)
-        units = 4 * size if hidden is None else scale_width(check_count("hidden", hidden), width)
+        units = HIDDEN_FACTOR * size if hidden is None else scale_width(check_count("hidden", hidden), width)
         self.causal = causal
         self.positions = nn.Parameter(torch.empty(length, size))
         self.blocks = nn.ModuleList(

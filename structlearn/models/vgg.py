@@ -109,6 +109,11 @@ def vgg19(
     )
 
 
+def vgg_hidden(*, small: bool) -> tuple[int, ...]:
+    """Return the published widths of the hidden linear layers, in the form for small images or for ImageNet."""
+    return () if small else (4096, 4096)
+
+
 def _build_vgg(
     name: str,
     depths: tuple[int, ...],
@@ -132,7 +137,7 @@ def _build_vgg(
         trunk.append(nn.MaxPool2d(2))
     map_size(name, trunk, shape)
     if hidden is None:
-        hidden = () if small else (4096, 4096)
+        hidden = vgg_hidden(small=small)
     layers, features = hidden_linear(
         channels if small else channels * 49,
         [scale_width(size, width) for size in hidden],

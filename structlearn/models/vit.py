@@ -37,6 +37,11 @@ class MeanOverPatches(nn.Module):
         return x.mean(1)
 
 
+def default_patch(side: int) -> int:
+    """Return the side of a patch for images with this longer side."""
+    return min(max(ceil(side / 8), 2), 16)
+
+
 def vit(
     input_shape: tuple[int, ...],
     outputs: int,
@@ -70,7 +75,7 @@ def vit(
     channels, rows, columns = check_image("vit", input_shape)
     side = max(rows, columns)
     if patch is None:
-        patch = min(max(ceil(side / 8), 2), 16)
+        patch = default_patch(side)
     elif check_count("patch", patch) > side:
         raise ValueError(f"patch={patch} is larger than the images of {rows} x {columns} pixels; give at most {side}")
     transformer = Transformer(

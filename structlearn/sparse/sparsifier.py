@@ -126,10 +126,8 @@ class Sparsifier(StepHook, ABC):
         self.masks = Masks(prunable_layers(self.model, layers, attention=attention))
         self.levels: list[Level] = []
         self._zeros_are_kept = False
-        self._rescale, self._remove_units = (
-            not looks_pretrained(self.model) if rescale is None else rescale,
-            remove_units,
-        )
+        self.rescales = not looks_pretrained(self.model) if rescale is None else rescale
+        self._remove_units = remove_units
 
     # --- one pruning -----------------------------------------------------------------------------------
 
@@ -164,7 +162,7 @@ class Sparsifier(StepHook, ABC):
         layers, before = self.masks.layers, self._reset_weights()
         self.masks.put(choice.masks)
         self.masks.on_weights()
-        left = {name: layer.squares() for name, layer in layers.items()} if self._rescale else {}
+        left = {name: layer.squares() for name, layer in layers.items()} if self.rescales else {}
         factors = processes.broadcast_value(
             {name: sqrt(before[name] / left[name]) if left.get(name) else 1.0 for name in layers}
         )

@@ -32,6 +32,7 @@ class TargetKind:
     """
 
     name = "classification"
+    loss_name = "cross-entropy"
     output_shape = "(samples, classes)"
     """The shape of the outputs, for messages."""
     class_axis = -1
@@ -105,6 +106,7 @@ class MultiLabelKind(TargetKind):
     """A yes or no for each of K labels: logits [B, K] against targets [B, K], by binary cross-entropy."""
 
     name = "multilabel"
+    loss_name = "binary cross-entropy"
     output_shape = "(samples, labels)"
     has_classes = False
 
@@ -136,6 +138,7 @@ class RegressionKind(TargetKind):
     """Numbers: outputs against targets of the same shape, by the mean squared error. Here -100 is a number."""
 
     name = "regression"
+    loss_name = "mean squared error"
     output_shape = "of the targets"
     has_classes = False
 

@@ -28,10 +28,7 @@ def split_sizes(config: DataConfig, train: int, valid: int | None, test: int | N
         ConfigError: more samples are requested than exist.
     """
     if test is None:
-        fraction = config.test if isinstance(config, Tabular | CustomData | ImageFolders) else DEFAULT_TEST_FRACTION
-        if fraction is None:  # images: with a folder for validation alone, all others are trained on
-            fraction = DEFAULT_TEST_FRACTION if valid is None else 0.0
-        test = _held_out_count(train, fraction, "data.test")
+        test = _held_out_count(train, held_out_test_fraction(config, has_validation=valid is not None), "data.test")
         train -= test
     if config.validation == 0:
         valid = 0
@@ -46,6 +43,14 @@ def split_sizes(config: DataConfig, train: int, valid: int | None, test: int | N
             f"{valid} for validation and {test} for the test; lower it, or use null for all"
         )
     return config.train_size, valid, test
+
+
+def held_out_test_fraction(config: DataConfig, *, has_validation: bool) -> float:
+    """Return the fraction of the samples that becomes the test split, for data that have none."""
+    fraction = config.test if isinstance(config, Tabular | CustomData | ImageFolders) else DEFAULT_TEST_FRACTION
+    if fraction is None:  # images: with a folder for validation alone, all others are trained on
+        return 0.0 if has_validation else DEFAULT_TEST_FRACTION
+    return fraction
 
 
 def _held_out_count(samples: int, fraction: float, key: str) -> int:

@@ -4,6 +4,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.sections.durations import IN_SECONDS
 from structlearn.methods.options import Count, NonNegative, section
 
@@ -24,11 +25,11 @@ class Checkpoint:
     Every byte is under a checksum. A damaged checkpoint is reported and set aside, and the previous one is used.
     """
 
-    every_epochs: Count | None = None
+    every_epochs: Annotated[Count | None, IfNull(reason="min_interval_s or every_steps decides")] = None
     """Number of epochs between two checkpoints; null: as `min_interval_s` allows, or with `every_steps` after each
     epoch.
     """
-    every_steps: Count | None = None
+    every_steps: Annotated[Count | None, OFF] = None
     """Number of steps between two additional checkpoints within an epoch; null: none."""
     keep: Annotated[int, Field(ge=2, strict=True)] = 2
     """Number of the newest good checkpoints that are kept (at least two)."""

@@ -2,6 +2,7 @@
 
 from typing import Annotated, Literal
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.hpc.config.sections.durations import IN_SECONDS
 from structlearn.methods.options import Count, Flag, Positive, section
 
@@ -66,7 +67,7 @@ class Compute:
     place in the schedule. To detect that, each step waits for the device once. The run has diverged only if the loss is
     not finite in two steps in a row, or if no scale helps. float16 is not for Alrao, and the gradient noise scale is
     not measured with it."""
-    tf32: Flag | None = None
+    tf32: Annotated[Flag | None, IfNull(rule="as in torch, for convolutions and recurrent layers only")] = None
     """Let CUDA devices round the inputs of float32 matrix products and convolutions to TF32, which is faster; null: as
     torch does, which is for convolutions and recurrent layers only. With null, a run in float32 on an NVIDIA GPU that
     has TF32 says at its start that it could be faster."""

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Tag
 from pydantic_core import PydanticCustomError
 
+from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data_common import ColumnName, DataSection, MoveChannels, Normalize, as_text
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageNet
@@ -21,7 +22,7 @@ class Augment:
     """Pad by this many pixels of zeros on each side, then crop back at a random position (4 is usual on CIFAR)."""
     flip: Flag = False
     """Mirror left and right with probability 1/2."""
-    crop: Count | None = None
+    crop: Annotated[Count | None, OFF] = None
     """Give the model squares of this many pixels a side: from a random position of the padded image in training, and
     from the center in evaluation. null: the images keep their size."""
 
@@ -61,7 +62,7 @@ class ImageFiles(InMemoryImages):
     """
 
     name: Literal["fashion-mnist", "mnist", "cifar10", "cifar100", "svhn"]
-    root: PathText | None = None
+    root: Annotated[PathText | None, IfNull(reason="the files are in a default location")] = None
     """The folder that holds the files; null: the default locations."""
 
 
@@ -76,7 +77,7 @@ class MnistM(InMemoryImages):
     """
 
     name: Literal["mnist-m"] = "mnist-m"
-    root: PathText | None = None
+    root: Annotated[PathText | None, IfNull(reason="the files are in a default location")] = None
     """The folder that holds MNIST's files; null: the default locations of `mnist`."""
     backgrounds: PathText
     """A folder of photographs, at any depth; the published data set uses those of BSDS500. They are not resized. Of
@@ -196,16 +197,16 @@ class Tabular(DataSection):
     """Fraction of the rows held out for the test when `root` is a single file."""
     columns: Columns = Columns()
     """Columns to leave out, or to treat as categories."""
-    header: Flag | None = None
+    header: Annotated[Flag | None, IfNull(reason="the file has arrays")] = None
     """Whether the first row holds the column names; null: detected."""
-    missing: tuple[Cell, ...] | None = None
+    missing: Annotated[tuple[Cell, ...] | None, IfNull(rule="the usual marks, such as NA")] = None
     """Values that count as missing besides empty cells, such as `[-999]`; null: NA, N/A, NaN, null and ?. Use `[]` if
     NA is a category. In columns of numbers and dates these always count as missing, and so do None, a dash and
     spreadsheet errors. With null, NA, N/A and null are classes of a target whose other classes are words, with a
     warning, unless `unlabelled` is `drop`."""
-    decimal: Literal[".", ","] | None = None
+    decimal: Annotated[Literal[".", ","] | None, IfNull(reason="no number shows a decimal mark")] = None
     """Decimal mark of the numbers; null: detected."""
-    day_first: Flag | None = None
+    day_first: Annotated[Flag | None, IfNull(reason="no date has the form 1/2/2024")] = None
     """true: 1/2/2024 is in February; false: in January; null: detected for each column."""
     standardize_targets: Flag = False
     """Train on targets with mean 0 and standard deviation 1 in each column. In a regression the default is true, except
@@ -351,7 +352,7 @@ class CustomData(CustomSection, DataSection):
     their numbers are closed, `standardize_targets` applies, and values that the built-in loss cannot take are refused.
     Declared classes and tokens keep their numbers. The default is true for a built-in model without a custom `task`
     or `loss`. Any other model may compute its own loss from the targets as they are given."""
-    collate: Annotated[str | None, AfterValidator(_check_collate)] = None
+    collate: Annotated[str | None, AfterValidator(_check_collate), IfNull(reason="samples are stacked")] = None
     """How a list of samples becomes a batch.
 
     - null: samples are stacked, and must have one size. float64 becomes float32, a PIL image becomes (channels, height,

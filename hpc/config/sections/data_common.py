@@ -5,6 +5,7 @@ from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import BeforeValidator, Discriminator, Field, Strict, Tag, model_validator
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.options import Count, Flag, Fraction, Positive, Text, section
 
 
@@ -14,7 +15,7 @@ class DataSection:
 
     batch_size: Count = 32
     """Samples in a batch of one rank. The global batch is this times the number of ranks."""
-    train_size: Count | None = None
+    train_size: Annotated[Count | None, IfNull(reason="all training samples are used")] = None
     """Train on this many samples, drawn from the seed and stratified by class; null: on all. Of a stream, each pass
     ends after this many."""
     validation: Fraction = 0.1

@@ -4,6 +4,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field, Strict
 
+from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.sections.data_common import ColumnName, DataSection, Normalize
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, PathText, Text, section
 
@@ -63,14 +64,14 @@ class ImageFolders(DataSection):
     for many of timm's vision transformers."""
     augment: ImageAugment = ImageAugment()
     """Random changes to training images."""
-    grow: Growth | None = None
+    grow: Annotated[Growth | None, OFF] = None
     """Smaller images in the first epochs; null: all epochs have the full size."""
     test: Fraction | None = None
     """Fraction of the images held out for the test if there is no test split; null: 0.2, or 0 if there is a validation
     split."""
     threads: Count | None = None
     """Number of threads of each rank that read and decode images; null: its share of the cores."""
-    stage: Text | None = None
+    stage: Annotated[Text | None, OFF] = None
     """A folder on each node's local disk, such as `$TMPDIR`. A packed file is copied there before the run, once per
     node. A node without enough space reads from `root`, and the run reports it. A folder in RAM counts against
     the job's memory, of which the copy may take half. null: no copy."""
@@ -84,13 +85,13 @@ class ImageFolders(DataSection):
 class ImageColumns:
     """The columns of a table of images, if they are not detected correctly."""
 
-    path: ColumnName | None = None
+    path: Annotated[ColumnName | None, IfNull(reason="no column of a table gives it")] = None
     """The column of paths; null: the one whose cells have image extensions, else one named `path`, `file`, `image` or
     similar."""
-    label: ColumnName | None = None
+    label: Annotated[ColumnName | None, IfNull(reason="no column of a table gives it")] = None
     """The column of classes, or their key in the .json files of tar shards; null: one named `label`, `class`,
     `category`, `target` or similar, else the only other column whose values repeat."""
-    split: ColumnName | None = None
+    split: Annotated[ColumnName | None, IfNull(reason="no column of a table gives it")] = None
     """The column that says train, val or test; null: one named `split`, `subset` or `partition`, one with such values,
     or flags named `is_valid`, `is_test` or `is_train`, if there is any."""
 

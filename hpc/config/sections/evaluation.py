@@ -1,7 +1,8 @@
 """The sections ``evaluation`` and ``early_stopping``: when the model is evaluated, and when that ends a run."""
 
-from typing import Final
+from typing import Annotated, Final
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.options import Count, NonNegative, section
 
 EVERY_STEPS_KEY: Final = "evaluation.every_steps"
@@ -21,10 +22,10 @@ class Evaluation:
     `schedule.name: plateau` and `pruning` that removes units without a size to reach need one after each epoch;
     `samples` makes it cheaper.
     """
-    every_steps: Count | None = None
+    every_steps: Annotated[Count | None, IfNull(reason="it is for a run with steps")] = None
     """With the key `steps`, the number of steps between two evaluations; null: a tenth of `steps`, at most 1000. These
     steps count as an epoch, in the record and for all keys."""
-    samples: Count | None = None
+    samples: Annotated[Count | None, IfNull(reason="all samples are scored")] = None
     """Maximum number of validation samples, and of test samples, that the run uses; null: all. They are drawn once from
     the seed, stratified by class. All scores of the run use them, including the final ones, so that epochs are
     comparable. `structlearn evaluate` scores the trained model on all samples.

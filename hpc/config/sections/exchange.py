@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Self
 
 from pydantic import Field, Strict
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import method_union
 from structlearn.methods.exchange import AsynchronousOptions, ExchangeMethod, ExchangeOptions, gossip, local_sgd
@@ -64,7 +65,7 @@ class Sync(ExchangeOptions):
     """
 
     name: Literal["sync"] = "sync"
-    bucket_mb: Positive | None = None
+    bucket_mb: Annotated[Positive | None, IfNull(reason="a single rank sends nothing")] = None
     """Largest message, in MiB; null: 25 with NCCL, as in DDP, and otherwise 2. Gradients are packed together up to this
     size; without NCCL, only those under 256 KiB. Larger ones are split for MPI; NCCL and gloo get them whole.
     """
@@ -149,7 +150,9 @@ class Easgd(ServerOptions):
     name: Literal["easgd"] = "easgd"
     tau: Count
     """Number of steps of a rank between two exchanges."""
-    alpha: Annotated[float, Strict(), Field(gt=0, le=1)] | None = None
+    alpha: Annotated[
+        Annotated[float, Strict(), Field(gt=0, le=1)] | None, IfNull(reason="a single rank sends nothing")
+    ] = None
     """Moving rate: the fraction of their distance by which a rank and the center each move; null: 0.9 divided by the
     number of ranks that train, as the method's authors chose.
     """

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import BeforeValidator, Field, Tag
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.hpc.config.sections.named_unions import name_discriminator
 from structlearn.methods.options import Text, section
 
@@ -35,16 +36,18 @@ class WandbLogger:
     """
 
     name: Literal["wandb"] = "wandb"
-    project: Annotated[Text, Field(min_length=1, max_length=128)] | None = None
+    project: Annotated[
+        Annotated[Text, Field(min_length=1, max_length=128)] | None, IfNull(reason="W&B's settings decide")
+    ] = None
     """The project; null: that of W&B's own settings, such as `WANDB_PROJECT`, or else the name of the folder that holds
     the run, which for a sweep is the sweep's."""
-    entity: Text | None = None
+    entity: Annotated[Text | None, IfNull(reason="W&B's settings decide")] = None
     """The user or team; null: that of W&B's own settings."""
-    group: Text | None = None
+    group: Annotated[Text | None, IfNull(reason="W&B's settings decide")] = None
     """The group of runs; null: that of W&B's own settings."""
     tags: tuple[Annotated[Text, Field(min_length=1, max_length=64)], ...] = ()
     """Tags of the run, in addition to its state."""
-    mode: Literal["online", "offline"] | None = None
+    mode: Annotated[Literal["online", "offline"] | None, IfNull(reason="W&B's settings decide")] = None
     """`offline` only writes files, for `wandb sync`; on nodes without a network it saves the wait. null: the mode of
     W&B's own settings, such as `WANDB_MODE`, which is online by default.
     """

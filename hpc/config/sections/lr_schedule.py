@@ -4,6 +4,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field, Tag
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
 from structlearn.methods.options import Count, Fraction, Natural, NonNegative, Positive, section
@@ -76,7 +77,7 @@ class WsdSchedule(ScheduleSection):
     name: Literal["wsd"] = "wsd"
     decay_fraction: Annotated[float, Field(gt=0, le=1)] = 0.2
     """Fraction of all steps over which the learning rate falls."""
-    decay_steps: Count | None = None
+    decay_steps: Annotated[Count | None, IfNull(reason="decay_fraction gives them")] = None
     """Number of these steps, in place of ``decay_fraction``."""
     decay: Literal["linear", "cosine", "sqrt"] = "linear"
     """Shape of the decay; ``sqrt`` is 1 minus the square root of its progress."""

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 
 from pydantic import BeforeValidator, Field, Tag
 
+from structlearn.arguments.used_values import IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator, name_to_section
 from structlearn.methods.options import Count, Flag, Fraction, Text, section
@@ -47,7 +48,7 @@ def metric_scores(values: Mapping[str, Any]) -> dict[str, Any]:
 class MetricSection:
     """Keys common to all metrics."""
 
-    alias: Annotated[Text, Field(pattern=r"^\w+$")] | None = None
+    alias: Annotated[Annotated[Text, Field(pattern=r"^\w+$")] | None, IfNull(reason="the metric keeps its name")] = None
     """The name to record it under, of letters, digits and underscores; null: its own. With aliases, one metric can be
     listed with different options."""
 
@@ -72,15 +73,17 @@ class ClassMetric(MetricSection):
     """
 
     name: ClassMetricName = "accuracy"
-    average: Literal["binary", "macro", "micro", "weighted"] | None = None
+    average: Annotated[
+        Literal["binary", "macro", "micro", "weighted"] | None, IfNull(reason="the metric is no average over classes")
+    ] = None
     """How classes are averaged, as in scikit-learn; null: `binary` (the score of class 1) for two classes, else
     `macro`. For `accuracy` it is `micro`. Not for `mcc`, `cohen_kappa`, `perplexity` and `bits_per_token`."""
-    threshold: Fraction | None = None
+    threshold: Annotated[Fraction | None, IfNull(reason="the metric takes the likeliest class or label")] = None
     """With two classes, or multiple labels: the probability above which a prediction is positive; null: 0.5."""
-    top_k: Count | None = None
+    top_k: Annotated[Count | None, IfNull(reason="only the likeliest class counts")] = None
     """For `accuracy`, `f1`, `precision`, `recall` and `specificity`: a prediction is correct if the target is among
     this many likeliest classes; null: 1."""
-    thresholds: Annotated[Count, Field(ge=2, le=10_000)] | None = None
+    thresholds: Annotated[Annotated[Count, Field(ge=2, le=10_000)] | None, IfNull(reason="the metric is exact")] = None
     """For `auroc` and `average_precision`: approximate the curve at this many thresholds, in constant memory; null:
     the exact value, which keeps all predictions."""
 
@@ -125,7 +128,7 @@ class CustomMetric(CustomSection, MetricSection):
     `evaluation.samples`, or write a `torchmetrics.Metric` that sums.
     """
 
-    mode: Mode | None = None
+    mode: Annotated[Mode | None, IfNull(reason="the metric has no single direction")] = None
     """Whether lower (`min`) or higher (`max`) values are better; null: as its attribute `higher_is_better` says."""
     flatten: Flag = True
     """Pass each position of a sequence and each pixel as a sample, without those whose target is -100. `false`: pass

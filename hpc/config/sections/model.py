@@ -5,6 +5,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 
 from pydantic import AfterValidator, BeforeValidator, Field, Tag, model_validator
 
+from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
 from structlearn.methods.options import Count, Flag, Fraction, Natural, PathText, Positive, Text, section
@@ -41,7 +42,7 @@ class BuiltinModel:
     - `none`: convolutions get biases, and the last weights of each of L residual branches start divided by sqrt(L).
       Deep networks may need a lower learning rate, and `mobilenet_v1` needs `initialisation: lsuv`.
     """
-    weights: PathText | None = None
+    weights: Annotated[PathText | None, IfNull(reason="the weights are drawn at random")] = None
     """Pretrained weights to start from: a finished run's folder, or a safetensors file; null: random weights.
 
     The file comes from `structlearn export`, or from torchvision or timm for `alexnet`, `vgg11`, `vgg16`, `vgg19` (with
@@ -80,7 +81,7 @@ class BuiltinModel:
     with weights and biases uniform within 1 / sqrt(fan-in) of zero. The output layer and all of `lstm` always start as
     in torch. Not with `weights`, or the scaled layers of `pruning`.
     """
-    init_std: Positive | None = None
+    init_std: Annotated[Positive | None, IfNull(reason="it is for the initialisation normal")] = None
     """With `initialisation: normal`, the standard deviation of the weights; null: 0.01."""
     residual_scale: ResidualScale = "none"
     """Constant factor on the branch of each residual block. stable: 1 / sqrt(L) for L blocks; decreasing:
@@ -92,7 +93,7 @@ class BuiltinModel:
     """Shell patterns, such as `features.*`, on the names of parameters or modules that are not trained. They have no
     optimizer state, and no exchange sends them. Frozen BatchNorms keep their running statistics; dropout stays on.
     Parameters that methods add are trained, and `pruning` may still remove the units of frozen layers."""
-    binarize: Text | None = None
+    binarize: Annotated[Text | None, OFF] = None
     """The name of a ReLU, such as `features.2`, or of a module whose ReLUs all become binary (Blot 2018, section
     4.4.4); null: none. A unit then gives m where its input is at least m, and else 0. Here m is its mean output as a
     ReLU, on up to 100 training batches. From then on, only the layers after it are trained.

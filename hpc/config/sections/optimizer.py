@@ -9,6 +9,7 @@ from pydantic import Field, JsonValue, Strict, Tag, model_validator
 from structlearn import methods
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.spellings import value_aliases
+from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, CustomSection, collect_options
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
 from structlearn.methods.facts import Context, MethodFacts, OptionProblems
@@ -23,16 +24,25 @@ class ParamGroup:
     match: Text | Annotated[tuple[Text, ...], Field(min_length=1)] = "*"
     """Shell patterns, such as `head.*`, on the names in your model's `named_parameters()`. A module's name matches all
     its parameters. A pattern that matches nothing is an error."""
-    ndim: Natural | None = None
+    ndim: Annotated[Natural | None, IfNull(reason="any number of dimensions matches")] = None
     """Take only the matching parameters with this many dimensions (2: matrices); null: all."""
-    name: Annotated[Text, Field(pattern=rf"^[\w-]+$|{IMPORT_PATH}")] | None = None
+    name: Annotated[
+        Annotated[Text, Field(pattern=rf"^[\w-]+$|{IMPORT_PATH}")] | None,
+        IfNull(reason="the group has no parameters, or its optimizer no such option"),
+    ] = None
     """Another optimizer for these parameters, built in or `package.module:Class`. It has its own defaults, and takes
     neither `lr` nor `weight_decay` from the section. null: the section's optimizer."""
-    lr: NonNegative | None = None
+    lr: Annotated[NonNegative | None, IfNull(reason="the group has no parameters, or its optimizer no such option")] = (
+        None
+    )
     """Learning rate; null: the optimizer's."""
-    weight_decay: NonNegative | None = None
+    weight_decay: Annotated[
+        NonNegative | None, IfNull(reason="the group has no parameters, or its optimizer no such option")
+    ] = None
     """Weight decay; null: the optimizer's."""
-    decay: Literal["all", "weights"] | None = None
+    decay: Annotated[
+        Literal["all", "weights"] | None, IfNull(reason="the group has no parameters, or its optimizer no such option")
+    ] = None
     """As `optimizer.decay`; null: that key's value."""
     options: dict[str, JsonValue] = Field(default_factory=dict)
     """Other options of the optimizer, such as `momentum`, or a flag that it reads from its groups, such as `use_muon`.
@@ -63,7 +73,7 @@ class OptimizerSection(MethodFacts):
     decay: Literal["all", "weights"] = "all"
     """Parameters that weight decay acts on. all: every one; weights: neither biases nor the scales and shifts of
     normalizations."""
-    clip_norm: Positive | None = None
+    clip_norm: Annotated[Positive | None, OFF] = None
     """Scale the gradient down to this 2-norm when it is longer, over all parameters together (with Alrao: all but those
     of the output layers); null: never."""
     clip_proximal: Flag = False
@@ -76,7 +86,7 @@ class OptimizerSection(MethodFacts):
     Not with Alrao. With `auto` and `prodigy`, a group takes only `weight_decay` and `decay`; with `schedule_free`, no
     `name`. Proximal steps need one rate for all parameters. In `optimizer.param_groups`, the groups come after the
     parameters in no group."""
-    layer_decay: Annotated[float, Strict(), Field(gt=0, le=1)] | None = None
+    layer_decay: Annotated[Annotated[float, Strict(), Field(gt=0, le=1)] | None, OFF] = None
     """Layer-wise decay (Bao 2022): each layer's learning rate is that of the layer above it times this factor, also in
     `groups`. In a model with repeated blocks, the layers are all modules before the blocks, each block, and all modules
     after them. Otherwise each module with a weight matrix or filters is a layer, with the normalization after it. The
@@ -188,7 +198,7 @@ class PerUnit(OptimizerSection):
     rates: Literal["shared", "per_rank"] = "shared"
     """shared: all ranks draw the same rates; per_rank: each rank draws its own. Synchronous ranks, as with sync,
     need shared rates."""
-    drop_heads_after: Count | None = None
+    drop_heads_after: Annotated[Count | None, OFF] = None
     """Number of epochs after which all copies of the output layer but the best are removed, which makes steps faster
     where there are many classes; null: mix all copies to the end."""
     posterior_every: Count | None = 100
@@ -333,9 +343,9 @@ class CustomOptimizer(CustomSection, OptimizerSection):
     tried, but checked by the facts that it declares.
     """
 
-    lr: NonNegative | None = None
+    lr: Annotated[NonNegative | None, IfNull(reason="the class has no default for it")] = None
     """Learning rate; null: the default of the class."""
-    weight_decay: NonNegative | None = None  # type: ignore[assignment]
+    weight_decay: Annotated[NonNegative | None, IfNull(reason="the class has no default for it")] = None  # type: ignore[assignment]
     """The option `weight_decay` of the class; null: its default."""
     closure: Flag = False
     """Call `step(closure)`, as SAM and LBFGS need. The gradients exist before the call. The closure computes them again
@@ -343,7 +353,7 @@ class CustomOptimizer(CustomSection, OptimizerSection):
     ``base_optimizer: "torch.optim:SGD"``, is then passed as that class. A step waits for the device once, unless the
     optimizer changes a parameter in place before it calls the closure. Not with PowerSGD, or a group that has a
     `name`. If the constructor has a parameter `closure`, that gets the value, unless `options` gives it one."""
-    create_graph: Flag | None = None
+    create_graph: Annotated[Flag | None, IfNull(reason="the optimizer steps without a graph")] = None
     """Give the gradients a graph, so that the optimizer can differentiate them, as AdaHessian and Sophia-H do. It gets
     the Hessian of the step's loss, over all batches of `accumulate` and all ranks of `sync`, without the terms of
     `penalties`. null: true if the optimizer fails its trial step without a graph, and passes with one. Not with

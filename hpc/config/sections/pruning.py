@@ -4,6 +4,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments.sizes import Size, UnitKind
+from structlearn.arguments.used_values import OFF
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import method_union
 from structlearn.methods.budget import budget, is_import_path
@@ -33,7 +34,7 @@ class CustomPruning(CustomSection, UnitRemoval):
 
     units: Annotated[tuple[UnitKind, ...], *units_field("channels", "heads", "width")] = ("channels",)
     """What it may remove, as for `budget`."""
-    stopping_rule: StoppingRule | None = None
+    stopping_rule: Annotated[StoppingRule | None, OFF] = None
     """End pruning and the run as the methods with a penalty do; null: the pruner acts until the run's last epoch.
     If your constructor has a parameter of this name, it gets the value instead, unless `options` gives it one."""
 

@@ -1,7 +1,8 @@
 """The section ``record``: optional measurements in a run's record."""
 
-from typing import Literal
+from typing import Annotated, Literal
 
+from structlearn.arguments.used_values import OFF
 from structlearn.methods.options import Count, section
 
 
@@ -29,7 +30,7 @@ class RecordConfig:
     - Alrao, which has no single learning rate, and a parameter server on a rank of its own are refused.
     """
 
-    every_steps: Count | None = None
+    every_steps: Annotated[Count | None, OFF] = None
     """Number of steps whose mean training loss makes one entry in the record's /steps; null: no entries."""
     noise_every: Count | Literal["auto"] | None = "auto"
     """With `exchange.name: sync`, steps between two measurements of the gradient noise, from which the report estimates
@@ -37,7 +38,7 @@ class RecordConfig:
     an extra pass, so a custom model, loss or regularizer is only measured if a number is given. null: never. Training
     stays bit-identical, unless a call of your code changes more than the model's buffers and attributes.
     """
-    smoothness_every: Count | None = None
+    smoothness_every: Annotated[Count | None, OFF] = None
     """Steps between two measurements of how the loss and the gradient change along the gradient, for example 100; null:
     never. Each costs five extra forward and backward passes. Training stays the same, as with `noise_every`.
     """

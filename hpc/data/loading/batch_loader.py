@@ -42,16 +42,22 @@ class BatchLoader(ABC):
 
     Attributes:
         steps_per_epoch: steps per epoch, the same on every rank.
+        evaluation_batch_size: the samples in a batch of an evaluation that gives no size.
+        placement: where the samples are kept: "device" or "host".
+        reader_threads: the threads that read samples ahead; 0 if the samples are in memory.
 
     Raises:
         ConfigError: there are too few samples for one global batch.
     """
 
     _index_type: npt.DTypeLike = np.int64
+    placement = "host"
+    reader_threads = 0
 
     def __init__(self, samples: int, batch_size: int, *, seed: int, rank: int | None, world_size: int) -> None:
         self.steps_per_epoch = steps_per_epoch(samples, batch_size, world_size)
         self._samples, self._batch_size, self._seed = samples, batch_size, seed
+        self.evaluation_batch_size = batch_size
         self._rank, self._world_size = rank, world_size
         self._accumulation_steps = 1
         """Batches per optimizer step."""

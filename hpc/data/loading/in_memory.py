@@ -107,9 +107,11 @@ class InMemoryLoader(BatchLoader):
             size = sum(part.nbytes for part in self._parts.values())
             self._resident = size <= _memory_budget(device, world_size, sharing)
         self._storage_device = device if self._resident else torch.device("cpu")
-        self._cheap_batch_size = _cheap_batch_size(dataset)
+        self.placement = "device" if self._resident else "host"
         widest = max(2, self._batch_size, _cheap_batch_size(dataset, _MAX_WIDE_VALUES))
         self._wide_batch_size = min(widest, EVALUATION_BATCH)
+        cheap = max(self._batch_size, _cheap_batch_size(dataset))
+        self.evaluation_batch_size = self._wide_batch_size if self._carry else cheap
         if self._resident or not is_lazy:
             self._parts = {name: part.to(self._storage_device) for name, part in self._parts.items()}
         if is_lazy and self._samples < 2**31:  # the order of an epoch is then most of what a rank holds
@@ -139,14 +141,14 @@ class InMemoryLoader(BatchLoader):
         self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
     ) -> Iterator[Batch]:
         """Return this rank's shard of a part in order, or all of it. A text with carried state comes in stretches."""
+        size = batch_size or self.evaluation_batch_size
         if self._carry:
             rank, ranks = (0, 1) if whole or self._rank is None else (self._rank, self._world_size)
-            batches = evaluation_stretches(len(self._parts[part]), batch_size or self._wide_batch_size, rank, ranks)
+            batches = evaluation_stretches(len(self._parts[part]), size, rank, ranks)
             return self._gather_batches(
                 part, [torch.from_numpy(each).to(self._storage_device) for each in batches], repeat(None)
             )
         shard = self._evaluation_shard(len(self._parts[part]), whole=whole)
-        size = batch_size or max(self._batch_size, self._cheap_batch_size)
         if shard and self._resident and self._scaled:  # normalizing copies the inputs, so they need not be selected
             return self._contiguous_batches(part, shard, size, cache_bytes=0 if whole else self._cache_bytes)
         index = torch.arange(shard.start, shard.stop, device=self._storage_device)

@@ -79,6 +79,7 @@ class PrefetchingLoader(BatchLoader):
         else:
             self._threads = reader
             self._ahead = 0 if reader.exclusive else max(ahead, reader.count)
+        self.reader_threads = self._threads.count
 
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Return the epoch's training batches from step ``start`` on."""
@@ -88,7 +89,7 @@ class PrefetchingLoader(BatchLoader):
         self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
     ) -> Iterator[Batch]:
         """Return this rank's shard of a part in order, or all of it."""
-        samples, size = self._parts[part], batch_size or self._batch_size
+        samples, size = self._parts[part], batch_size or self.evaluation_batch_size
         if samples.shards_by_batch:
             numbers = self._evaluation_shard(math.ceil(len(samples) / size), whole=whole)
             shard = range(numbers.start * size, min(numbers.stop * size, len(samples)))

@@ -28,6 +28,7 @@ def read_tokens(config: TokenFiles, files: Mapping[str, Path]) -> RawDataset:
     """Check all ids once, and return their windows. Raises RunError if a file is too short or has a wrong id."""
     shards = shards_by_split(files)
     largest, checksum, sizes, described = 0, 0, dict.fromkeys(shards, 0), []
+    dtypes = set()
     for name, paths in shards.items():
         for path in paths:
             ids, position = open_tokens(path, config.dtype), 0
@@ -36,6 +37,7 @@ def read_tokens(config: TokenFiles, files: Mapping[str, Path]) -> RawDataset:
                 largest, checksum = max(largest, int(block.max())), zlib.crc32(block.data, checksum)
                 position += len(block)
             sizes[name] += position
+            dtypes.add(ids.dtype.name)
         source = paths[0].name if len(paths) == 1 else f"{len(paths):,} shards, {paths[0].name} to {paths[-1].name}"
         described.append(f"{source} ({sizes[name]:,} {ids.dtype.name})")
     parts = {}
@@ -47,7 +49,8 @@ def read_tokens(config: TokenFiles, files: Mapping[str, Path]) -> RawDataset:
     note = f"data: token ids from {', '.join(described)}, with a vocabulary of {len(labels):,}"
     root = Path(config.root).expanduser()
     unread = unread_files_note(root, files.values(), is_token_file if root.is_file() else Path.exists)
-    return RawDataset(parts["train"], parts["valid"], test, labels, "sequence", (note, *unread))
+    chosen = {"dtype": " and ".join(sorted(dtypes)), "vocab_size": len(labels)}
+    return RawDataset(parts["train"], parts["valid"], test, labels, "sequence", (note, *unread), chosen=chosen)
 
 
 def _window_reader(paths: list[Path], config: TokenFiles) -> Callable[[Indices], Indices]:

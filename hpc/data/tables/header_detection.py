@@ -15,6 +15,7 @@ from structlearn.hpc.runtime.errors import RunError
 SKIPPED: Final = "skipped"
 """The start of a note about a part of a file that is not read."""
 NUMBERED: Final = "the first row names the columns by numbers"
+NO_HEADER: Final = "no header, columns are numbered from 0"
 _YEAR: Final = re.compile(r"(19|20)\d\d")
 _UNIT: Final = re.compile(r".{1,3}|[(\[].*[)\]]|.*[/%°^²³].*")
 """A cell that looks like a unit: short, in brackets, or with a typical symbol."""
@@ -46,7 +47,7 @@ class Header(NamedTuple):
         texts = {row.line: " ".join(row.cells).strip() for row in self.skipped_rows}
         notes = [f"{SKIPPED} {unit} {line}, {quote_short(text)}" for line, text in texts.items() if text]
         if self.names[0] == "0":
-            notes.append(NUMBERED if self.rows > len(self.skipped_rows) else "no header, columns are numbered from 0")
+            notes.append(NUMBERED if self.rows > len(self.skipped_rows) else NO_HEADER)
         return notes
 
 

@@ -24,6 +24,7 @@ from structlearn.hpc.data.tables.cells import NA_WORDS, fold_spelling, quote_sho
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
 from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError
+from structlearn.hpc.data.tables.header_detection import NO_HEADER
 from structlearn.hpc.data.tables.table_file import Table
 from structlearn.hpc.data.tables.target_classes import (
     check_classes,
@@ -85,7 +86,22 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     finish = partial(_encode_parts, path, main.layout, labels, notes, learn=not inherited)
     misread = tuple(warning for table in tables.values() for warning in table.warnings)
     doubts = (*misread, *na_class_notes(main)) if options.na_classes else misread
-    return RawDataset(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, doubts, finish=finish)
+    valid, test, chosen = parts.get("valid"), parts.get("test"), _detected_options(main)
+    return RawDataset(parts[first], valid, test, labels, config.task, doubts, finish=finish, chosen=chosen)
+
+
+def _detected_options(table: Table) -> dict[str, Any]:
+    """Return how a table was read, by the keys of the section."""
+    targets = table.target_names
+    found: dict[str, Any] = {"target": targets[0] if len(targets) == 1 else list(targets)}
+    if table.path.suffix.lower() != ".npz":
+        found["header"] = NO_HEADER not in table.notes
+    if table.layout.decimal is not None:
+        found["decimal"] = table.layout.decimal
+    day_first = {column.name: column.form == "day" for column in table.columns if column.form in {"day", "month"}}
+    if day_first:
+        found["day_first"] = all(day_first.values()) if len(set(day_first.values())) == 1 else day_first
+    return found
 
 
 def _table_targets(

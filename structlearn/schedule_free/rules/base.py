@@ -93,6 +93,16 @@ class Rule(ABC):
         """Take note of an opponent, and return whether that changes the steps."""
         return False
 
+    def count_trained(self) -> tuple[int, int]:
+        """Return how many parameter tensors count as trained, and how many there are."""
+        tensors = len(list(self.model.parameters()))
+        return tensors if self.probe.pretrained else 0, tensors
+
+    @property
+    def averaged_ranks(self) -> int:
+        """The number of ranks for which the rates have a factor."""
+        return 1
+
     @abstractmethod
     def summary(self) -> str:
         """Return the message that states the rates in use."""

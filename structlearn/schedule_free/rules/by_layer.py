@@ -261,6 +261,15 @@ class LayerRule(ControlledRule):
                 )
         return decisions
 
+    def count_trained(self) -> tuple[int, int]:
+        """Count the verdicts on the layers."""
+        return sum(facts.is_trained for facts in self._facts.values()), len(self._facts)
+
+    @property
+    def averaged_ranks(self) -> int:
+        """The ranks of the present factor."""
+        return self._rank_factor.ranks
+
     def summary(self) -> str:
         """Return at most six lines: the trained and the new modules, their rates, the options, and the ranks."""
         text = summarize(self._decisions())
