@@ -11,6 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from structlearn.arguments.secrets import SECRET_FOLDERS, is_secret_file
 from structlearn.hpc.code_copy.git import Repository
 from structlearn.hpc.code_copy.overlay.files import (
     MAX_TEXT_BYTES,
@@ -30,7 +31,6 @@ _MAX_LISTED: Final = 300_000
 _MAX_UNTRACKED: Final = 200
 """More untracked files in one folder are data, except source files. So are more folders, unless they have Python."""
 _DATA_FOLDERS: Final = ("data", "datasets")
-_SECRET_FOLDERS: Final = ("secret", "secrets", "credentials")
 _TABLE_SUFFIXES: Final = (".csv", ".tsv", ".jsonl")
 _OTHER_DATA: Final = re.compile(
     r"\.(jpe?g|png|gif|bmp|tiff?|webp|svg|pdf|wav|flac|mp[34]|ogg|avi|np[yz]|h5|hdf5|mat|pkl|parquet|arrow|bin|pth?"
@@ -38,11 +38,6 @@ _OTHER_DATA: Final = re.compile(
     re.IGNORECASE,
 )
 """Files that are not even watched: logs and checkpoints change in a project that nobody has touched."""
-_SECRET_NAME: Final = re.compile(
-    r"secret|credential|password|api[-_]?key|^\.env|\.env$|^\.netrc$|^id_(rsa|dsa|ecdsa|ed25519)|\.(pem|key|p12)$"
-    r"|^kaggle\.json$|service[-_]account|((^|[-_.])token|[-_]key)(\.\w+)?$",
-    re.IGNORECASE,
-)
 
 
 class TooLargeError(ConfigError):
@@ -204,7 +199,7 @@ class ProjectFiles:
         for entry in entries:
             if entry.name.startswith((".", "__pycache__")) or _OTHER_DATA.search(entry.name):
                 continue
-            if self.is_excluded(entry.path) or entry.name in _SECRET_FOLDERS:
+            if self.is_excluded(entry.path) or entry.name in SECRET_FOLDERS:
                 continue
             if entry.name.endswith(SOURCE_SUFFIXES) or (repository and entry.path in repository.tracked):
                 kept.append(entry)
@@ -267,7 +262,7 @@ def top_entry(name: str) -> str:
 
 def is_secret(file: str) -> bool:
     """Return whether a file's name says that it must stay out of a folder which users may share."""
-    return bool(_SECRET_NAME.search(os.path.basename(file)))
+    return is_secret_file(os.path.basename(file))
 
 
 def _share_of_copy(sizes: Mapping[str, int]) -> float:
@@ -277,7 +272,7 @@ def _share_of_copy(sizes: Mapping[str, int]) -> float:
 def is_in_secret_folder(file: str) -> bool:
     """Return whether a relative path leads through a folder of secrets, or a hidden one."""
     folders = [name for name in file.split(os.sep)[:-1] if name != os.pardir]
-    return any(name in _SECRET_FOLDERS or name.startswith(".") for name in folders)
+    return any(name in SECRET_FOLDERS or name.startswith(".") for name in folders)
 
 
 def has_data_suffix(file: str) -> bool:

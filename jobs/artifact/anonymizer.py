@@ -12,6 +12,7 @@ from functools import lru_cache
 from pathlib import PurePath
 from typing import Any, Final
 
+from structlearn.arguments.secrets import hide_in_text, hide_in_values
 from structlearn.jobs.artifact.private_facts import PUBLIC_RESOURCES, PrivateFacts
 from structlearn.jobs.artifact.stored_runs import StoredRun
 
@@ -22,16 +23,6 @@ _PATH_REST: Final = r"""[^\s"'`:,;()\[\]{}<>|]"""
 _PATH: Final = rf"(?:~[a-z]*|\.\.)?/(?!/){_PATH_REST}+"
 _SYSTEM_FOLDERS: Final = ("/bin/", "/usr/bin/", "/dev/null", "/dev/std")
 _EMAIL: Final = re.compile(r"(?<![\w.+-])[\w.+-]+@[A-Za-z][\w-]*(\.[\w-]+)*\.[A-Za-z]{2,}\b")
-_URL_LOGIN: Final = re.compile(r"(?<=://)[^/@\s]+@")
-# Narrower than the rule for files: pad_token and label_key are settings.
-_CREDENTIAL: Final = (
-    r"(?:secret|password|(?:api|access|secret|wandb)[-_]?key|(?:hf|hub|api|auth|access|github)[-_]?token)"
-)
-_SECRET_KEY: Final = re.compile(rf"{_CREDENTIAL}$", re.IGNORECASE)
-_SECRET_OPTION: Final = re.compile(
-    rf"""({_CREDENTIAL}=|--[\w-]{{0,40}}{_CREDENTIAL} +|--token[= ])(?!["']?[{{$-])("[^"]*"|'[^']*'|[^\s"']+)""",
-    re.IGNORECASE,
-)
 _ABOVE_RUN_KEYS: Final = (
     r"sweep\.(variants\..+|grid|zip|random|exclude|tuning\.proxy)|runs\.\w+|point|space|proxy|inherited|trials\.values"
 )
@@ -76,22 +67,19 @@ class Anonymizer:
         return self._names.sub(ANONYMOUS, self.text(text))
 
     def values(self, value: Any, key: str = "") -> Any:
-        """Return nested values with rewritten texts, and without loggers and a site's resources."""
+        """Return nested values with rewritten texts, and without secrets, loggers and a site's resources."""
+        return self._rewrite_values(hide_in_values(value, _anonymous, key), key)
+
+    def _rewrite_values(self, value: Any, key: str) -> Any:
         if isinstance(value, Mapping):
             return {
-                self.values(name): self.values(inner, f"{key}.{name}")
+                self.values(name): self._rewrite_values(inner, f"{key}.{name}")
                 for name, inner in value.items()
                 if not _SITE_KEY.search(f"{key}.{name}.")
             }
-        if isinstance(value, list | tuple):
-            # In a command, the word before a value is its key.
-            keys = [key, *(item if isinstance(item, str) and item.startswith("--") else key for item in value)]
-            return [self.values(item, name) for item, name in zip(value, keys, strict=False)]
-        if not isinstance(value, str):
-            return value
-        if value and _SECRET_KEY.search(key) and not value.startswith(("{", "--")):
-            return ANONYMOUS
-        return self.text(value)
+        if isinstance(value, list):
+            return [self._rewrite_values(item, key) for item in value]
+        return self.text(value) if isinstance(value, str) else value
 
     def code_name(self, file: str) -> str:
         """Return the name of a file of the code. The way to one outside the project may lead through a home folder."""
@@ -103,7 +91,7 @@ class Anonymizer:
         return sorted(found | {folder for folder in self._facts.projects if folder in text and folder != os.sep})
 
     def _rewrite_text(self, text: str) -> str:
-        text = _URL_LOGIN.sub("", _SECRET_OPTION.sub(rf"\1{ANONYMOUS}", text))
+        text = hide_in_text(text, _anonymous)
         text = self._labels.sub(lambda match: f"{match[0].partition('=')[0]}={ANONYMOUS}", text)
         return _EMAIL.sub(ANONYMOUS, self._paths.sub(self._replace_path, text))
 
@@ -145,6 +133,10 @@ class Anonymizer:
         place = self._outside[str(path)] = next(place for place in places if place not in self._taken)
         self._taken.add(place)
         return place
+
+
+def _anonymous(_secret: str) -> str:
+    return ANONYMOUS
 
 
 def _any_of(texts: Iterable[str]) -> str:

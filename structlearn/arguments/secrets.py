@@ -1,0 +1,163 @@
+"""The rule for what is secret: in a paper, a report, an artifact and the copy of the code.
+
+A setting is judged by the words of its name, in any case and spelling, such as `HF_TOKEN`, `--hf-token` or `hfToken`:
+
+- A name that ends in a credential, such as `password`, `api_key` or `github_token`, is secret. So is a text whose name
+  or section has `secret`, `password` or `credential` anywhere.
+- A name of a tokenizer's token or of a field, such as `eos_token` or `monitor_key`, is not.
+- Any other `..._token` is secret unless it is a number or looks like `<pad>`. Any other `..._key` is secret unless it
+  is a number or looks like the name of a field.
+
+Within a text, the same holds for `NAME=VALUE` and `--NAME VALUE`. The login in an address is secret, too, and so is a
+token whose prefix shows its service. A file is judged more strictly, because only its name is known.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import Any, Final, Literal
+
+Replace = Callable[[str], str]
+"""Returns the text that stands in for a secret."""
+
+SECRET_FOLDERS: Final = ("secret", "secrets", "credentials")
+
+_ANYWHERE: Final = r"secret|credential|password|passwd|passphrase|api[-_]?key"
+_OWNERS: Final = (
+    r"api|access|auth|secret|private|session|license|account|subscription|encryption|signing|ssh|client|app|"
+    r"hf|hub|huggingface|github|gitlab|wandb|comet|neptune|mlflow|clearml|kaggle|openai|anthropic|aws|azure|gcp|slack"
+)
+_CREDENTIAL: Final = re.compile(
+    rf"({_ANYWHERE})s?$|({_OWNERS})_?(token|key)$|access_?key_?id$|^token$"
+    r"|(^|_)(pwd|pat|dsn|bearer|authorization|webhook|webhook_url|connection_string)$"
+)
+_LIKELY_CREDENTIAL: Final = re.compile(rf"{_ANYWHERE}|(^|_)({_OWNERS})_(token|key)s?(_|$)|(^|_)(auth|cookie)$|_pass$")
+_ORDINARY: Final = re.compile(
+    r"(^|_)(pad|padding|bos|eos|sos|eot|unk|unknown|sep|cls|class|mask|blank|start|end|stop|special|image|placeholder|"
+    r"first|last|next|per)_token$"
+    r"|(^|_)(monitor|metric|score|loss|label|target|input|output|image|text|mask|feature|sort|group|column)_key$"
+)
+_SPECIAL_TOKEN: Final = re.compile(r"<.*>|\[.*\]|.{0,3}", re.DOTALL)
+_FIELD_NAME: Final = re.compile(r"(?=.{0,40}$)[A-Z]?[a-z]*\d{0,3}([-_./@ ][A-Z]?[a-z]*\d{0,3})*|.{0,7}")
+_IDENTITY: Final = re.compile(r"(^|_)(user|user_?name|entity|account|host|email)$")
+_SECRET_FILE: Final = re.compile(
+    rf"{_ANYWHERE}|^\.env|\.env$|^\.netrc$|^id_(rsa|dsa|ecdsa|ed25519)|\.(pem|key|p12)$|^kaggle\.json$"
+    r"|service[-_]account|((^|[-_.])token|[-_]key)(\.\w+)?$",
+    re.IGNORECASE,
+)
+
+_NAME: Final = re.compile(r"""(?<![\w.$-])(?P<dashes>-*)(?P<name>[A-Za-z_][\w.-]*)(?P<joint>=|["']: *| +)""")
+_VALUE: Final = re.compile(r""""(?P<double>[^"]*)"|'(?P<single>[^']*)'|(?P<bare>[^\s"']+)""")
+_NUMBER: Final = re.compile(r"[-+]?[\d.]{1,9}(e[-+]?\d+)?[,}\]]*")
+_NO_VALUE: Final = re.compile(r"(true|false|null|none)[,}\]]*|-.*", re.IGNORECASE)
+_URL_LOGIN: Final = re.compile(r"(?<=://)[^/@\s]+@")
+_KNOWN_FORM: Final = re.compile(
+    r"(?<![\w-])(hf_[A-Za-z0-9]{30,}|gh[pousr]_[A-Za-z0-9]{30,}|github_pat_\w{30,}|glpat-[\w-]{20,}|sk-[\w-]{32,}"
+    r"|xox[abp]-[\w-]{20,}|AKIA[A-Z0-9]{16})|(?<=Bearer )[\w.~+/=-]{8,}"
+)
+
+
+def is_secret(key: str, value: object) -> bool:
+    """Return whether the value of a dotted key, or of a command's option, must not be shown.
+
+    A placeholder, such as `{key}` or `$KEY`, is no secret.
+    """
+    if isinstance(value, bool) or not isinstance(value, str | int) or _is_placeholder(value):
+        return False
+    kind = _kind_of_key(key)
+    if not isinstance(value, str):
+        return kind == "credential"
+    if kind == "token":
+        return not _SPECIAL_TOKEN.fullmatch(value)
+    if kind == "key":
+        return not _FIELD_NAME.fullmatch(value)
+    return kind != "ordinary"
+
+
+def is_personal(key: str, value: object) -> bool:
+    """Return whether a value is secret, or may name an author, as a user or a host does. An appendix omits both."""
+    return is_secret(key, value) or bool(_IDENTITY.search(_snake_case(key.rpartition(".")[2])))
+
+
+def is_secret_file(name: str) -> bool:
+    """Return whether a file's name says that it must stay out of a folder which users may share."""
+    return bool(_SECRET_FILE.search(name)) or (
+        not name.endswith(".py") and _kind_of_key(name.rpartition(".")[0] or name) == "credential"
+    )
+
+
+def hide_in_text(text: str, replace: Replace) -> str:
+    """Return a message or a value without the secrets in it."""
+    return _hide_named_values(text, replace, is_secret, is_command=False)
+
+
+def hide_in_command(command: str, replace: Replace, is_hidden: Callable[[str, object], bool] = is_secret) -> str:
+    """Return a command without its secrets. Unlike in other texts, a name needs no dashes: `api_key VALUE`."""
+    return _hide_named_values(command, replace, is_hidden, is_command=True)
+
+
+def hide_in_values(value: Any, replace: Replace, key: str = "") -> Any:
+    """Return nested values without secrets. `key` is their own dotted key."""
+    if isinstance(value, Mapping):
+        return {name: hide_in_values(inner, replace, f"{key}.{name}") for name, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [hide_in_values(item, replace, name) for name, item in _items_with_keys(value, key)]
+    if is_secret(key, value):
+        return replace(str(value))
+    if not isinstance(value, str):
+        return value
+    return hide_in_command(value, replace) if key.rpartition(".")[2] == "command" else hide_in_text(value, replace)
+
+
+def _items_with_keys(items: Sequence[Any], key: str) -> Iterator[tuple[str, Any]]:
+    """Yield the items of a list with its key. Among the words of a command, the option before a value is its key."""
+    option = ""
+    for item in items:
+        yield option or key, item
+        option = item if isinstance(item, str) and item.startswith("--") and "=" not in item else ""
+
+
+def _is_placeholder(value: object) -> bool:
+    return isinstance(value, str) and (not value or bool(re.match(r"\{[\w.:!-]*\}|\$\{?[A-Z_{(]|--", value)))
+
+
+def _snake_case(name: str) -> str:
+    return re.sub(r"[^a-z0-9]+", "_", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()).strip("_")
+
+
+@lru_cache(maxsize=10_000)
+def _kind_of_key(key: str) -> Literal["credential", "likely", "token", "key", "ordinary"]:
+    *sections, name = [_snake_case(part) for part in key.split(".") if not part.isdecimal()] or [""]
+    if _CREDENTIAL.search(name) or (name == "key" and sections and _CREDENTIAL.search(f"{sections[-1]}_key")):
+        return "credential"
+    if _LIKELY_CREDENTIAL.search(name) or any(section in SECRET_FOLDERS for section in sections):
+        return "likely"
+    if _ORDINARY.search(name):
+        return "ordinary"
+    last_word = name.rpartition("_")[2]
+    if last_word == "token":
+        return "token"
+    return "key" if last_word == "key" else "ordinary"
+
+
+def _hide_named_values(
+    text: str, replace: Replace, is_hidden: Callable[[str, object], bool], *, is_command: bool
+) -> str:
+    parts, done, after_option = [], 0, -1
+    for named in _NAME.finditer(text):
+        is_word = named["joint"].isspace() and not named["dashes"]
+        # In a command, a plain word is a name if it certainly names a secret, and is no option's value.
+        if is_word and not (is_command and named.start() != after_option and is_hidden(named["name"], 0)):
+            continue
+        if named["dashes"]:
+            after_option = named.end()
+        value = _VALUE.match(text, named.end())
+        if named.start() < done or value is None:
+            continue
+        group = value.lastgroup or "bare"
+        given = value[group]
+        if not _NO_VALUE.fullmatch(given) and is_hidden(named["name"], 0 if _NUMBER.fullmatch(given) else given):
+            parts += [text[done : value.start(group)], replace(given)]
+            done = value.end(group)
+    text = _URL_LOGIN.sub("", "".join([*parts, text[done:]]))
+    return _KNOWN_FORM.sub(lambda found: replace(found[0]), text)
