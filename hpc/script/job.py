@@ -87,6 +87,8 @@ class Job:
         self._signalled = self._listening = self._has_looped = self._has_saved = False
         self._reason, self._rung, self._finished_epochs = "", 0, 0
         self._loop_epoch: int | None = None
+        self._logged_epochs = 0
+        """Under halving, the epochs that the run has reached. Only rank 0 knows them."""
         if run_dir is not None:
             rung, epochs = requested_rung(), self.config.get("epochs")
             self._rung = 0 if isinstance(epochs, int) and rung >= epochs else rung
@@ -135,7 +137,7 @@ class Job:
                     f"job.epochs: {name} cannot take its saved state in place, which has another shape or type; "
                     f"pass it in a dict or a list"
                 )
-        first = self._rows.epoch = self._finished_epochs
+        first = self._rows.epoch = self._logged_epochs = self._finished_epochs
         try:
             for epoch in range(first, epochs):
                 if self.should_stop():
@@ -157,7 +159,15 @@ class Job:
         - `step`: without an `epoch`, the values go into the table of steps. This does not wait for the device.
 
         With neither, the values belong to the current or last epoch. In a script that never gives an epoch, a repeated
-        name begins the next one. Steps are written every 5 s. Rows after the last checkpoint are replaced on resume.
+        name begins the next one. Steps are written every 5 s.
+
+        After a requeue, :meth:`load` discards the rows after its checkpoint. With checkpoints of your own, each name
+        replaces its values from the epoch or step at which it is logged again. Give `epoch` then: without it, a restart
+        may look like a continuation, and the run gets a warning.
+
+        Each row gets `seconds`: the time since the command was started, as if it had never been interrupted. The names
+        `samples`, `tokens`, `network_bytes` and `train_seconds` are costs. Log them as totals from the run's start,
+        over all ranks.
 
         Halving counts epochs, so a script that trains by steps should number its evaluations as epochs. A script that
         has not stopped at its rung ends here, when it logs a later epoch. Without checkpoints, it starts from the
@@ -177,8 +187,10 @@ class Job:
         elif epoch is not None:
             epoch = self._rows.count_from_one(epoch)
         self._rows.add_row(values, epoch, step)
-        if 0 < self._rung < self._rows.epoch:
-            self._exit_alone(ENDED_BY_RUNG)
+        if self._rung and (epoch is not None or step is None):
+            self._logged_epochs = self._rows.epochs_of_run(self._rung)
+            if self._rung < self._logged_epochs:
+                self._exit_alone(ENDED_BY_RUNG)
 
     def should_stop(self) -> bool:
         """Return whether to save and exit now: the job is preempted, out of time or cancelled, or is at its rung.
@@ -190,7 +202,7 @@ class Job:
         self._listen()
         if not self._reason:
             own = ENDED_BY_SIGNAL if self._signalled or (self.rank == 0 and (self.run_dir / STOP_FILE).exists()) else ""
-            at_rung = 0 < self._rung <= self._rows.epoch  # only rank 0 knows
+            at_rung = 0 < self._rung <= self._logged_epochs
             votes = self._ranks.all_gather(ENDED_BY_RUNG if at_rung else own, "agree on a stop")
             self._reason = next(filter(None, votes), "")
             if self._reason and self.rank == 0:
@@ -252,6 +264,8 @@ class Job:
         self._listen()
         self._objects.remember(state)
         if (saved := load_checkpoint(self.run_dir, self._ranks)) is None:
+            if self.rank == 0:
+                self._rows.write_event("no_checkpoint")
             return state
         own = saved.pop(_OWN)
         if missing := [name for name, item in state.items() if name not in saved and is_restorable(item)]:
@@ -264,6 +278,7 @@ class Job:
         self._finished_epochs = own["epochs"]
         if self.rank == 0:
             self._rows.load_state_dict(own["log"])
+            self._logged_epochs = self._rows.epoch
         return state | restored
 
     def exit(self) -> NoReturn:

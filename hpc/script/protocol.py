@@ -7,36 +7,49 @@
    stop file, and needs a signal.
 4. The script saves a checkpoint and exits. :meth:`ScriptLog.stop_reason` says whether it stopped or ended, which the
    exit code alone does not: torchrun turns every code into 1, and a script may just leave its loop.
+5. The supervisor calls :func:`end_attempt`. If it was killed, the next one does.
 
-Each line of the log is a JSON object, either a row or an event::
+Each line of the log is a JSON object, either a row or an event. Its `seconds` count from the start of its attempt::
 
     {"epoch": 3, "step": 120, "seconds": 8.2, "values": {"val/acc": 0.9}}   a row of an epoch; "step" is optional
+    {"epoch": 3, "counted": true, "seconds": 8.2, "values": {"loss": 0.5}}  the script has given no epoch
     {"step": 130, "seconds": 8.9, "values": {"loss": 0.4}}                  a row of a step
-    {"event": "start"}                          a new attempt; its rows replace those from the same epoch or step on
-    {"event": "resume", "size": 812}            it has loaded a checkpoint; only the log's first 812 bytes hold rows
+    {"event": "start"}                          a new attempt
+    {"event": "resume", "size": 812, "saved_at": 61.0, "seconds": 4.1}
+                                                it has loaded a checkpoint, which covers the log's first 812 bytes
+    {"event": "no_checkpoint"}                  it has looked for one in vain
     {"event": "saved"}                          a checkpoint covers the rows so far
     {"event": "listening"}                      it asks whether to stop
     {"event": "from_zero"}                      it counts epochs from 0; rows always count from 1
     {"event": "told", "reason": "rung"}         it was told to stop
     {"event": "exit", "reason": "rung"}         it is ready to be resumed, and exits
+    {"event": "end", "saved": true, "seconds": 64.3, "epochs": 0}
+                                                the attempt is over; "epochs" are those planned if the run is done
+
+Older logs have no `counted`, `no_checkpoint` and `end`. Their clock starts at `job()`, and a `resume` has only its
+`size`, because it has set that clock itself.
 """
 
 import json
-import math
 import os
 import secrets
 import shutil
+import time
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
+from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, RUNG_VARIABLE
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE, LOGS_DIR, MESSAGES_DIR, METRICS_LOG, STOP_FILE
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
+from structlearn.hpc.script.joined_rows import JoinedRows
+from structlearn.hpc.script.segments import ENDED_AT_RUNG, ENDED_SAVED, ENDED_UNSAVED, LoggedRow, Resume, Segment
 
 RUN_DIR_VARIABLE: Final = "STRUCTLEARN_RUN_DIR"
 ATTEMPT_VARIABLE: Final = "STRUCTLEARN_ATTEMPT"
 """A token that differs between attempts."""
+STARTED_VARIABLE: Final = "STRUCTLEARN_STARTED"
+"""The Unix time at which the command was started, on the clock of its node."""
 ENDED_BY_SIGNAL: Final = "signal"
 """The reason for every stop but that at a rung: preemption, a time limit, a cancellation."""
 
@@ -52,7 +65,25 @@ def begin_attempt(run_dir: Path, rung: int = 0) -> dict[str, str]:
     (run_dir / STOP_FILE).unlink(missing_ok=True)
     shutil.rmtree(run_dir / MESSAGES_DIR, ignore_errors=True)
     append_entries(run_dir, [{"event": "start"}], after_kill=True)
-    return {RUN_DIR_VARIABLE: str(run_dir.absolute()), RUNG_VARIABLE: str(rung), ATTEMPT_VARIABLE: secrets.token_hex(4)}
+    return {
+        RUN_DIR_VARIABLE: str(run_dir.absolute()),
+        RUNG_VARIABLE: str(rung),
+        ATTEMPT_VARIABLE: secrets.token_hex(4),
+        STARTED_VARIABLE: str(time.time()),
+    }
+
+
+def end_attempt(run_dir: Path, seconds: float, *, saved: bool, planned_epochs: int = 0) -> None:
+    """Note that the script's processes have ended.
+
+    Args:
+        run_dir: the run's folder.
+        seconds: how long they have run.
+        saved: whether they have exited in good order, and so could save their work.
+        planned_epochs: the run's `epochs` if it is done; else 0.
+    """
+    event = {"event": "end", "saved": saved, "seconds": round(seconds, 3), "epochs": planned_epochs}
+    append_entries(run_dir, [event], after_kill=True)
 
 
 def request_stop(run_dir: Path) -> None:
@@ -82,6 +113,7 @@ class ScriptLog:
     """Reads a script's log, each line once. Lines that a kill has cut short are skipped.
 
     Attributes:
+        is_open: whether an attempt has begun, and its end is not noted.
         listening: whether the current attempt asks if it should stop.
         counts_from_zero: whether the script's first epoch is number 0.
         position: the `epoch` and the `step` of the current attempt's latest rows.
@@ -90,10 +122,10 @@ class ScriptLog:
 
     def __init__(self, run_dir: Path) -> None:
         self._path, self._size = run_dir / METRICS_LOG, 0
-        self._rows: list[tuple[int, int, Row]] = []
-        """The offset in the file, the number of the attempt, and the row."""
-        self._attempt, self._told, self._exited = 0, "", ""
-        self.listening = self.counts_from_zero = False
+        self._segments = [Segment(0)]
+        self._joined: JoinedRows | None = None
+        self._told = self._exited = ""
+        self.is_open = self.listening = self.counts_from_zero = False
         self.position = _BEFORE_ALL_ROWS
         self.saved_position: dict[str, int] | None = None
         self.update()
@@ -108,7 +140,7 @@ class ScriptLog:
                     if not line.endswith(b"\n"):
                         break
                     self._read_line(line)
-                    self._size += len(line)
+                    self._size, self._joined = self._size + len(line), None
         except FileNotFoundError:
             pass
         return self._size > before
@@ -118,18 +150,17 @@ class ScriptLog:
             entry = json.loads(line)
         except ValueError:
             return
+        self._add_to_segments(entry)
         match entry:
             case {"values": dict()}:
-                self._rows.append((self._size, self._attempt, entry))
                 self.position = {axis: entry.get(axis, at) for axis, at in self.position.items()}
             case {"event": "saved"}:
                 self.saved_position = self.position
             case {"event": "start"}:
-                self._attempt += 1
-                self._told, self._exited, self.listening = "", "", False
+                self._told, self._exited, self.listening, self.is_open = "", "", False, True
                 self.position = self.saved_position or _BEFORE_ALL_ROWS
-            case {"event": "resume", "size": int(size)}:  # the rows that stay become this attempt's own
-                self._rows = [(offset, self._attempt, row) for offset, row in self._current_rows(size)]
+            case {"event": "end"}:
+                self.is_open = False
             case {"event": "listening"}:
                 self.listening = True
             case {"event": "from_zero"}:
@@ -139,28 +170,43 @@ class ScriptLog:
             case {"event": "exit", "reason": str(reason)}:
                 self._exited = reason
 
-    def _current_rows(self, size: int) -> list[tuple[int, Row]]:
-        """Return the rows in the first `size` bytes, with their offsets, without those that a later attempt redid."""
-        found, current = [], None
-        first = redone_from = {"epoch": math.inf, "step": math.inf}
-        for offset, attempt, row in reversed(self._rows):
-            if offset >= size:
-                continue
-            if attempt != current:
-                current, redone_from, first = attempt, first, dict(first)
-            axis = "epoch" if "epoch" in row else "step"
-            if row[axis] < redone_from[axis]:
-                found.append((offset, row))
-                first[axis] = min(first[axis], row[axis])
-        return found[::-1]
+    def _add_to_segments(self, entry: Any) -> None:
+        segment = self._segments[-1]
+        match entry:
+            case {"values": dict(values), "seconds": seconds}:
+                place = entry.get("epoch"), entry.get("step"), seconds
+                segment.rows.append(LoggedRow(self._size, *place, values, is_numbered="counted" not in entry))
+            case {"event": "start"}:
+                self._segments.append(Segment(self._size))
+            case {"event": "resume", "size": int(size)}:
+                resume = Resume(size, entry.get("saved_at", 0.0), entry.get("seconds", 0.0))
+                self._segments.append(Segment(self._size, resume))
+            case {"event": "no_checkpoint"} if not segment.rows:
+                segment.found_no_checkpoint = True
+            case {"event": "saved"}:
+                segment.has_saved = True
+            case {"event": "exit", "reason": reason} if reason == ENDED_BY_RUNG and not self.listening:
+                segment.ending = ENDED_AT_RUNG
+            case {"event": "end", "saved": saved, "seconds": seconds, "epochs": int(epochs)}:
+                segment.ending = segment.ending or (ENDED_SAVED if saved else ENDED_UNSAVED)
+                segment.duration, segment.planned_epochs = seconds, epochs
+
+    @property
+    def joined(self) -> JoinedRows:
+        """All attempts so far, as one run."""
+        if self._joined is None:
+            self._joined = JoinedRows(self._segments)
+        return self._joined
 
     def tables(self) -> tuple[list[Row], list[Row]]:
         """Return one flat row for each epoch, and one for each step, in order. Of two values the later one counts."""
         merged: dict[str, dict[int, Row]] = {"epoch": {}, "step": {}}
-        for _, row in self._current_rows(self._size):
-            axis = "epoch" if "epoch" in row else "step"
-            flat = merged[axis].setdefault(row[axis], {})
-            flat.update({key: value for key, value in row.items() if key != "values"}, **row["values"])
+        for row in self.joined.rows:
+            axis = "step" if row.epoch is None else "epoch"
+            flat = merged[axis].setdefault(row.position, {axis: row.position})
+            if row.step is not None:
+                flat["step"] = row.step
+            flat.update({"seconds": round(row.seconds, 3)}, **row.values)
         epochs, steps = ([table[position] for position in sorted(table)] for table in merged.values())
         return epochs, steps
 

@@ -1,12 +1,13 @@
 """Checks the values that a script logs, numbers its epochs, and appends the rows to its log."""
 
 import numbers
+import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.script.protocol import Row, ScriptLog, append_entries
+from structlearn.hpc.script.protocol import STARTED_VARIABLE, Row, ScriptLog, append_entries
 
 FLUSH_EVERY_S: Final = 5.0
 """Rows of steps wait this long in memory, so that a step neither opens a file nor waits for the device."""
@@ -56,11 +57,27 @@ class RowWriter:
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir, self._pending = run_dir, list[Row]()
-        self._started = self._flushed = time.monotonic()
+        self._flushed = time.monotonic()
+        # Only a Unix time can pass between processes, but it may jump, so it is read just once.
+        self._started = self._flushed - max(time.time() - float(os.environ.get(STARTED_VARIABLE, "inf")), 0.0)
         self.epoch = 0
         self._names: set[str] | None = set()
         """The names in the last epoch; None once the script has numbered an epoch itself."""
         self._from_zero: bool | None = None
+        self._earlier_epochs = 0
+        """Those of other attempts and stages, if the script does not number its epochs."""
+
+    def epochs_of_run(self, rung: int) -> int:
+        """Return `epoch`, with those of earlier attempts and stages if the script does not number its epochs.
+
+        Only the whole log shows these. It is read in the first epochs, which tell most, and before a stop at the rung.
+        """
+        if self._names is None:
+            return self.epoch
+        if self.epoch <= 2 or self.epoch + self._earlier_epochs >= rung:
+            rows = ScriptLog(self._run_dir).joined.rows
+            self._earlier_epochs = max((row.epoch or 0 for row in rows), default=0) - self.epoch
+        return self.epoch + self._earlier_epochs
 
     def count_from_one(self, epoch: int) -> int:
         """Return the number from 1 of an epoch as the script numbers it. If it has logged an epoch 0, it adds one."""
@@ -85,14 +102,19 @@ class RowWriter:
             epoch = self.epoch + (not self.epoch or not self._names.isdisjoint(values))
             self._names = {*values, *(self._names if epoch == self.epoch else ())}
         position = {key: value for key, value in (("epoch", epoch), ("step", step)) if value is not None}
+        if epoch is not None and self._names is not None:
+            position["counted"] = True
         kept = {  # a tensor on a device is read later, and the script may change it until then
             name: value.detach().clone() if not getattr(value, "is_cpu", True) else _to_float(value)
             for name, value in values.items()
         }
-        self._pending.append({**position, "seconds": round(time.monotonic() - self._started, 3), "values": kept})
+        self._pending.append({**position, "seconds": self._seconds(), "values": kept})
         self.epoch = self.epoch if epoch is None else epoch
         if epoch is not None or time.monotonic() - self._flushed > FLUSH_EVERY_S:
             self.flush()
+
+    def _seconds(self) -> float:
+        return round(time.monotonic() - self._started, 3)
 
     def write_event(self, event: str, **details: Any) -> None:
         """Append an event of the protocol, after the rows so far."""
@@ -111,9 +133,9 @@ class RowWriter:
         """Put all rows on disk, and return the position in the log."""
         self.flush()
         size = append_entries(self._run_dir, [], durable=True)
-        return {"size": size, "epoch": self.epoch, "names": self._names, "seconds": time.monotonic() - self._started}
+        return {"size": size, "epoch": self.epoch, "names": self._names, "seconds": self._seconds()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Discard the rows that were logged after a checkpoint: the script is about to log them again."""
-        self.epoch, self._names, self._started = state["epoch"], state["names"], time.monotonic() - state["seconds"]
-        self.write_event("resume", size=state["size"])
+        self.epoch, self._names = state["epoch"], state["names"]
+        self.write_event("resume", size=state["size"], saved_at=state["seconds"], seconds=self._seconds())

@@ -11,8 +11,15 @@ in a URL: `val/acc` is `/epochs/val%2Facc`. `/steps` also has `seconds`.
 | `logged` | JSON: the names logged in `epochs` and in `steps`, and the `last` value of each (null if not finite) |
 | `monitor`, `monitor_mode` | the name by which runs are compared, and `min` or `max`; both may be empty |
 | `monitor_answer` | `best` or `last`: which of its values is the result; empty or missing: as its name implies |
+| `seconds` | the run's time up to the end of its command, also if it has logged nothing. Older records lack it |
+| `devices` | JSON: each kind of node on which a rank has run in any attempt, with its CPU and its NVIDIA GPUs |
 | `ended_by` | `exit` if the script is done |
 | `failed` | `diverged` if it is done, and its last monitor or a last loss is not finite |
+
+A script's `seconds` count from the start of its command, so they include one start-up. After a requeue they go on as if
+it had not been interrupted: from the time of the checkpoint of `job.load`, or from that of a row that is logged again.
+Otherwise the run's mean pace stands in for the time until the next row, within what the attempts have taken. If the
+rows show no pace, the attempts count in full, and the run has a warning. In older records they count from `job()`.
 
 The record is made from `logs/metrics.jsonl`, to which the script appends, and from `logs/run_config.yaml`, because a
 script may overwrite `config.yaml`. `status.json` has the last values under `logged`. In the
@@ -45,6 +52,7 @@ from structlearn.hpc.files.record_file import (
 )
 from structlearn.hpc.reporting.live_scores import live_scores
 from structlearn.hpc.run_folder import CONFIG_COPY, RECORD_FILE
+from structlearn.hpc.script.devices import read_devices
 from structlearn.hpc.script.protocol import Row, ScriptLog
 
 _POSITION: Final = ("epoch", "step", "seconds")
@@ -84,7 +92,7 @@ class ScriptRecord:
     def __init__(
         self, log: ScriptLog, monitor: str = "", mode: str = "", last_epoch: int = 0, answer: str = ""
     ) -> None:
-        self._answer = answer
+        self._answer, self._seconds = answer, log.joined.seconds
         epochs, self.steps = log.tables()
         self.epochs = [row for row in epochs if not last_epoch or row["epoch"] <= last_epoch]
         self._monitor, self._mode = monitor, mode or mode_by_name(monitor) or ""
@@ -118,6 +126,8 @@ class ScriptRecord:
             "run_id": run_id,
             "config": (run_dir / CONFIG_COPY).read_text(encoding="utf-8"),
             "versions": json.dumps(software_versions(mpi="") | {"hardware": describe_node()}),
+            "devices": json.dumps(read_devices(run_dir) or [describe_node()]),
+            "seconds": self._seconds,
             "world_size": world_size,
             "state": state,
             "ended_by": ended_by,

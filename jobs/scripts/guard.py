@@ -28,13 +28,15 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, Final
 
+from structlearn.hpc.files.hardware_names import describe_node
 from structlearn.hpc.machine.gpus import torch_finds_no_gpu
 from structlearn.hpc.machine.job_gpus import describe_unusable_gpus, job_holds_gpus
 from structlearn.hpc.run_folder import STOP_FILE
 from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
-from structlearn.hpc.script.protocol import ScriptLog, request_stop
+from structlearn.hpc.script.devices import note_device
+from structlearn.hpc.script.protocol import STARTED_VARIABLE, ScriptLog, request_stop
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import RankExit
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants, live_children, terminate
@@ -100,6 +102,8 @@ class Guard:
         return result.code if result.code >= 0 else 128 - result.code
 
     def _run_to_exit(self, launch: ScriptLaunch, rank: int, env: Mapping[str, str]) -> RankExit:
+        note_device(self._run_dir, describe_node())
+        began, env = time.monotonic(), {**env, STARTED_VARIABLE: str(time.time())}
         try:
             child = _start_child(launch.words, env, launch.working_dir, subprocess.PIPE)
         except OSError as error:
@@ -110,7 +114,7 @@ class Guard:
         copier = threading.Thread(target=self._copy_output, args=(child.stdout,), daemon=True)
         copier.start()
         code = self._wait(child, lambda: terminate(child.pid, self._signalled), kill_at=_KILL_AT)
-        ended = time.time()
+        ended, seconds = time.time(), time.monotonic() - began
         if abs(code) % 128 in {signal.SIGTERM, signal.SIGUSR1} and not self._is_stopping():
             time.sleep(_SIGNAL_SPREAD_S)
         # A script may answer SIGTERM with code 0, as Lightning does. Only one that listens says if it has finished.
@@ -119,7 +123,7 @@ class Guard:
         self._end_leftovers(child)
         copier.join(LEFTOVER_S)
         lines = (line.rstrip().rpartition("\r")[2] for line in self._tail.decode(errors="replace").split("\n"))
-        return RankExit(rank, code, ended, interrupted, [line for line in lines if line][-MAX_LINES:])
+        return RankExit(rank, code, ended, interrupted, [line for line in lines if line][-MAX_LINES:], seconds)
 
     def _is_stopping(self) -> bool:
         """Return whether the run is being stopped. The first signal is passed on to all ranks as the stop file."""

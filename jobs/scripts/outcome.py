@@ -36,6 +36,7 @@ class RankExit:
         time: Unix time of the exit.
         interrupted: whether it may have exited because the run was being stopped, whatever its code.
         lines: the last lines of its output.
+        seconds: how long it has run.
     """
 
     rank: int
@@ -43,6 +44,7 @@ class RankExit:
     time: float
     interrupted: bool
     lines: list[str]
+    seconds: float = 0.0
 
     def write(self, run_dir: Path) -> None:
         """Write the file of this rank. Raises OSError."""
@@ -120,6 +122,13 @@ def decide_outcome(exits: Sequence[RankExit], expected: int, log: ScriptLog, *, 
     if first or reason or (stopping and len(exits) < expected):
         return Outcome("stopped", EXIT_STOPPED, ENDED_BY_SIGNAL)
     return Outcome("done", 0, "exit") if len(exits) == expected else None
+
+
+def has_exited_in_order(exits: Sequence[RankExit], log: ScriptLog) -> bool:
+    """Return whether a script has ended by itself and without an error, so that it could save its work."""
+    first = first_unusual_exit(exits)
+    code = first.code if first else 0
+    return bool(exits) and (code == 0 or bool(log.stop_reason(code)))
 
 
 def _crash(first: RankExit, processes: int) -> Outcome:

@@ -18,17 +18,21 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from structlearn._compat.script_attempts import earlier_attempt_seconds, earlier_devices
 from structlearn.hpc.code_copy.run_code import update_run_code
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, Heartbeat
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.reporting.loggers import RunLoggers
-from structlearn.hpc.run_folder import STOP_FILE, read_status, try_lock_folder
+from structlearn.hpc.run_folder import RECORD_FILE, STOP_FILE, read_status, try_lock_folder
+from structlearn.hpc.run_warnings import remove_warnings, save_warnings
 from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
-from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, ScriptLog, begin_attempt, request_stop
+from structlearn.hpc.script.devices import note_device
+from structlearn.hpc.script.joined_rows import WARNINGS
+from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, ScriptLog, begin_attempt, end_attempt, request_stop
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import (
     PAUSED,
@@ -38,6 +42,7 @@ from structlearn.jobs.scripts.outcome import (
     decide_outcome,
     failure,
     first_unusual_exit,
+    has_exited_in_order,
     read_exits,
 )
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants
@@ -55,6 +60,8 @@ EXIT_DELAY_S: Final = 60.0
 """Maximum delay until a file from another node is seen: NFS's default cache time for directories (nfs(5))."""
 _WRITING_SHARE: Final = 0.05
 """Largest fraction of its time that the supervisor spends on a growing record."""
+_UNRECORDED_SHARE: Final = 0.1
+"""Largest fraction of a short attempt's time that the status does not have yet, and a killed supervisor would lose."""
 
 
 @dataclass(frozen=True)
@@ -83,11 +90,15 @@ class Supervisor:
         self._under_halving = self._rung > 0
         if self._rung >= self._launch.epochs > 0:
             self._rung = 0
-        self._has_listened = bool(read_status(run_dir).get("resumes"))
+        last_status = read_status(run_dir)
+        self._has_listened = bool(last_status.get("resumes"))
         ScriptCode(run_dir, self._launch).begin()
         clear_exits(run_dir)
-        self._variables = begin_attempt(run_dir, self._rung)
         self._log = ScriptLog(run_dir)
+        self._complete_last_attempt(last_status)
+        self._variables = begin_attempt(run_dir, self._rung)
+        self._log.update()
+        self._began = time.monotonic()
         self._heartbeat = Heartbeat(run_dir, 0, layout.ranks, {"run_id": run_dir.name, "epochs": self._launch.epochs})
         self._record = self._read_record()
         self._entries = self._record.status_entries()
@@ -97,6 +108,14 @@ class Supervisor:
         self._stop_sent = False
         self._saved_in_file = self._log.position
         self._loggers = RunLoggers(self._launch.loggers, run_dir, lambda: self._saved_in_file, self._is_stopping)
+
+    def _complete_last_attempt(self, status: Mapping[str, Any]) -> None:
+        """Note what its supervisor has not: it was killed, or is of an earlier release."""
+        if self._log.is_open:
+            seconds = status["attempt_seconds"] if "attempt_seconds" in status else earlier_attempt_seconds(status)
+            end_attempt(self._run_dir, seconds, saved=bool(status.get("saves_itself")))
+            for device in earlier_devices(self._run_dir / RECORD_FILE):
+                note_device(self._run_dir, device)
 
     def run(self, launcher: Sequence[str]) -> int:
         """Run the attempt, write how it has ended, and return the exit code."""
@@ -128,7 +147,7 @@ class Supervisor:
         )
         replace(self._launch, rank_variables=True).write(self._run_dir)  # the guard reads it
         clear_exits(self._run_dir)
-        self._variables = begin_attempt(self._run_dir, self._rung)
+        self._variables, self._began = begin_attempt(self._run_dir, self._rung), time.monotonic()
         self._kill_at = math.inf
         outcome = self._run_script(launcher, as_rank=True)
         if outcome.state == "failed":
@@ -198,7 +217,7 @@ class Supervisor:
             self._entries = self._record.status_entries() | self._estimate_time_left()
         with contextlib.suppress(OSError):  # a briefly full disk must not end the script
             if changed or began >= self._next_status:
-                self._next_status = began + HEARTBEAT_EVERY_S
+                self._next_status = began + min(HEARTBEAT_EVERY_S, _UNRECORDED_SHARE * (began - self._began))
                 self._write_status("running")
             if self._unwritten and began >= self._next_record:
                 self._next_record = began + HEARTBEAT_EVERY_S
@@ -208,10 +227,13 @@ class Supervisor:
 
     def _estimate_time_left(self) -> dict[str, float]:
         """Return `seconds_left` of the status, from the time that the script has logged for its epochs so far."""
-        last = self._record.epochs[-1] if self._record.epochs else {}
-        if not 0 < last.get("epoch", 0) <= self._launch.epochs:
+        epochs = self._record.epochs
+        if not epochs or not 0 < epochs[-1]["epoch"] <= self._launch.epochs:
             return {}
-        return {"seconds_left": last.get("seconds", 0.0) * (self._launch.epochs / last["epoch"] - 1)}
+        last = epochs[-1]
+        since = epochs[0] if len(epochs) > 1 else {"epoch": 0, "seconds": 0.0}  # the first includes the start-up
+        pace = (last["seconds"] - since["seconds"]) / (last["epoch"] - since["epoch"])
+        return {"seconds_left": pace * (self._launch.epochs - last["epoch"])}
 
     def _decide(self, launcher: Sequence[str], code: int) -> Outcome:
         exits = self._wait_for_exits(EXIT_DELAY_S if code == 0 and self._layout.nodes > 1 else 0.0)
@@ -233,6 +255,7 @@ class Supervisor:
         return exits
 
     def _finish(self, outcome: Outcome) -> int:
+        self._end_attempt(outcome)
         reached = (row["epoch"] for row in self._log.tables()[0] if row["epoch"] >= self._rung)
         self._record = self._read_record(next(reached, 0) if outcome is PAUSED else 0)
         self._entries = self._record.status_entries()
@@ -250,6 +273,18 @@ class Supervisor:
         print_line(f"structlearn: {told.get(outcome.state) or outcome.failure['error']}", sys.stdout)
         return outcome.code
 
+    def _end_attempt(self, outcome: Outcome) -> None:
+        """Note how the attempt has ended, and warn of what had to be assumed in joining it with the others."""
+        exits = read_exits(self._run_dir)
+        seconds = max((each.seconds for each in exits), default=time.monotonic() - self._began)
+        planned_epochs = self._launch.epochs if outcome.state == "done" else 0
+        self._log.update()
+        end_attempt(self._run_dir, seconds, saved=has_exited_in_order(exits, self._log), planned_epochs=planned_epochs)
+        self._log.update()
+        warnings = self._log.joined.warnings
+        remove_warnings(self._run_dir, set(WARNINGS).difference(warnings))
+        save_warnings(self._run_dir, warnings, "run")
+
     def _lacking_metric(self) -> Outcome | None:
         """Return a failure if the script has not logged the score that halving compares."""
         monitor = self._launch.monitor
@@ -262,6 +297,7 @@ class Supervisor:
 
     def _write_status(self, state: str, **more: Any) -> None:
         known = {"heartbeat": time.time(), "epoch": 0, "resumes": self._has_listened or self._log.listening}
+        more["attempt_seconds"] = round(time.monotonic() - self._began, 3)
         if code := update_run_code(self._run_dir):
             more["code_checksum"] = code.checksum
         self._heartbeat.write_status(state, **known | self._entries | more)

@@ -1,0 +1,104 @@
+"""Gives epochs to the rows that a script has logged without a number, and finds where a new attempt has gone on.
+
+Such a script may start over, continue, or repeat some epochs. The first of these clues decides:
+
+1. Its numbered steps show which of the earlier epochs it has kept.
+2. Its values repeat those of the earlier epochs, from one of them on.
+3. It is done, and has logged all of the planned `epochs`, or exactly those that were missing.
+
+Without a clue, a single repeated epoch is believed. Otherwise the attempt is taken to continue, which drops no row.
+Only after `job.log` has ended it at a rung is it taken to start over, because it had no chance to save.
+"""
+
+import math
+from collections.abc import Sequence
+
+from structlearn.hpc.script.segments import (
+    ENDED_AT_RUNG,
+    ENDED_SAVED,
+    LoggedRow,
+    group_by_series,
+    have_same_values,
+)
+
+_Epochs = dict[int, dict[str, float]]
+
+
+def number_epochs(rows: Sequence[LoggedRow], before: Sequence[LoggedRow]) -> list[LoggedRow]:
+    """Return rows that follow others, each with its epoch. A name that comes again begins the next epoch."""
+    epochs = _values_by_epoch(before)
+    epoch = max(epochs, default=1)
+    names, numbered = set(epochs.get(epoch, ())), []
+    for row in rows:
+        if row.epoch is not None:
+            own = row.epoch if row.is_numbered else epoch + (not names.isdisjoint(row.values))
+            names = {*row.values, *(names if own == epoch else ())}
+            epoch = own
+        numbered.append(row if row.is_numbered else row._replace(epoch=epoch))
+    return numbered
+
+
+def number_new_attempt(
+    rows: Sequence[LoggedRow], earlier: Sequence[LoggedRow], last_ending: str, planned_epochs: int
+) -> tuple[list[LoggedRow], bool]:
+    """Return the rows of an attempt that has loaded no checkpoint of ours, numbered; and whether that was a guess.
+
+    Args:
+        rows: those of the attempt.
+        earlier: the rows of the run so far.
+        last_ending: how the attempt with the last of these has ended.
+        planned_epochs: the run's `epochs` if this attempt has finished it; else 0.
+    """
+    first = next((row for row in rows if row.epoch is not None), None)
+    if first is None or first.is_numbered:
+        return number_epochs(rows, ()), False
+    old, new = _values_by_epoch(earlier), _values_by_epoch(number_epochs(rows, ()))
+    old_names = {name for values in old.values() for name in values}
+    if all(old_names.isdisjoint(row.values) for row in rows if not row.is_numbered):  # test scores, or a new stage
+        return number_epochs(rows, earlier), False
+    kept = _kept_by_steps([row for row in rows if row.offset < first.offset], earlier)
+    if kept is not None:
+        return number_epochs(rows, kept), False
+    start, is_guess = _find_first_epoch(old, list(new.values()), last_ending, planned_epochs)
+    return number_epochs(rows, [row for row in earlier if row.epoch is not None and row.epoch < start]), is_guess
+
+
+def _kept_by_steps(new_steps: Sequence[LoggedRow], earlier: Sequence[LoggedRow]) -> list[LoggedRow] | None:
+    """Return the rows from before the first step that is taken again; None if the steps do not tell."""
+    old_steps = group_by_series(row for row in earlier if row.epoch is None)
+    for row in new_steps:
+        for series in row.series:
+            if series in old_steps:
+                repeated = (old.offset for old in old_steps[series] if old.position >= row.position)
+                end = min(repeated, default=math.inf)
+                return [old for old in earlier if old.offset < end]
+    return None
+
+
+def _find_first_epoch(
+    old: _Epochs, new: Sequence[dict[str, float]], last_ending: str, planned_epochs: int
+) -> tuple[int, bool]:
+    """Return the number of an attempt's first epoch, and whether it is a guess."""
+    last = max(old)
+    matches = []
+    for start in sorted(old):
+        overlap = range(min(len(new), last - start + 1))
+        if all(have_same_values(old.get(start + index, {}), new[index]) for index in overlap):
+            if any(not have_same_values(new[0], new[index]) for index in overlap):  # a plateau matches anywhere
+                return start, False
+            matches.append(start)
+    if len(new) == planned_epochs > last:
+        return 1, False
+    if last + len(new) == planned_epochs:
+        return last + 1, False
+    if last_ending == ENDED_SAVED:
+        return last + 1, True
+    return min(matches, default=1 if last_ending == ENDED_AT_RUNG else last + 1), True
+
+
+def _values_by_epoch(rows: Sequence[LoggedRow]) -> _Epochs:
+    epochs: _Epochs = {}
+    for row in rows:
+        if row.epoch is not None:
+            epochs.setdefault(row.epoch, {}).update(row.values)
+    return epochs

@@ -1,0 +1,99 @@
+"""The parts of a script's log, as they were written. A part ends where an attempt starts or a checkpoint is loaded."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+Series = tuple[str, str]
+"""The values of one name in one table: `epoch` or `step`, and the name."""
+ENDED_SAVED: Final = "saved"
+"""The script has exited in good order, so it is taken to have saved its work."""
+ENDED_UNSAVED: Final = "unsaved"
+"""It was killed or has failed. Only a checkpoint from before can hold its work."""
+ENDED_AT_RUNG: Final = "rung"
+"""`job.log` has ended it after its rung, without a warning."""
+
+
+class LoggedRow(NamedTuple):
+    """One call of `job.log`.
+
+    Attributes:
+        offset: its place in the log, in bytes.
+        epoch: from 1; None in a row of a step.
+        step: None if the script has given none.
+        seconds: its time, on the clock of its attempt until it is joined with the earlier ones.
+        values: the numbers by their names.
+        is_numbered: whether its epoch is known. If not, `epoch` is only what one process has counted.
+    """
+
+    offset: int
+    epoch: int | None
+    step: int | None
+    seconds: float
+    values: dict[str, float]
+    is_numbered: bool
+
+    @property
+    def position(self) -> int:
+        """Its epoch, or else its step."""
+        return self.epoch if self.epoch is not None else self.step or 0
+
+    @property
+    def series(self) -> list[Series]:
+        """The series to which it adds. Rows without values form one of their own."""
+        table = "step" if self.epoch is None else "epoch"
+        return [(table, name) for name in self.values or [""]]
+
+
+class Resume(NamedTuple):
+    """The loading of a checkpoint of `job.save`.
+
+    Attributes:
+        size: the size of the log when it was saved.
+        saved_at: the time at which it was saved, on the clock of that attempt.
+        loaded_at: the time at which it was loaded, on the clock of this one.
+    """
+
+    size: int
+    saved_at: float
+    loaded_at: float
+
+
+@dataclass
+class Segment:
+    """Rows that were logged without a break.
+
+    Attributes:
+        offset: the place in the log at which it begins.
+        resume: the checkpoint from which it continues; None at the start of an attempt.
+        rows: in the order of logging.
+        found_no_checkpoint: whether `job.load` has found nothing, before the first row.
+        has_saved: whether `job.save` has written a checkpoint.
+        ending: how the attempt has ended with it; empty if that is not known, or if it has gone on.
+        duration: the seconds of that whole attempt.
+        planned_epochs: the run's key `epochs` if it is done with this segment; else 0.
+    """
+
+    offset: int
+    resume: Resume | None = None
+    rows: list[LoggedRow] = field(default_factory=list)
+    found_no_checkpoint: bool = False
+    has_saved: bool = False
+    ending: str = ""
+    duration: float = 0.0
+    planned_epochs: int = 0
+
+
+def group_by_series(rows: Iterable[LoggedRow]) -> dict[Series, list[LoggedRow]]:
+    """Return the rows of each series, in their order."""
+    groups: dict[Series, list[LoggedRow]] = {}
+    for row in rows:
+        for series in row.series:
+            groups.setdefault(series, []).append(row)
+    return groups
+
+
+def have_same_values(first: dict[str, float], second: dict[str, float]) -> bool:
+    """Return whether two rows have names in common, and agree in all of them but the time."""
+    shared = (first.keys() & second.keys()) - {"seconds", "train_seconds"}
+    return bool(shared) and all(first[name] == second[name] for name in shared)
