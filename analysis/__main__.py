@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from structlearn.analysis.exports import ExportError
 from structlearn.analysis.html_report.report_options import FIGURE_NAMES, PANEL_NAMES, OptionError, read_options
+from structlearn.analysis.records.column_table import axis_costs
 from structlearn.analysis.records.record_schema import RecordError
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     repeated = parser.add_argument_group("options that may be repeated")
     for flag, (metavar, text) in _REPEATABLE_FLAGS.items():
         repeated.add_argument(flag, action="append", default=[], metavar=metavar, help=text)
-    parser.add_argument("--x", metavar="COST", help="draw curves against steps, seconds, samples or bytes_sent")
+    parser.add_argument("--x", metavar="COST", help=f"draw curves against one of {', '.join(axis_costs())}")
     parser.add_argument("--width", type=float, metavar="CM", help="the width of figures; 8.5 for a column")
     parser.add_argument("--options", type=Path, metavar="FILE", help="a YAML file with any of these options")
     given = vars(parser.parse_args(arguments))

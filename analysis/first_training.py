@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from structlearn.analysis.records.column_table import Kind, names_of
+
 if TYPE_CHECKING:
     import pandas as pd
 
-FIRST_TRAINING_COLUMNS: Final = {
-    cost: f"first_training_{cost}" for cost in ("seconds", "samples", "bytes_sent", "steps", "epochs")
-}
+FIRST_TRAINING_COLUMNS: Final = {cost: f"first_training_{cost}" for cost in names_of(Kind.COST)}
 """For each cost, the column of `Records.runs` with that of the first training. They exist if any run has one."""
+FIRST_TRAINING_ESTIMATES: Final = "first_training_estimates"
+"""The column beside them with a line for each of these costs that is an estimate."""
 WITH_FIRST_TRAINING: Final = "with first training"
 FIRST_TRAINING_NOTE: Final = "The first training is that of the model from which a run starts."
 

@@ -11,6 +11,7 @@ import pandas as pd
 
 from structlearn.analysis.first_training import WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.grouping import column_title, is_missing, value_text
+from structlearn.analysis.records.column_table import COLUMNS, Column, Kind, Unit, names_of
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 
 if TYPE_CHECKING:
@@ -94,7 +95,35 @@ class ColumnFormat:
     write: Callable[[float], str] | None = None  # None: text, set to the left
 
 
+_UNIT_FORMATS: dict[Unit, tuple[str, Callable[[float], str]]] = {
+    "loss": ("", format_loss),
+    "fraction": (" (%)", format_percent),
+    "number": ("", format_number),
+    "count": ("", format_count),
+    "amount": ("", format_count),
+    "bytes": ("", format_bytes),
+    "s": ("", format_duration),
+    "ms": (" (ms)", "{:.3g}".format),
+    "per second": ("", format_count),
+}
+"""What each unit adds to a heading, and how its values are written."""
+
+
+def format_of(column: Column) -> ColumnFormat:
+    """Return the format of an entry of `COLUMNS`."""
+    suffix, write = _UNIT_FORMATS[column.unit]
+    return ColumnFormat(column.heading + suffix, write)
+
+
+# The report's own tables show no other entries, so a column of such a name there is a value that a script has logged.
+_RESERVED = {name: column for name, column in COLUMNS.items() if column.is_reserved}
 _COLUMN_FORMATS = {
+    **{name: format_of(column) for name, column in _RESERVED.items() if column.unit != "ms"},
+    **{
+        total_column(name): ColumnFormat(f"{column.heading} {WITH_FIRST_TRAINING}", format_of(column).write)
+        for name, column in _RESERVED.items()
+        if column.kind is Kind.COST
+    },
     "run": ColumnFormat("run"),
     "state": ColumnFormat("state"),
     "ended_by": ColumnFormat("ended by"),
@@ -105,30 +134,12 @@ _COLUMN_FORMATS = {
     "left_out": ColumnFormat("left out"),
     "failed": ColumnFormat("failed to learn"),
     "world_size": ColumnFormat("world", format_count),
-    "epochs": ColumnFormat("epochs", format_count),
-    "steps": ColumnFormat("steps", format_count),
-    "parameters": ColumnFormat("parameters", format_count),
-    "flops": ColumnFormat("FLOPs", format_count),
-    "train_loss": ColumnFormat("train loss", format_loss),
-    "valid_loss": ColumnFormat("valid loss", format_loss),
-    "test_loss": ColumnFormat("test loss", format_loss),
-    "valid_task_loss": ColumnFormat("valid task loss", format_loss),
-    "test_task_loss": ColumnFormat("test task loss", format_loss),
-    "valid_accuracy": ColumnFormat("valid acc. (%)", format_percent),
-    "test_accuracy": ColumnFormat("test acc. (%)", format_percent),
-    "valid_top5_accuracy": ColumnFormat("valid top-5 acc. (%)", format_percent),
-    "test_top5_accuracy": ColumnFormat("test top-5 acc. (%)", format_percent),
     "best_epoch": ColumnFormat("best epoch", format_count),
     "test_epoch": ColumnFormat("tested at epoch", format_count),
-    "seconds": ColumnFormat("time", format_duration),
-    total_column("seconds"): ColumnFormat(f"time {WITH_FIRST_TRAINING}", format_duration),
-    "samples_per_second": ColumnFormat("samples/s", format_count),
     "rank": ColumnFormat("rank", format_count),
     "sent": ColumnFormat("sent", format_count),
     "received": ColumnFormat("received", format_count),
     "skipped": ColumnFormat("skipped", format_count),
-    "bytes_sent": ColumnFormat("data sent", format_bytes),
-    total_column("bytes_sent"): ColumnFormat(f"data sent {WITH_FIRST_TRAINING}", format_bytes),
     "mass": ColumnFormat("mass", format_number),
     "chosen_exchange": ColumnFormat("chosen exchange"),
     "exchange_reason": ColumnFormat("why"),
@@ -147,8 +158,7 @@ _REPORT_COLUMN_FORMATS = {
     "world_size": ColumnFormat("ranks", format_count),
     COMMUNICATION: ColumnFormat("exchange used"),
     "seeds": ColumnFormat("seeds", format_count),
-    "inference_ms": ColumnFormat("one sample (ms)", "{:.3g}".format),
-    "inference_batch_ms": ColumnFormat("batch (ms)", "{:.3g}".format),
+    **{name: format_of(column) for name, column in _RESERVED.items() if column.unit == "ms"},
     "line": ColumnFormat("setting"),
     "kept": ColumnFormat("weights kept (%)", lambda share: f"{100 * share:.3g}"),
     "step": ColumnFormat("at step", format_count),
@@ -248,7 +258,7 @@ def _is_metric(name: str, frame: pd.DataFrame) -> bool:
 
 def _format_spread(name: str, value: Any, std: float, names: SettingLabels | None) -> str:
     """Format the standard deviation with the mean's decimals; empty if undefined, or if all runs must agree."""
-    all_agree = std == 0 and name in ("parameters", "flops", "epochs")
+    all_agree = std == 0 and name in (*names_of(Kind.MODEL), "epochs")
     if math.isnan(std) or format_cell(name, value) == MISSING or all_agree:
         return ""
     write = column_format(name, names).write

@@ -18,6 +18,7 @@ import pandas as pd
 
 from structlearn.analysis.logged_values import add_logged_values
 from structlearn.analysis.records.config_columns import config_columns
+from structlearn.analysis.records.cost_estimates import ESTIMATE_DTYPES, ESTIMATES, estimate_costs
 from structlearn.analysis.records.discovery import (
     expand_path,
     is_collection,
@@ -77,6 +78,7 @@ _FRAME_DTYPES: dict[str, dict[str, str]] = {
     "heads_and_units": {"step": "int64", "heads_lost": "int64", "units_lost": "int64"},
     "rates": {"layer": "object", "unit": "int64", "rate": "float64"},
     EVALUATIONS: EVALUATION_DTYPES,
+    ESTIMATES: ESTIMATE_DTYPES,
 }
 
 
@@ -95,6 +97,9 @@ class Records:
             the last (see the setting `answer`). If a run crashed, its status file says so, not its record: `state`
             and `error` are then from that file. `failed` says why a run that is done has failed to learn ("diverged",
             "chance"), and `averaged` whether tables and figures average it with others that differ in the seed only.
+            The costs `seconds`, `train_seconds`, `samples`, `tokens` and `network_bytes` are those of the whole run,
+            and NaN unless its record has counted them. `samples_per_second` is `samples` over `seconds`; without
+            `samples`, it is estimated from the configured batch.
             `inference_ms` is the time for one sample, and `inference_batch_ms` for `inference_batch` samples, on
             `inference_device`; NaN and empty unless they were measured after the run's last epoch.
             If any run has metrics or a monitor, there are also `valid_NAME` and `test_NAME` for each metric, `metrics`
@@ -109,12 +114,13 @@ class Records:
             If a sweep has `tune`, `stage` is `tuning` for a trial and `final` for any other run, and `tuned_keys` has a
             line for each differing key that was tuned for the run, was taken from another variant, or follows from such
             a key. If runs start from the models of other variants, `first_training_seconds` is what those models took,
-            and likewise for `samples`, `bytes_sent`, `steps` and `epochs`: 0 for other runs, NaN without the record.
+            and likewise for the other costs, `bytes_sent`, `steps` and `epochs`: 0 for other runs, NaN without the
+            record. `first_training_estimates` has a line for each of these that is an estimate.
             The run of a script has the last value of each name that it has logged, and in `logged` their directions.
             If its `monitor_answer` is `best`, the report shows its best epoch instead, which
             `structlearn.analysis.script_scores.select_best_scores(records)` puts into these columns.
         epochs: One row for each run and epoch, with the columns of all metrics, series and automatic strengths that
-            any run has, or has logged.
+            any run has, or has logged. Its costs are totals from the run's start, and never estimates.
         exchange: One row for each run and rank.
         profile: One row for each run and epoch: seconds by phase.
         steps: One row for each recorded step, with the columns that scripts have logged by step, and their
@@ -149,6 +155,9 @@ class Records:
         evaluations: One row for each `score` that `structlearn evaluate` has stored for the model of an `epoch`, with
             its `value`. Those of a run's selected model are also in `runs`, like metrics. If the run has been trained
             again since, the epoch is 0 and the value NaN.
+        estimates: One row for each run and epoch, with the costs that tables and figures use where `epochs` has none:
+            `samples`, `tokens`, `train_seconds` and `network_bytes` of a run that began before version 0.5.0, and
+            `bytes_sent`, of which every record has only the total. They are NaN where they are counted or unknown.
     """
 
     name: str
@@ -179,6 +188,7 @@ class Records:
     study: Study = field(default_factory=Study)
     shares: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "shares", _FRAME_DTYPES["shares"]))
     evaluations: pd.DataFrame = field(default_factory=lambda: _build_frame({}, EVALUATIONS, EVALUATION_DTYPES))
+    estimates: pd.DataFrame = field(default_factory=lambda: _build_frame({}, ESTIMATES, ESTIMATE_DTYPES))
 
 
 def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> Records:
@@ -313,6 +323,7 @@ def _build_records(root: Path, found: dict[str, RunRecord], problems: list[Recor
     """Build the frames of all runs."""
     found = dict(sorted(found.items(), key=lambda item: item[1].variant or (np.inf, "")))
     rows = [summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()]
+    found = {name: replace(run, groups=run.groups | {ESTIMATES: estimate_costs(run)}) for name, run in found.items()}
     found = add_logged_values(found, rows)
     outcomes = pd.DataFrame(rows).fillna(dict.fromkeys((METRICS, MONITOR, MONITOR_ANSWER, LOGGED), ""))
     if "chosen_exchange" in outcomes:

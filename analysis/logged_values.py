@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.analysis.formatting import KNOWN_COLUMNS, REPORT_TEXT_COLUMNS
 from structlearn.analysis.metric_columns import ACCURACIES
+from structlearn.analysis.records.column_table import yields_name
 from structlearn.analysis.records.config_columns import flatten_config
 from structlearn.analysis.records.record_schema import (
     LOGGED,
@@ -30,7 +31,9 @@ if TYPE_CHECKING:
 
     from structlearn.analysis.records.reader import RunRecord
 
-_STANDARD: Final = frozenset({*REQUIRED_GROUPS["epochs"], *OPTIONAL_COLUMNS["epochs"]}) - {"lr"}
+_STANDARD: Final = frozenset(
+    name for name in (*REQUIRED_GROUPS["epochs"], *OPTIONAL_COLUMNS["epochs"]) if name != "lr" and not yields_name(name)
+)
 """Columns that mean the same when a script logs them."""
 _VALIDATION: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE)
 
@@ -62,7 +65,7 @@ def add_logged_values(found: dict[str, RunRecord], rows: list[dict[str, Any]]) -
     scripts = [run for run in found.values() if run.logged is not None]
     names = list({name: None for run in scripts for name in run.logged_last})
     taken = {*KNOWN_COLUMNS, *(key for row in rows for key in row), "arranged", "label", "score", LOGGED, MONITOR}
-    taken |= {VARIANT, WARNINGS}
+    taken = {name for name in taken if not yields_name(name)} | {VARIANT, WARNINGS}
     if any(run.attributes.get(STAGE) for run in found.values()):
         taken |= {STAGE, TUNED_KEYS}
     taken |= {key for run in scripts for key in flatten_config(run.config)}  # in tables, a key is its column's heading

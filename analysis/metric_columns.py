@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from structlearn.analysis.records.column_table import COLUMNS, Column, Kind, yields_name
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, SERIES_COLUMN
 
 if TYPE_CHECKING:
@@ -12,6 +13,8 @@ if TYPE_CHECKING:
 
 ACCURACIES: Final = ("test_accuracy", "valid_accuracy")
 """The scores that are shown in percent."""
+_LOGGED_SAMPLES: Final = Column("samples", Kind.MODEL, "amount")
+"""The samples that a script logs are scaled like ours. Only the script can give them a direction."""
 
 
 class Ranking(NamedTuple):
@@ -37,6 +40,13 @@ def series_columns(runs: pd.DataFrame) -> list[str]:
     return list(dict.fromkeys(name for text in texts for name in text.splitlines()))
 
 
+def find_column(runs: pd.DataFrame, name: str) -> Column | None:
+    """Return the entry of `COLUMNS` that describes a column of some runs; None for a metric or a user's own value."""
+    if yields_name(name) and name in (*logged_modes(runs), *series_columns(runs)):
+        return _LOGGED_SAMPLES if name == "samples" else None
+    return COLUMNS.get(name)
+
+
 def _merge_modes(runs: pd.DataFrame, column: str) -> dict[str, str]:
     modes: dict[str, str] = {}
     for text in dict.fromkeys(runs.get(column, ())):
@@ -60,8 +70,10 @@ def higher_is_better(runs: pd.DataFrame, column: str) -> bool:
     """Return whether higher values of a score are better."""
     if mode := logged_modes(runs).get(column):
         return mode == "max"
-    name = column.partition("_")[2]
-    return name in {"accuracy", "top5_accuracy"} or metric_modes(runs).get(name) == "max"
+    known = find_column(runs, column)
+    if known and known.is_score:
+        return known.direction == "max"
+    return metric_modes(runs).get(column.partition("_")[2]) == "max"
 
 
 def monitored(runs: pd.DataFrame) -> Ranking | None:

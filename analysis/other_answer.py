@@ -16,6 +16,7 @@ from structlearn.analysis import grouping
 from structlearn.analysis.html_report.report_options import unknown_value_error
 from structlearn.analysis.metric_columns import logged_modes
 from structlearn.analysis.mixed_runs import name_rule
+from structlearn.analysis.records.column_table import follows_selected_epoch
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, SELECTED_EPOCH
 from structlearn.analysis.records.stored_scores import fill_evaluated_scores
@@ -87,7 +88,7 @@ def _select_for_trainings(records: Records, chosen: pd.DataFrame, answer: str) -
     rows["test_epoch"] = rows["epoch"].where(rows["test_loss"].notna())
     runs = records.runs.copy()
     for name in rows.columns.intersection(runs.columns):
-        if name.startswith(("valid_", "test_")) or name in {"parameters", "flops"}:
+        if follows_selected_epoch(name):
             runs.loc[chosen.index, name] = rows[name]
     runs.loc[chosen.index, SELECTED_EPOCH] = rows["epoch"]
     runs.loc[chosen.index, "config.answer"] = answer

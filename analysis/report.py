@@ -16,6 +16,7 @@ from structlearn.analysis.grouping import is_trial
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections, curves_caption
 from structlearn.analysis.html_report.page_content import (
     best_rows_and_note,
+    describe_estimated_rates,
     make_page_table,
     template_context,
     text_page_table,
@@ -101,7 +102,8 @@ def report(
         export: Formats to write the chosen runs in, each to a folder of its name: tensorboard, wandb, csv.
         metric: The validation score that ranks the settings: `valid_f1`, or with a direction `valid_NAME=min`; by
             default the runs' monitor. For scripts, `NAME=last` compares last values, and `NAME=best` best epochs.
-        x: What the curves are drawn against, and what `reach` counts: `seconds`, `samples` or `bytes_sent`.
+        x: What the curves are drawn against, and what `reach` counts: `steps`, `samples`, `tokens`, `train_seconds`,
+            `network_bytes`, `seconds` or `bytes_sent`.
         reach: A score to which the time is shown: a value of the one that ranks the settings, or `NAME=VALUE`. Give
             one, or one for each data set.
         options: A YAML file with any of the keywords above. Arguments take precedence.
@@ -217,7 +219,9 @@ def _write_tables(study: ReportData, listed: Records, out: Path, *, only_scripts
             "profile": tables.profile_table(records.profile, runs),
         }
     for name, frame in frames.items():
-        write_table(frame, out, name, names=study.names)
+        write_table(
+            frame, out, name, names=study.names, note=describe_estimated_rates(listed) if name == "runs" else ""
+        )
     text = csv_text(listed.epochs)
     (out / "epochs.csv").write_text(text, encoding="utf-8", newline="\n")
     if LOGGED in runs:

@@ -1,17 +1,22 @@
-"""Count what runs have spent, and what the models from which they start have cost."""
+"""Read what runs have spent, which of that is estimated, and what the models from which they start have cost."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
 
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
+from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS, FIRST_TRAINING_ESTIMATES
 from structlearn.analysis.logged_values import logged_column
+from structlearn.analysis.records.cost_estimates import METHODS
 
 if TYPE_CHECKING:
     from structlearn.analysis.records.sweep_files import Study
+
+Table = Literal["epochs", "steps"]
+"""The frame of `Records` whose rows are the points of a curve."""
+_INTERPOLATED: Final = "within an epoch, they are interpolated by step"
 
 
 class CostRecords(Protocol):
@@ -27,65 +32,139 @@ class CostRecords(Protocol):
     def steps(self) -> pd.DataFrame: ...  # noqa: D102
 
     @property
+    def estimates(self) -> pd.DataFrame: ...  # noqa: D102
+
+    @property
     def exchange(self) -> pd.DataFrame: ...  # noqa: D102
 
     @property
     def resized(self) -> pd.DataFrame: ...  # noqa: D102
 
     @property
-    def changes(self) -> pd.DataFrame: ...  # noqa: D102
-
-    @property
     def study(self) -> Study: ...  # noqa: D102
 
 
-def total_bytes_sent(records: CostRecords) -> pd.Series[float]:
-    """Return what all ranks of each run have sent, by its name; NaN if its ranks changed, which loses counts."""
+class Estimate(NamedTuple):
+    """A cost that a table or a figure uses, and that the records of some of its runs have not counted.
+
+    Attributes:
+        cost: The name of the cost.
+        method: How it was estimated, in words.
+        runs: The names of these runs.
+    """
+
+    cost: str
+    method: str
+    runs: list[str]
+
+
+def total_spent(records: CostRecords, cost: str) -> pd.Series[float]:
+    """Return a cost of each whole run, by its name: as it was counted or logged, or else estimated, or else NaN."""
     runs = records.runs.set_index("run")
-    totals = records.exchange.groupby("run")["bytes_sent"].sum().reindex(runs.index).astype("float64")
-    totals = totals.mask(runs.index.isin(records.resized["run"]))
-    logged = logged_column(runs.columns, "bytes_sent")
-    for table in (records.epochs, records.steps):
-        if logged in table:
-            totals = table.groupby("run")[logged].max().reindex(runs.index).fillna(totals)
+    totals = _bytes_of_ranks(records) if cost == "bytes_sent" else runs[cost].astype("float64")
+    logged = logged_column(runs.columns, cost)
+    if logged != cost:
+        for table in (records.epochs, records.steps):
+            if logged in table:
+                totals = table.groupby("run")[logged].max().reindex(runs.index).fillna(totals)
+    if cost in records.estimates:
+        totals = totals.fillna(records.estimates.groupby("run")[cost].last())
     return totals
 
 
+def _bytes_of_ranks(records: CostRecords) -> pd.Series[float]:
+    """Return what all ranks of each run have sent; NaN if its ranks changed, which loses counts."""
+    names = pd.Index(records.runs["run"])
+    totals = records.exchange.groupby("run")["bytes_sent"].sum().reindex(names).astype("float64")
+    return totals.mask(names.isin(records.resized["run"]))
+
+
 def samples_per_step(runs: pd.DataFrame) -> pd.Series[float]:
-    """Return the samples in a step of each run, on all of its ranks; NaN if they are unknown."""
+    """Return the mean number of samples in a step of each run, on all of its ranks; NaN if it is unknown."""
     return (runs["samples_per_second"] * runs["seconds"] / runs["steps"]).round()
 
 
-def spent(records: CostRecords, points: pd.DataFrame, cost: str) -> pd.Series[float]:
-    """Return a cost up to each of some runs' rows of `Records.epochs` or `Records.steps`; NaN where it is unknown."""
+def spent(records: CostRecords, table: Table, cost: str) -> pd.Series[float]:
+    """Return a cost up to each row of a table: as it was counted or logged, or else estimated, or else NaN."""
+    points: pd.DataFrame = getattr(records, table)
     if cost == "steps":  # a script that logs only epochs has no step above 0
         return points["step"].astype("float64").where(points.groupby("run")["step"].transform("max") > 0)
+    recorded = _recorded(points, cost)
+    if table == "steps":
+        return recorded.fillna(_interpolate_by_step(records, cost))
+    if cost not in records.estimates:
+        return recorded
+    estimates = records.estimates.set_index(["run", "epoch"])[cost]
+    estimated = estimates.reindex(pd.MultiIndex.from_frame(points[["run", "epoch"]]))
+    return recorded.fillna(estimated.set_axis(points.index))
+
+
+def _recorded(points: pd.DataFrame, cost: str) -> pd.Series[float]:
+    """Return the values that records have. In a study of runs and scripts, those of the scripts may be renamed."""
     values = pd.Series(np.nan, index=points.index)
-    if cost == "samples":
-        runs = records.runs.set_index("run")
-        changes = records.changes[records.changes["key"].isin(["data.batch_size", "accumulate"])]
-        batches = samples_per_step(runs).mask(runs.index.isin([*records.resized["run"], *changes["run"]]))
-        values = points["step"] * points["run"].map(batches).astype("float64")
-    elif cost == "bytes_sent" and "parameters" in points:
-        by_run = points.groupby("run")
-        steps = by_run["step"].diff().fillna(points["step"])
-        sizes = by_run["parameters"].shift().fillna(points["parameters"])  # an epoch's row has the size after its cut
-        traffic = (steps * sizes).groupby(points["run"])
-        totals = points["run"].map(total_bytes_sent(records)).astype("float64")
-        values = (totals * traffic.cumsum() / traffic.transform("sum")).round()
-    recorded = logged_column(points.columns, cost)
-    return points[recorded].fillna(values) if recorded in points else values
+    for name in (logged_column(points.columns, cost), cost):
+        if name in points:
+            values = values.fillna(points[name])
+    return values
 
 
-def first_training_costs(records: CostRecords) -> dict[str, list[float]]:
-    """Return the `FIRST_TRAINING_COLUMNS`. A model that itself began with another one counts with both trainings."""
-    costs = records.runs.set_index("run")[["seconds", "steps", "epochs"]].astype("float64")
-    costs["samples"] = spent(records, records.epochs, "samples").groupby(records.epochs["run"]).max()
-    costs["bytes_sent"] = total_bytes_sent(records)
-    chains, columns = records.study.first_trainings(), {}
+def _interpolate_by_step(records: CostRecords, cost: str) -> pd.Series[float]:
+    """Return a cost for the rows of `Records.steps` of each run that has it only at the ends of its epochs."""
+    steps, values = records.steps, np.full(len(records.steps), np.nan)
+    # A change of the ranks renumbers the steps.
+    skipped = {*steps.loc[_recorded(steps, cost).notna(), "run"], *records.resized["run"]}
+    ends = records.epochs[["run", "step"]].assign(cost=spent(records, "epochs", cost)).dropna()
+    rows_of = steps.groupby("run").indices
+    for run, known in ends[ends["run"].isin(rows_of.keys() - skipped)].groupby("run"):
+        positions = np.array([0, *known["step"]])
+        if (np.diff(positions) > 0).all():  # a script need not number the steps of its epochs
+            rows = rows_of[run]
+            values[rows] = np.interp(steps["step"].iloc[rows], positions, [0, *known["cost"]], right=np.nan)
+    return pd.Series(values, index=steps.index)
+
+
+def find_estimates(records: CostRecords, runs: pd.DataFrame, cost: str, table: Table | None = None) -> list[Estimate]:
+    """Return the estimates in a cost of some runs, and in that of their first trainings.
+
+    Args:
+        records: Records that have these runs.
+        runs: Some rows of `Records.runs`.
+        cost: A cost, or `samples_per_second`.
+        table: The table along which the cost is used, as by `spent`. Without one, only the runs' totals are.
+    """
+    if cost == "samples_per_second":
+        uncounted = records.runs.loc[records.runs["samples"].isna() & records.runs[cost].notna(), "run"]
+        cost, is_estimated = "samples", runs["run"].isin(uncounted)
+    else:
+        is_estimated = runs["run"].isin(_estimated_runs(records, cost, table))
+        if FIRST_TRAINING_ESTIMATES in runs:
+            is_estimated |= np.array([cost in text.splitlines() for text in runs[FIRST_TRAINING_ESTIMATES]], bool)
+    masks = {METHODS.get(cost, ""): is_estimated}
+    if table == "steps" and cost != "steps":
+        masks[_INTERPOLATED] = runs["run"].isin(records.steps.loc[_interpolate_by_step(records, cost) > 0, "run"])
+    return [Estimate(cost, method, runs.loc[mask, "run"].tolist()) for method, mask in masks.items() if mask.any()]
+
+
+def _estimated_runs(records: CostRecords, cost: str, table: Table | None) -> set[str]:
+    """Return the runs that have an estimate of a cost. That a run has sent nothing is certain, as is its total."""
+    if cost not in records.estimates or (cost == "bytes_sent" and table is None):
+        return set()
+    return set(records.estimates.loc[records.estimates[cost] > 0, "run"])
+
+
+def first_training_costs(records: CostRecords) -> dict[str, list[Any]]:
+    """Return the `FIRST_TRAINING_COLUMNS` and `FIRST_TRAINING_ESTIMATES`.
+
+    A model that itself began with another one counts with both trainings.
+    """
+    first_trainings = records.study.first_trainings()
+    chains = [first_trainings.get(run, ()) for run in records.runs["run"]]
+    columns: dict[str, list[Any]] = {}
     for cost, column in FIRST_TRAINING_COLUMNS.items():
-        cost_of = costs[cost].to_dict()
-        columns[column] = [
-            sum((cost_of.get(first, np.nan) for first in chains.get(run, ())), 0.0) for run in costs.index
-        ]
+        cost_of = total_spent(records, cost).to_dict()
+        columns[column] = [sum((cost_of.get(first, np.nan) for first in chain), 0.0) for chain in chains]
+    estimated = {cost: _estimated_runs(records, cost, None) for cost in FIRST_TRAINING_COLUMNS}
+    columns[FIRST_TRAINING_ESTIMATES] = [
+        "\n".join(cost for cost, runs in estimated.items() if not runs.isdisjoint(chain)) for chain in chains
+    ]
     return columns

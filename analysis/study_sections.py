@@ -45,7 +45,7 @@ def build_study_sections(loaded: Records, data: ReportData) -> tuple[dict[str, l
             notes.append(f"{absent} are not shown, because no final run has finished with a score.")
     study = arrange_methods(loaded, options)
     if study:
-        sections["tuning"] = [_table_section("Tuning", build_tuning_table(study))]
+        sections["tuning"] = [_table_section("Tuning", build_tuning_table(study, options.x))]
         for kind, parts in build_tuning_figures(study).items():
             sections[kind] = []
             for part in parts:

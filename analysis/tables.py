@@ -28,6 +28,7 @@ from structlearn.analysis.grouping import (
     varied_columns,
 )
 from structlearn.analysis.metric_columns import ACCURACIES, Ranking, metric_columns, monitored
+from structlearn.analysis.records.column_table import model_sizes, yields_name
 from structlearn.analysis.records.record_schema import LOGGED, PHASES
 from structlearn.analysis.records.sweep_files import STAGE
 from structlearn.analysis.seed_statistics import mean_and_std
@@ -143,8 +144,9 @@ def rmse_replaces_loss(runs: pd.DataFrame) -> bool:
 
 
 def _size_columns(runs: pd.DataFrame) -> list[str]:
-    """Return the columns of the models' sizes. FLOPs are left out if no run has them."""
-    return ["parameters", "flops"] if "flops" in runs and runs["flops"].notna().any() else ["parameters"]
+    """Return the columns of the models' sizes. All but the parameters are left out if no run has them."""
+    sizes = [name for name in model_sizes() if name in runs and not yields_name(name)]
+    return [name for name in sizes if name == "parameters" or runs[name].notna().any()]
 
 
 def _time_columns(runs: pd.DataFrame) -> list[str]:

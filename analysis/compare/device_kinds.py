@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
+from structlearn.analysis.records.record_schema import DEVICES
+
 if TYPE_CHECKING:
     import pandas as pd
 
@@ -13,14 +15,22 @@ if TYPE_CHECKING:
 UNKNOWN_DEVICE: Final = "not recorded"
 
 
+def devices_by_run(sources: pd.DataFrame) -> list[list[str]]:
+    """Return the kinds of device of each row of `Records.sources`. An older record names only its last, or none."""
+    devices = []
+    for listed, versions in zip(sources[DEVICES], sources["versions"], strict=True):
+        devices.append(json.loads(listed or "[]") or [str(json.loads(versions).get("hardware", UNKNOWN_DEVICE))])
+    return devices
+
+
 def device_kinds(records: Records, runs: pd.DataFrame) -> list[str]:
     """Return the distinct kinds of device on which some runs have trained."""
     sources = records.sources[records.sources["run"].isin(runs["run"])]
-    recorded = [json.loads(text) for text in sources["versions"].unique()]
-    models = [versions.get("hardware", UNKNOWN_DEVICE) for versions in recorded]
+    sources = sources.drop_duplicates([DEVICES, "versions"])
+    models = [kind for kinds in devices_by_run(sources) for kind in kinds]
     # Older records name no model, and that of a script names its whole node. These two can still tell them apart.
     asked = [device for device in runs.get("config.compute.device", ()) if device != "auto"]
-    machines = [versions.get("machine") for versions in recorded]
+    machines = [json.loads(text).get("machine") for text in sources["versions"]]
     for values in (models, asked, machines):
         kinds = list(dict.fromkeys(value for value in values if isinstance(value, str)))
         if len(kinds) > 1:

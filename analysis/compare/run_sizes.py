@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import pandas as pd
 
 from structlearn.analysis.plots.drawing import abbreviate_number
+from structlearn.analysis.records.column_table import follows_selected_epoch
 from structlearn.analysis.records.stored_scores import fill_evaluated_scores
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ def split_by_size(runs: pd.DataFrame, records: Records) -> pd.DataFrame:
     for name in scores.columns.intersection(rows.columns):
         if name.endswith("_task_loss"):  # without a custom loss, `runs` has the loss there
             rows[name] = scores[name].fillna(scores[name.replace("_task", "")]).where(rows[name].notna())
-        elif name.startswith(("valid_", "test_")) or name in {"parameters", "flops"}:
+        elif follows_selected_epoch(name):
             rows[name] = scores[name]
     prefix = rows["group"] + ", " if len(set(runs["group"])) > 1 else ""
     rows["group"] = prefix + scores["size"].map(lambda size: f"size {abbreviate_number(size)}")

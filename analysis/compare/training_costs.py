@@ -1,73 +1,72 @@
-"""What runs had spent at each point of their curves: steps, seconds, samples, or bytes sent to other ranks."""
+"""Put the points of curves against a cost, and say where the costs of some runs are estimated or counted unlike."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
-from structlearn.analysis.run_costs import spent
-from structlearn.analysis.what_ran import list_names
+from structlearn.analysis.records.record_schema import SERIES_COLUMN
+from structlearn.analysis.what_ran import count_with_names, list_names
 
 if TYPE_CHECKING:
     import pandas as pd
 
-    from structlearn.analysis.load import Records
-
-COST_TITLES: Final = {
-    "seconds": "training time (s)",
-    "samples": "training samples",
-    "bytes_sent": "bytes sent",
-    "steps": "training steps",
-}
-COST_NEEDS: Final = {
-    "seconds": "records with the time of each score",
-    "samples": "runs whose batch and ranks never changed, or a script that logs samples with its scores",
-    "bytes_sent": "runs on a constant number of ranks above one, or a script that logs bytes_sent with its scores",
-    "steps": "runs of structlearn train, or a script that logs its scores with a step",
-}
+    from structlearn.analysis.run_costs import Estimate
 
 
-def describe_estimate(records: Records, cost: str) -> list[str]:
-    """Return a sentence on how `spent` estimates a cost, if it does."""
-    if cost != "bytes_sent" or not records.exchange["bytes_sent"].any():
-        return []
-    return [
-        (
-            "Bytes before a run's end are estimates: the total of its ranks is divided among the epochs by their steps "
-            "and the model's size."
-        )
-    ]
+def describe_estimate(estimate: Estimate, runs: pd.DataFrame) -> str:
+    """Return a sentence on an estimate. It names the `group` of its runs, unless it applies to all of these."""
+    groups = runs.loc[runs["run"].isin(estimate.runs), "group"].tolist()
+    whose = "" if len(groups) == len(runs) else f" in {len(groups)} of {len(runs)} runs ({list_names(groups)})"
+    return f"{name_cost(estimate.cost).capitalize()} are estimates{whose}: {estimate.method}."
+
+
+def name_cost(cost: str) -> str:
+    """Return a cost as the plural noun of a sentence."""
+    return cost.replace("_", " ")
 
 
 def describe_unequal_counts(runs: pd.DataFrame, cost: str) -> list[str]:
-    """Return a sentence if some runs may count an all-reduce's values, and others whole messages."""
-    if cost != "bytes_sent":
-        return []
+    """Return sentences if a cost does not mean the same for all of some runs, which have a `group`."""
+    if cost == "bytes_sent" and _mixes_all_reduces_and_messages(runs):
+        return ["An all-reduce sends up to twice its counted bytes; other messages count in full."]
+    series = zip(runs["group"], runs.get(SERIES_COLUMN, ()), strict=False)
+    groups = [group for group, names in series if cost in names.splitlines()]
+    if groups:
+        return [f"Runs whose {name_cost(cost)} are a custom method's own series: {count_with_names(groups)}."]
+    return []
+
+
+def _mixes_all_reduces_and_messages(runs: pd.DataFrame) -> bool:
     exchanges = runs[runs["world_size"] > 1].reindex(columns=["config.exchange.name", "config.exchange.mode"])
     names, modes = exchanges["config.exchange.name"], exchanges["config.exchange.mode"]
     averages = names.isin(["sync", "persyn"]) | (names.isin(["easgd"]) & modes.isin(["sync"]))
     sends = names.notna() & ~names.isin(["none"])
     # A record does not say which calls a custom exchange has made, so each is a kind of its own. So is `auto`.
     is_unknown = names.isin(["auto"]) | names.astype(str).str.contains(":")
-    kinds = {*averages[sends & ~is_unknown], *names[is_unknown]}
-    if len(kinds) < 2:
-        return []
-    return ["An all-reduce sends up to twice its counted bytes; other messages count in full."]
+    return len({*averages[sends & ~is_unknown], *names[is_unknown]}) > 1
 
 
 def against_cost(
-    records: Records, runs: pd.DataFrame, points: pd.DataFrame, cost: str, *, with_first_training: bool = False
+    runs: pd.DataFrame, points: pd.DataFrame, costs: pd.Series[float], cost: str, *, with_first_training: bool = False
 ) -> tuple[pd.DataFrame, list[str]]:
-    """Return the points of runs from `group_runs` with a cost as their `epoch`, and sentences for the caption."""
-    values = spent(records, points, cost)
+    """Return some points with a cost as their `epoch`, and sentences on the runs that have none.
+
+    Args:
+        runs: Runs from `group_runs`.
+        points: Their rows of `Records.epochs` or `Records.steps`.
+        costs: What `spent` returns for that table.
+        cost: The name of the cost.
+        with_first_training: Whether to add the cost of each run's first training.
+    """
+    values = costs[points.index]
     if with_first_training:
         values = values + points["run"].map(runs.set_index("run")[FIRST_TRAINING_COLUMNS[cost]]).astype("float64")
-    totals = values.groupby(points["run"]).max()
-    notes = describe_estimate(records, cost) + describe_unequal_counts(runs, cost)
-    reasons = {f"whose {cost} are unknown": totals.isna(), f"with 0 {cost}": totals == 0}
+    totals, notes = values.groupby(points["run"]).max(), []
+    reasons = {f"whose {name_cost(cost)} are unknown": totals.isna(), f"with 0 {name_cost(cost)}": totals == 0}
     which = " with the first training" if with_first_training else ""
     for reason, applies in reasons.items():
         groups = runs.loc[runs["run"].isin(totals.index[applies]), "group"].tolist()
         if groups:
-            notes.append(f"Runs {reason.replace('_', ' ')} have no curve{which}: {len(groups)} ({list_names(groups)}).")
+            notes.append(f"Runs {reason} have no curve{which}: {count_with_names(groups)}.")
     return points.assign(epoch=values)[values.notna() & points["run"].isin(totals.index[totals > 0])], notes

@@ -14,7 +14,7 @@ from structlearn.analysis.compare.pareto_fronts import front_figure, front_table
 from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.compare.rung_scores import format_rung_table, rung_table
 from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
-from structlearn.analysis.compare.training_costs import COST_NEEDS, COST_TITLES, against_cost
+from structlearn.analysis.compare.training_costs import against_cost, describe_estimate, describe_unequal_counts
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
 from structlearn.analysis.html_report.page_content import describe_unranked
 from structlearn.analysis.html_report.report_options import FIGURE_NAMES, OptionError, unknown_value_error
@@ -27,7 +27,9 @@ from structlearn.analysis.plots.mean_curves import curve_notes
 from structlearn.analysis.plots.smoothness_bands import MAX_BANDS, smoothness_figure
 from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, level_table
 from structlearn.analysis.plots.time_profile import folds, time_profile
+from structlearn.analysis.records.column_table import COLUMNS, model_sizes
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.run_costs import find_estimates, spent
 from structlearn.analysis.style import PAGE_WIDTH
 from structlearn.analysis.tables import rmse_replaces_loss
 from structlearn.analysis.what_ran import describe_loss
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
 
     from structlearn.analysis.html_report.report_options import ReportOptions
     from structlearn.analysis.load import Records
+    from structlearn.analysis.run_costs import Table
     from structlearn.analysis.setting_labels import SettingLabels
     from structlearn.analysis.table_writers import TextTable
 
@@ -140,7 +143,7 @@ def _sections_of_kind(study: ReportData, kind: str) -> list[Section]:
     options, make = study.options, _SECTION_BUILDERS[kind][0]
     made = [_with_score_notes(section, kind, task) for task in study.tasks for section in make(study, task)]
     if kind == "learning_curves" and options.x and made and not any(section.draw for section in made):
-        raise OptionError(f"--x {options.x}: nothing to draw; it needs {COST_NEEDS[options.x]}")
+        raise OptionError(f"--x {options.x}: nothing to draw; it needs {COLUMNS[options.x].needs}")
     if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
         raise OptionError(
             "--baseline: no other setting has finished with the same seed and data, or it matches several "
@@ -232,7 +235,7 @@ def _pareto_sections(
     study: ReportData, task: ComparableRuns, cost: str, what: str, axis: str, note: str = ""
 ) -> Iterator[Section]:
     # Only the last size of a run is timed.
-    models = split_by_size(task.runs, study.records) if cost in {"parameters", "flops"} else task.runs
+    models = split_by_size(task.runs, study.records) if cost in model_sizes() else task.runs
     table = front_table(task, cost, models=models)
     if table[cost].nunique() < 2:
         return
@@ -295,11 +298,10 @@ def _draw_curves(study: ReportData, task: ComparableRuns, *, with_first_training
     """Yield the curves by epoch, and those that scripts have logged by step."""
     asked, surplus = study.options.panel, metric_columns(task.runs)[_MAX_METRIC_PANELS:]
     surplus += series_columns(task.runs)[_MAX_METRIC_PANELS:]
-    tables: list[tuple[str, str, pd.DataFrame, Callable[..., Figure]]]
-    tables = [("", "epoch", study.records.epochs, learning_curves)]
-    tables += [(" by step", "logged step", study.records.steps, step_curves)] if logged_modes(task.runs) else []
-    for suffix, unit, frame, plot in tables:
-        rows = _rows_of_task(frame, task)
+    tables: list[tuple[str, str, Table, Callable[..., Figure]]] = [("", "epoch", "epochs", learning_curves)]
+    tables += [(" by step", "logged step", "steps", step_curves)] if logged_modes(task.runs) else []
+    for suffix, unit, table, plot in tables:
+        rows = _rows_of_task(getattr(study.records, table), task)
         known = measured(rows, task.runs)
         if panels := [name for name in asked or known if name in known and (asked or name not in surplus)]:
             title, ranked = f"{task.name}: learning curves{suffix}", list(task.ranked.index)
@@ -308,15 +310,16 @@ def _draw_curves(study: ReportData, task: ComparableRuns, *, with_first_training
             names = _labels_in_color_order(study, task)
             points = rows if unit == "epoch" else rows.rename(columns={"step": "epoch"})
             draw, runs, notes = partial(plot, rows, task.runs), task.runs, list[str]()
-            if study.options.x:
-                points, notes = against_cost(
-                    study.records, runs, rows, study.options.x, with_first_training=with_first_training
-                )
+            if cost := study.options.x:
+                costs = spent(study.records, table, cost)
+                points, notes = against_cost(runs, rows, costs, cost, with_first_training=with_first_training)
                 if points.empty:
                     yield Section(title, " ".join(notes))
                     continue
                 runs = runs[runs["run"].isin(points["run"])]
-                draw = partial(cost_curves, points, runs, axis=COST_TITLES[study.options.x])
+                notes += [describe_estimate(found, runs) for found in find_estimates(study.records, runs, cost, table)]
+                notes += describe_unequal_counts(runs, cost)
+                draw = partial(cost_curves, points, runs, axis=COLUMNS[cost].axis)
             draw = partial(draw, names=names, panels=panels, ranked=ranked, title=title, width=study.width)
             notes += curve_notes(points, runs, panels)
             if not asked and len(panels) < len(known):

@@ -10,6 +10,7 @@ import pandas as pd
 
 from structlearn.analysis import formatting, tables
 from structlearn.analysis.compare.comparable_runs import split_by_task
+from structlearn.analysis.compare.training_costs import describe_estimate
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.grouping import (
     OUTCOMES,
@@ -25,6 +26,7 @@ from structlearn.analysis.html_report.run_selection import label_runs
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, monitored
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import COMMUNICATION, LOGGED
+from structlearn.analysis.run_costs import find_estimates
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import (
@@ -253,6 +255,7 @@ def template_context(
         "warnings": describe_warnings(runs),
         "notes": describe_notes(runs),
         "runs": make_page_table(_merge_state_columns(every_run), "runs", names=names),
+        "rates_note": describe_estimated_rates(listed),
         **settings,
         "failed": sorted(set(runs["failed"]) - {""}),
         "all_averaged": bool(runs.loc[runs["failed"] != "", "averaged"].all()),
@@ -273,6 +276,12 @@ def template_context(
             )
         ],
     }
+
+
+def describe_estimated_rates(records: Records) -> str:
+    """Return a sentence for the table of runs if its samples per second rest on estimates."""
+    runs = records.runs.assign(group=records.runs["run"])
+    return " ".join(describe_estimate(found, runs) for found in find_estimates(records, runs, "samples_per_second"))
 
 
 def group_shared_settings(shared: pd.DataFrame) -> list[tuple[str, list[tuple[str, str]]]]:

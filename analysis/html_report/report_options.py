@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 
-from structlearn.analysis.compare.training_costs import COST_TITLES
 from structlearn.analysis.exports import KINDS
+from structlearn.analysis.records.column_table import axis_costs
 from structlearn.analysis.records.discovery import expand_path
 
 if TYPE_CHECKING:
@@ -94,8 +94,8 @@ def _validate_option(name: str, value: Any, prefix: str = "") -> Any:
         return value.strip()
     if name == "x":
         value = "bytes_sent" if value == "bytes" else value
-        if value not in ("", *COST_TITLES):
-            raise unknown_value_error(f"{prefix}x", str(value), COST_TITLES)
+        if value not in ("", *axis_costs()):
+            raise unknown_value_error(f"{prefix}x", str(value), axis_costs())
         return value
     if name in ("with_failed", "strict"):
         if isinstance(value, str | list | dict) and str(value).lower() not in _BOOLEAN_WORDS:

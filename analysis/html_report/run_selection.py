@@ -16,6 +16,7 @@ from structlearn.analysis.grouping import column_title, sorted_unique, value_tex
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.logged_values import implied_answer
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
+from structlearn.analysis.records.column_table import yields_name
 from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, VARIANT
 from structlearn.analysis.script_scores import select_best_scores
@@ -100,11 +101,9 @@ def parse_labels(runs: pd.DataFrame, labels: Sequence[str]) -> SettingLabels:
         else:
             headings[name] = text
     names = SettingLabels(headings=headings, texts=texts)
+    shown = {*(name for name in runs.columns if not yields_name(name)), *logged_modes(runs), *formatting.KNOWN_COLUMNS}
     for name, text in headings.items():
-        if any(
-            formatting.column_format(other, names).heading == text
-            for other in {*runs.columns, *formatting.KNOWN_COLUMNS} - {name}
-        ):
+        if any(formatting.column_format(other, names).heading == text for other in shown - {name}):
             raise OptionError(
                 f"--label {column_title(name)}: {text!r} is the heading of another column; give another text"
             )
@@ -263,14 +262,18 @@ def resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
         if isinstance(alias, KeyAlias) and key in {alias.alias, f"{alias.key.rpartition('.')[0]}.{alias.alias}"}:
             key = alias.key
     ranks = ["world_size"] if key in ("ranks", "world", "resources.ranks") else []
+    # `samples` is short for a key such as `evaluation.samples` before it is our column, unless a script has logged it.
+    comes_last = yields_name(key) and key not in logged_modes(runs)
     for name in (f"config.{key}.name", f"config.{key}", key, *ranks, typed):
-        if name in runs:
+        if name in runs and not (name == key and comes_last):
             return name
     endings = [name for name in grouping.setting_columns(runs) if name.endswith(f".{key}")]
     differing = grouping.differing_columns(runs)
     endings = [name for name in endings if name in differing or runs[name].isin([grouping.TUNED]).any()]
     if len(endings) == 1:
         return endings[0]
+    if comes_last and key in runs:
+        return key
     everything = [column_title(str(name)) for name in runs.columns]
     raise unknown_value_error(
         f"{flag}: no such key",

@@ -55,8 +55,9 @@ def table(
         source: What `load` takes, or its result.
         out: A `.tex` file for the table with its caption, and in comments what the caption has no room for.
             A `.csv` file beside it gets the numbers.
-        score: Columns of `Records.runs`, such as `test_accuracy` or `flops`. By default the test score and, if
-            they differ, the parameters. Published values stand beside them. `DATA=NAME` is a score for one data set.
+        score: Columns of `Records.runs`, such as `test_accuracy`, `flops` or `train_seconds`. By default the test
+            score and, if they differ, the parameters. Published values stand beside them. `DATA=NAME` is a score for
+            one data set.
         reach: Adds the time until a score is first reached: a value of the score that ranks the settings, or
             `NAME=VALUE`. Give one, or one for each column.
         baseline: Conditions such as `variant=AdamW`. Adds columns with the differences from that row, and with the
@@ -107,7 +108,8 @@ def figure(
             is that of one data set; separate several by commas.
         width: In centimeters; by default 8.5, a column of a two-column page.
         zoom: Draws only this last share of the training, such as 0.3.
-        **selection: As for `table`. `x` puts `steps`, `seconds`, `samples` or `bytes_sent` on the horizontal axis.
+        **selection: As for `table`. `x` puts a cost on the horizontal axis: `steps`, `samples`, `tokens`,
+            `train_seconds`, `network_bytes`, `seconds` or `bytes_sent`.
 
     Raises:
         RecordError: If there is nothing to read.

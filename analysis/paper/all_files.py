@@ -17,6 +17,7 @@ from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_figures import build_tuning_figures
 from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.paper.tuning_table import build_tuning_table
+from structlearn.analysis.records.column_table import model_sizes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,13 +52,13 @@ def write_paper(
     if against:
         figures["against"] = build_key_figure(comparison, tables["table"].numbers, against, width_cm)
     asked = [word.rpartition("=")[2] for word in split_words(scores)]
-    sizes = [score for score in asked if score in {"parameters", "flops", "units"}]
+    sizes = [score for score in asked if score in (*model_sizes(), "units")]
     by_size = build_size_figure(comparison, sizes[0] if sizes else "parameters", width_cm)
     if by_size:
         figures["size"] = by_size
     study = arrange_methods(comparison.loaded, comparison.options, comparison.column_key)
     if study:
-        tables["tuning"] = build_tuning_table(study)
+        tables["tuning"] = build_tuning_table(study, comparison.options.x)
         caveats = essential(describe_tuning(study.loaded, study.cells, study.names))
         for kind, parts in build_tuning_figures(study).items():
             for number, part in enumerate(parts, 1):

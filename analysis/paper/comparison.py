@@ -20,8 +20,9 @@ from structlearn.analysis.paper.planned_names import cell_name, name_missing_run
 from structlearn.analysis.paper.tuning_notes import advise_on_final_runs, describe_tuning, select_cells
 from structlearn.analysis.paper.unit_counts import add_unit_counts
 from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.cost_estimates import METHODS
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.run_costs import total_bytes_sent
+from structlearn.analysis.run_costs import total_spent
 from structlearn.analysis.what_ran import (
     MISSING_RUNS,
     count_with_names,
@@ -171,7 +172,8 @@ def compare_records(
         )
         raise OptionError(". ".join([problem, " ".join(remedies)]) if remedies else problem)
     runs, tasks = assign_columns(records.runs, names, columns, loaded.runs)
-    runs["bytes_sent"] = runs["run"].map(total_bytes_sent(records))
+    for cost in METHODS:  # `cost_notes` says which of these totals are estimates
+        runs[cost] = runs["run"].map(total_spent(records, cost))
     runs = add_unit_counts(runs, records.structure)
     for word in rows:
         _reveal_key(runs, word, "--rows", loaded.runs)

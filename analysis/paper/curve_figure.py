@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Final
 
 import pandas as pd
 
-from structlearn.analysis.compare.training_costs import COST_NEEDS, COST_TITLES, against_cost, describe_estimate
+from structlearn.analysis.compare.training_costs import against_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
 from structlearn.analysis.formatting import describe_spread
 from structlearn.analysis.html_report.report_options import OptionError, read_options, unknown_value_error
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell, split_words
-from structlearn.analysis.paper.device_notes import describe_devices
+from structlearn.analysis.paper.cost_notes import describe_cost
 from structlearn.analysis.paper.latex_floats import capitalize_first, write_float
-from structlearn.analysis.paper.notes import BYTES_ESTIMATED, Note, Place, compose_caption, essential, texts_for
+from structlearn.analysis.paper.notes import Note, Place, compose_caption, essential, texts_for
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.learning_curves import measured
 from structlearn.analysis.plots.mean_curves import (
@@ -28,6 +28,8 @@ from structlearn.analysis.plots.mean_curves import (
 )
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import format_spent_axis
+from structlearn.analysis.records.column_table import COLUMNS, axis_costs
+from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import figure_style, render_figure
 from structlearn.analysis.table_writers import csv_text
 from structlearn.analysis.what_ran import describe_loss
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from structlearn.analysis.paper.comparison import Comparison
+    from structlearn.analysis.run_costs import Table
     from structlearn.analysis.style import LineStyle
 
 COLUMN_WIDTH_CM: Final = 8.5
@@ -87,13 +90,17 @@ class CurveFigure:
 
 @dataclass(frozen=True)
 class _Panel:
-    """One column of a comparison. The `group` of its `runs` is their row; `points` count `epoch` in the `unit`."""
+    """One column of a comparison.
+
+    The `group` of its `runs` is their row. The `points` are rows of the `table`, and count `epoch` in the `unit`.
+    """
 
     label: str
     runs: pd.DataFrame
     points: pd.DataFrame
     score: str
     unit: str
+    table: Table
     with_first_training: bool = False
     is_zoomed: bool = False
 
@@ -154,8 +161,6 @@ def build_figure(comparison: Comparison, score: str, width_cm: float | None, zoo
         sentences.append(Note.legend("On a logarithmic axis, bands span the seeds instead."))
     if any(panel.score in drawing.LOSS_TITLES for panel in panels):
         sentences.append(Note.fact(describe_loss(group_by_cell(comparison.finished))))
-    if comparison.options.x == "seconds":
-        sentences += describe_devices(comparison)
     if any(panel.with_first_training for panel in panels):
         sentences.append(Note.fact(FIRST_TRAINING_NOTE))
     if len(styles) > max(MAX_DISTINCT_STYLES, len({style.colour for style in styles.values()})):
@@ -200,23 +205,31 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
             panels.append(panel)
             notes += _describe_curves(panel.points, named, panel.score)
             continue
+        costs = spent(comparison.records, panel.table, cost)
         for is_total in (False, True) if has_first_training(runs) else (False,):
-            points, left_out = against_cost(comparison.records, named, panel.points, cost, with_first_training=is_total)
-            estimates = describe_estimate(comparison.records, cost)
-            notes += [Note.caveat(text, BYTES_ESTIMATED if text in estimates else None) for text in left_out]
+            points, left_out = against_cost(named, panel.points, costs, cost, with_first_training=is_total)
+            notes += map(Note.caveat, left_out)
             if points[panel.score].isna().all():
                 lacks_cost = True
                 continue
             has_cost = runs["run"].isin(points["run"])
-            panels.append(_Panel(label, panel.runs[has_cost], points, panel.score, cost, is_total))
+            panels.append(_Panel(label, panel.runs[has_cost], points, panel.score, cost, panel.table, is_total))
             notes += _describe_curves(points, named[has_cost], panel.score)
     if lacks_cost and not panels:
-        raise OptionError(f"--x {cost}: nothing to draw; it needs {COST_NEEDS[cost]}")
+        raise OptionError(f"--x {cost}: nothing to draw; it needs {COLUMNS[cost].needs}")
     if score and not panels:
         raise unknown_value_error("--curve", score, known or ["none, as the runs have no curves"])
     if not panels:
         raise NoCurveError("there is no figure, because no finished run has logged values with an epoch or a step")
-    return panels, list(dict.fromkeys(notes))
+    return panels, list(dict.fromkeys([*notes, *_describe_axis(comparison, panels)]))
+
+
+def _describe_axis(comparison: Comparison, panels: Sequence[_Panel]) -> list[Note]:
+    """Return the notes on the cost against which some panels are drawn, if there is one."""
+    uses: dict[Table | None, list[str]] = {}
+    for panel in panels:
+        uses.setdefault(panel.table, []).extend(panel.runs["run"])
+    return describe_cost(comparison, comparison.options.x, uses) if comparison.options.x else []
 
 
 def _assign_curves(comparison: Comparison, given: str) -> dict[str, list[str]]:
@@ -257,14 +270,15 @@ def _describe_curves(points: pd.DataFrame, runs: pd.DataFrame, score: str) -> li
 def _candidate_panels(comparison: Comparison, label: str, runs: pd.DataFrame) -> dict[str, _Panel]:
     """Return a panel for each score that these runs have a curve of."""
     epochs, steps = comparison.records.epochs, comparison.records.steps
-    tables = [("epoch", epochs), ("step", steps.assign(epoch=steps["step"]))]
+    tables: dict[Table, tuple[str, pd.DataFrame]]
+    tables = {"epochs": ("epoch", epochs), "steps": ("step", steps.assign(epoch=steps["step"]))}
     if "config.steps" in runs and runs["config.steps"].notna().any() and "config.command" not in runs:
-        tables[0] = ("step", epochs.assign(epoch=epochs["step"]))  # their epochs are only evaluations
+        tables["epochs"] = ("step", epochs.assign(epoch=epochs["step"]))  # their epochs are only evaluations
     panels: dict[str, _Panel] = {}
-    for unit, table in tables:
-        points = table[table["run"].isin(runs["run"])]
+    for table, (unit, rows) in tables.items():
+        points = rows[rows["run"].isin(runs["run"])]
         for score in measured(points, runs):
-            panels.setdefault(score, _Panel(label, runs, points, score, unit))
+            panels.setdefault(score, _Panel(label, runs, points, score, unit, table))
     return panels
 
 
@@ -278,8 +292,8 @@ def _draw_panel(axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None
     axes.set_xlabel(panel.unit)
     if panel.is_zoomed:
         axes.autoscale(axis="x")
-    if panel.unit in COST_TITLES:
-        format_spent_axis(axes, panel.points, COST_TITLES[panel.unit])
+    if panel.unit in axis_costs():
+        format_spent_axis(axes, panel.points, COLUMNS[panel.unit].axis)
     axes.set_ylabel(drawing.escape_math(drawing.metric_title(panel.score)))
     set_panel_title(axes, panel.title)
 

@@ -14,6 +14,7 @@ from structlearn.analysis.formatting import describe_spread
 from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.html_report.run_selection import label_runs, resolve_column
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
+from structlearn.analysis.paper.cost_notes import describe_goal_costs, describe_totals
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
 from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.plots import drawing
@@ -67,6 +68,7 @@ def build_key_figure(comparison: Comparison, means: pd.DataFrame, key: str, widt
     notes = list(map(Note.legend, sentences))
     if numbers["score"].isin(list(drawing.LOSS_TITLES)).any():
         notes.append(Note.fact(describe_loss(group_by_cell(comparison.finished))))
+    notes += [*describe_totals(comparison, numbers["score"]), *describe_goal_costs(comparison)]
     return CurveFigure(figure, [*notes, *essential(comparison.notes)], numbers)
 
 

@@ -12,8 +12,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 CAPTION_WORDS: Final = 60
-BYTES_ESTIMATED: Final = "Bytes are estimates."
-"""The brief form of `describe_estimate`."""
 
 
 class Place(Flag):

@@ -12,7 +12,6 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis import formatting, grouping
-from structlearn.analysis.compare.training_costs import describe_estimate, describe_unequal_counts
 from structlearn.analysis.evaluated_scores import advise_on_absent_score
 from structlearn.analysis.first_training import (
     FIRST_TRAINING_COLUMNS,
@@ -21,18 +20,19 @@ from structlearn.analysis.first_training import (
     total_column,
 )
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
-from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
+from structlearn.analysis.metric_columns import find_column, logged_modes, metric_columns, metric_modes
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, describe_doubtful_score, group_by_cell, split_words
-from structlearn.analysis.paper.device_notes import describe_devices
+from structlearn.analysis.paper.cost_notes import describe_goal_costs, describe_totals
 from structlearn.analysis.paper.latex_floats import capitalize_first
-from structlearn.analysis.paper.notes import BYTES_ESTIMATED, Note
+from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.planned_names import cell_name
 from structlearn.analysis.paper.published_values import PlacedValues, place_published, source_marks
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
-from structlearn.analysis.paper.time_to_score import Goal, parse_goals, spent_until
+from structlearn.analysis.paper.time_to_score import Goal, goal_cost, parse_goals, spent_until
 from structlearn.analysis.paper.unit_counts import UNIT_COUNTS, expand_widths
 from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.column_table import COLUMNS, Column, Kind, names_of
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.seed_statistics import summarize_by_setting
@@ -45,13 +45,9 @@ if TYPE_CHECKING:
     from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.records.sweep_files import PublishedRow
 
-_SIZES: Final = ("parameters", "flops")
-_COUNTS: Final = (*_SIZES, "bytes_sent", "samples")
-COST_SCORES: Final = (*_SIZES, "bytes_sent", "seconds", "inference_ms", "inference_batch_ms")
 _LOSSES: Final = ("train_loss", "valid_loss", "test_loss")
 _GROUP_OPTIMIZER: Final = re.compile(r"config\.optimizer\.groups\.\d+\.name")
 _HEADINGS: Final = {
-    "seconds": "time (s)",
     "test_rmse": "test RMSE",
     "valid_rmse": "valid RMSE",
     "test_r2": "test R²",
@@ -83,7 +79,8 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
                 notes.append(Note.advice(f"{block} has no {score}, and so no such column; {advice}"))
                 continue
             heading, factor = heading_and_factor(comparison, block, score, comparison.finished[score])
-            cells, bold = _format_means(summary, factor, score_direction(runs, score), is_count=score in _COUNTS)
+            is_count = _is_scaled(find_column(runs, score))
+            cells, bold = _format_means(summary, factor, score_direction(runs, score), is_count=is_count)
             columns.append(TableColumn(block, capitalize_first(heading), cells, bold, is_score=True))
             if beside:
                 published = _published_numbers(beside, score)
@@ -109,7 +106,7 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
         columns = [replace(column, block="", heading=column.block) for column in columns]
     sentences = _describe_means(comparison, title, columns, placed)
     long = pd.concat(numbers, ignore_index=True).rename(columns={"count": "seeds"})
-    sentences += _describe_columns(comparison, set(long["score"]), marks, goals)
+    sentences += _describe_columns(comparison, list(long["score"].unique()), marks, goals)
     sentences += [Note.fact(describe_compared_scores(comparison.runs), None), *_describe_what_ran(comparison)]
     sentences += [*comparison.notes, *gaps]
     long = long[list(dict.fromkeys(["setting", "column", "score", "mean", "std", "seeds", *long.columns]))]
@@ -129,7 +126,7 @@ def _describe_means(
 
 
 def _describe_columns(
-    comparison: Comparison, scores: set[str], marks: dict[str, str], goals: dict[str, Goal]
+    comparison: Comparison, scores: Sequence[str], marks: dict[str, str], goals: dict[str, Goal]
 ) -> list[Note]:
     """Return the sentences that say what a heading cannot."""
     sentences = []
@@ -142,23 +139,20 @@ def _describe_columns(
         reached = " or ".join(dict.fromkeys(map(str, goals.values())))
         text = f"The cost to {reached} is that until the first evaluation which is at least as good."
         sentences.append(Note.fact(text, f"The goal is {reached}."))
-        sentences += [
-            Note.fact(text, BYTES_ESTIMATED) for text in describe_estimate(comparison.records, comparison.options.x)
-        ]
-    if scores & {"seconds", "samples_per_second"} or (goals and comparison.options.x in {"", "seconds"}):
-        sentences += describe_devices(comparison)
-    if scores.intersection(_LOSSES):
-        sentences.append(Note.fact(describe_loss(group_by_cell(comparison.finished))))
-    if "bytes_sent" in scores:
-        sentences.append(Note.fact("The data sent are those of all ranks."))
-    if "bytes_sent" in scores or (goals and comparison.options.x == "bytes_sent"):
-        sentences += map(Note.caveat, describe_unequal_counts(comparison.finished, "bytes_sent"))
-    if has_first_training(comparison.finished) and (goals or scores & FIRST_TRAINING_COLUMNS.keys()):
+    sentences += [*describe_goal_costs(comparison), *describe_totals(comparison, scores)]
+    runs = comparison.finished
+    if any(score in _LOSSES for score in scores):
+        sentences.append(Note.fact(describe_loss(group_by_cell(runs))))
+    sentences += [Note.fact(column.meaning) for column in map(partial(find_column, runs), scores) if column]
+    costs = [score for score in scores if score in FIRST_TRAINING_COLUMNS] + [goal_cost(comparison)] * bool(goals)
+    if has_first_training(runs) and costs:
         sentences.append(Note.fact(f"{FIRST_TRAINING_NOTE} A total includes it.", "Totals include the starting model."))
-        unknown = comparison.finished[comparison.finished[FIRST_TRAINING_COLUMNS["seconds"]].isna()]
+        unknown = runs[runs[[FIRST_TRAINING_COLUMNS[cost] for cost in costs]].isna().any(axis="columns")]
         if len(unknown):
             names = list_names(list(map(cell_name, unknown[ROW], unknown[COLUMN])))
-            text = f"Runs in no total, because their first training has no record: {len(unknown)} ({names})."
+            text = (
+                f"Runs in no total, because the cost of their first training has no record: {len(unknown)} ({names})."
+            )
             sentences.append(Note.caveat(text))
     return sentences
 
@@ -219,7 +213,7 @@ def _format_published(published: PublishedRow, score: str, factor: float) -> str
     texts = [f"{number:,.7g}" for number in numbers]
     for position, stored in enumerate(published.decimals.get(score, [])[: len(numbers)]):
         decimals = stored - round(math.log10(factor))
-        if score not in _COUNTS and 0 < decimals <= _MAX_DECIMALS:
+        if not _is_scaled(COLUMNS.get(score)) and 0 < decimals <= _MAX_DECIMALS:
             texts[position] = f"{numbers[position]:,.{decimals}f}"
     return " ± ".join(texts).replace("-", "−")
 
@@ -233,7 +227,7 @@ def _total_columns(
         totals = comparison.finished[cost] + comparison.finished[FIRST_TRAINING_COLUMNS[cost]]
         summary = _summarize_rows(totals[runs.index], runs, rows).assign(column=block, score=total_column(cost))
         heading, factor = heading_and_factor(comparison, block, cost, totals)
-        cells, bold = _format_means(summary, factor, score_direction(runs, cost), is_count=cost in _COUNTS)
+        cells, bold = _format_means(summary, factor, score_direction(runs, cost), is_count=_is_scaled(COLUMNS[cost]))
         yield TableColumn(block, f"Total {heading}", cells, bold, is_score=True), summary
     if goals:
         column, summary, _ = _goal_column(comparison, block, goals[block], rows, is_total=True)
@@ -248,7 +242,7 @@ def _goal_column(
     With `is_total`, the costs include the first training.
     """
     runs = comparison.runs[(comparison.runs[COLUMN] == block) & (comparison.runs["state"] == "done")]
-    cost = comparison.options.x or "seconds"
+    cost = goal_cost(comparison)
     direction = "min" if goal.score in _LOSSES else score_direction(runs, goal.score)
     # A run that failed to learn has not reached the goal, whatever it touched on its way.
     costs = spent_until(comparison, block, goal, cost, direction).reindex(runs.index, fill_value=math.inf)
@@ -259,7 +253,9 @@ def _goal_column(
     summary = _summarize_rows(finite, runs, rows).assign(column=block, score=score)
     summary["never"] = (costs == math.inf).groupby(runs[ROW]).sum().reindex(rows, fill_value=0)
     heading, factor = heading_and_factor(comparison, block, cost, finite)
-    cells, bold = _format_means(summary, factor, "min", is_count=cost in _COUNTS, rivals=summary["never"] == 0)
+    cells, bold = _format_means(
+        summary, factor, "min", is_count=_is_scaled(COLUMNS[cost]), rivals=summary["never"] == 0
+    )
     for position, (reached, never) in enumerate(zip(summary["count"], summary["never"], strict=True)):
         if never:
             cells[position] = f"{cells[position]} ({reached:.0f} of {reached + never:.0f})" if reached else "never"
@@ -286,11 +282,13 @@ def _check_scores(comparison: Comparison, scores: list[str]) -> list[str]:
         *metric_columns(runs),
         "valid_accuracy",
         "valid_loss",
-        *COST_SCORES,
+        *(name for name, column in COLUMNS.items() if column.direction == "min" and not column.is_score),
         *UNIT_COUNTS,
     )
     scores = expand_widths(scores, known)
     for score in scores:
+        if score not in known and score in names_of(Kind.COST):
+            raise OptionError(f"--score: the {score} of the runs are unknown; that needs {COLUMNS[score].needs}")
         if score not in known:
             error = unknown_value_error("--score", score, [name for name in usual if name in known], known)
             raise OptionError(f"{error}{advise_on_absent_score(comparison.loaded, runs, score)}")
@@ -308,7 +306,9 @@ def _default_scores(comparison: Comparison, block: str, placed: Sequence[PlacedV
         scores.append("parameters")
     if len(comparison.tasks) == 1 and has_first_training(comparison.finished):
         scores.append("seconds")
-    if comparison.options.x == "bytes_sent" or (comparison.cells and comparison.finished["bytes_sent"].any()):
+    if comparison.options.x and COLUMNS[comparison.options.x].unit == "bytes":
+        scores.append(comparison.options.x)
+    elif comparison.cells and comparison.finished["bytes_sent"].any():
         scores.append("bytes_sent")
     known = _known_scores(comparison)
     for values in placed:
@@ -323,14 +323,14 @@ def _known_scores(comparison: Comparison) -> list[str]:
 
 def score_direction(runs: pd.DataFrame, score: str) -> str:
     """Return whether the `min` or the `max` of a score is best; empty if that is unknown."""
-    if score in COST_SCORES:
-        return "min"
+    column = find_column(runs, score)
+    if column and column.direction and not column.is_score:
+        return column.direction
     if score in logged_modes(runs):
         return logged_modes(runs)[score]
-    if score in _LOSSES:
-        return "" if len(set(grouping.loss_identities(runs))) > 1 else "min"
-    modes = {"accuracy": "max", "top5_accuracy": "max", "task_loss": "min"} | metric_modes(runs)
-    return "max" if score == "samples_per_second" else modes.get(score.partition("_")[2], "")
+    if score in _LOSSES and len(set(grouping.loss_identities(runs))) > 1:
+        return ""
+    return column.direction if column else metric_modes(runs).get(score.partition("_")[2], "")
 
 
 def _format_means(
@@ -359,18 +359,31 @@ def _format_means(
 
 def heading_and_factor(comparison: Comparison, block: str, score: str, values: pd.Series[float]) -> tuple[str, float]:
     """Return a score's heading with its unit, and the factor that converts to that unit."""
-    column = formatting.column_format(score, comparison.names)
     headings = _HEADINGS | loss_headings(comparison.tasks[block].runs)
     if score in headings:
         return headings[score], 1
-    if score in _COUNTS:
-        suffix = "B" if score == "bytes_sent" else ""
+    column = find_column(comparison.runs, score)
+    if column:
+        return heading_with_unit(column, values)
+    shown = formatting.column_format(score, comparison.names)
+    return shown.heading, 100 if shown.write is formatting.format_percent else 1
+
+
+def heading_with_unit(column: Column, values: pd.Series[float]) -> tuple[str, float]:
+    """Return the heading of an entry of `COLUMNS` in a unit that suits its values, and the factor to that unit."""
+    suffix = {"bytes": "B", "s": "s"}.get(column.unit, "")
+    if _is_scaled(column):
         for unit, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
             if values[values > 0].median() >= unit:
                 return f"{column.heading} ({letter}{suffix})", 1 / unit
-        if suffix:
-            return f"{column.heading} ({suffix})", 1
-    return column.heading, 100 if column.write is formatting.format_percent else 1
+    if suffix:
+        return f"{column.heading} ({suffix})", 1
+    return formatting.format_of(column).heading, 100 if column.unit == "fraction" else 1
+
+
+def _is_scaled(column: Column | None) -> bool:
+    """Return whether a column is a count that is shown in thousands, millions or billions."""
+    return column is not None and column.unit in {"amount", "bytes"}
 
 
 def number_style(means: np.ndarray, spreads: np.ndarray, *, is_count: bool) -> str:

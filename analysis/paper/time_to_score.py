@@ -7,18 +7,20 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from structlearn.analysis.compare.counted_evaluations import could_be_result
-from structlearn.analysis.compare.training_costs import COST_NEEDS
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.metric_columns import ACCURACIES
 from structlearn.analysis.paper.comparison import COLUMN, split_words
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.learning_curves import measured
+from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.run_costs import spent
 
 if TYPE_CHECKING:
     import pandas as pd
 
+    from structlearn.analysis.load import Records
     from structlearn.analysis.paper.comparison import Comparison
+    from structlearn.analysis.run_costs import Table
 
 
 @dataclass(frozen=True)
@@ -63,6 +65,19 @@ def parse_goals(comparison: Comparison) -> dict[str, Goal]:
     return goals
 
 
+def goal_cost(comparison: Comparison) -> str:
+    """Return the cost that `--reach` counts."""
+    return comparison.options.x or "seconds"
+
+
+def table_of_goal(records: Records, goal: Goal) -> Table:
+    """Return the table in which a goal is sought: the epochs, unless only the steps have its score."""
+    in_epochs, in_steps = (
+        goal.score in points and points[goal.score].notna().any() for points in (records.epochs, records.steps)
+    )
+    return "steps" if in_steps and not in_epochs else "epochs"
+
+
 def spent_until(comparison: Comparison, column: str, goal: Goal, cost: str, direction: str) -> pd.Series[float]:
     """Return the cost of a goal for each finished run of a column: infinite if it never got there, NaN if unknown.
 
@@ -74,18 +89,18 @@ def spent_until(comparison: Comparison, column: str, goal: Goal, cost: str, dire
     if goal.score in {"valid_task_loss", "test_task_loss"}:  # runs without a custom loss have it as their loss
         epochs = epochs.assign(**{goal.score: epochs[goal.score].fillna(epochs[goal.score.replace("task_", "")])})
     known = [*measured(epochs, records.runs), *measured(records.steps, records.runs)]
-    tables = [table for table in (epochs, records.steps) if goal.score in table and table[goal.score].notna().any()]
-    if not tables:
+    table = table_of_goal(records, goal)
+    points = records.steps if table == "steps" else epochs
+    if goal.score not in points or points[goal.score].isna().all():
         raise unknown_value_error("--reach: no such curve", goal.score, known or ["none, as the runs have no curves"])
     if not direction and len(runs):
         raise OptionError(
             f"--reach: it is unknown whether a lower or a higher {goal.score} is better; give --metric "
             f"{goal.score}=min or {goal.score}=max, or another score"
         )
-    points = tables[0]
-    costs, scores = spent(records, points, cost), points[goal.score]
+    costs, scores = spent(records, table, cost), points[goal.score]
     if costs.isna().all():
-        raise OptionError(f"--reach: the {cost} of the runs are unknown; that needs {COST_NEEDS[cost]}")
+        raise OptionError(f"--reach: the {cost} of the runs are unknown; that needs {COLUMNS[cost].needs}")
     gains = scores - goal.value if direction == "max" else goal.value - scores
     reached = gains >= -1e-7 * abs(goal.value)  # scores may have been computed in single precision
     reached &= could_be_result(records, points)

@@ -9,16 +9,22 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
+from structlearn.analysis.compare.training_costs import name_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.grouping import is_number, is_trial
 from structlearn.analysis.paper.comparison import ROW
+from structlearn.analysis.paper.cost_notes import note_estimate
+from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note, essential
+from structlearn.analysis.paper.score_table import heading_with_unit, number_style
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
 from structlearn.analysis.paper.tuning_notes import describe_origins, describe_tuning
 from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import TRIAL_STATES
+from structlearn.analysis.run_costs import find_estimates, total_spent
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,8 +34,8 @@ if TYPE_CHECKING:
     from structlearn.analysis.records.sweep_files import TunedCell
 
 
-def build_tuning_table(study: TunedMethods) -> ScoreTable:
-    """Return a table with a row for each method on each data set."""
+def build_tuning_table(study: TunedMethods, cost: str = "") -> ScoreTable:
+    """Return a table with a row for each method on each data set. A counted `cost` of `--x` stands beside the hours."""
     methods, hours = study.methods, hours_by_run(study.loaded)
     numbers = pd.DataFrame([_numbers_of(method, hours) for method in methods])
     labels = [method.row for method in methods]
@@ -53,10 +59,15 @@ def build_tuning_table(study: TunedMethods) -> ScoreTable:
         ]
     if any(cell.value_edges for cell in study.cells):
         sentences.append(Note.legend("An edge is an end of the searched range."))
-    if any(run in cell.sources for cell in study.cells for run in cell.trial_runs):
-        totals = numbers[total_column("hours")] = numbers["hours"] + _first_training_hours(study, hours)
+    if _trials_start_from_models(study):
+        totals = numbers[total_column("hours")] = numbers["hours"] + _first_training_costs(study, hours)
         columns.append(TableColumn("", WITH_FIRST_TRAINING.capitalize(), [format_hours(value) for value in totals]))
         sentences.append(Note.fact(FIRST_TRAINING_NOTE))
+    if cost and cost != "seconds" and COLUMNS[cost].in_epochs:
+        sums, notes = _sum_over_trials(study, cost)
+        numbers = numbers.join(sums)
+        columns += [_format_cost(cost, sums[name], is_total=name != cost) for name in sums]
+        sentences += notes
     sentences += [
         Note.fact(text, "Some rows share their trials.") for text in _describe_shared_trials(study.cells, hours)
     ]
@@ -73,13 +84,44 @@ def hours_by_run(records: Records) -> dict[str, float]:
     return {str(run): value / 3600 for run, value in seconds.dropna().items()}
 
 
-def _first_training_hours(study: TunedMethods, hours: dict[str, float]) -> list[float]:
-    """Return for each method the time of the models from which its trials start. Each model counts once."""
+def _trials_start_from_models(study: TunedMethods) -> bool:
+    return any(run in cell.sources for cell in study.cells for run in cell.trial_runs)
+
+
+def _sum_over_trials(study: TunedMethods, cost: str) -> tuple[pd.DataFrame, list[Note]]:
+    """Return a cost of each method's trials, also with any first training, and notes. One unknown run leaves no sum."""
+    runs = study.loaded.runs
+    trials = runs[runs["run"].isin([run for cell in study.cells for run in cell.trial_runs]) & runs["seconds"].notna()]
+    cost_of = {str(run): value for run, value in total_spent(study.loaded, cost).items()}
+    begun = set(trials["run"])
+    sums = pd.DataFrame({cost: 0.0}, index=range(len(study.methods)))
+    for position, method in enumerate(study.methods):
+        if method.cell:
+            sums.loc[position, cost] = sum(cost_of[run] for run in method.cell.trial_runs if run in begun)
+    if _trials_start_from_models(study):
+        sums[total_column(cost)] = sums[cost] + _first_training_costs(study, cost_of)
+    named = trials.assign(group=[study.names.value(VARIANT, variant) for variant in trials[VARIANT]])
+    notes = [note_estimate(estimate, named) for estimate in find_estimates(study.loaded, named, cost)]
+    if sums.isna().to_numpy().any():
+        notes.append(Note.caveat(f"The {name_cost(cost)} of some trials are unknown."))
+    return sums, notes
+
+
+def _format_cost(cost: str, sums: pd.Series[float], *, is_total: bool) -> TableColumn:
+    heading, factor = heading_with_unit(COLUMNS[cost], sums)
+    values = factor * sums.to_numpy()
+    style = number_style(values, values, is_count=True)
+    cells = [MISSING if np.isnan(value) else format(value, style) for value in values]
+    return TableColumn("", f"Total {heading}" if is_total else capitalize_first(heading), cells)
+
+
+def _first_training_costs(study: TunedMethods, cost_of: dict[str, float]) -> list[float]:
+    """Return for each method the cost of the models from which its trials start. Each model counts once."""
     chains, totals = study.loaded.study.first_trainings(), []
     for method in study.methods:
         trial_runs = method.cell.trial_runs if method.cell else []
         firsts = dict.fromkeys(first for run in trial_runs for first in chains.get(run, ()))
-        totals.append(sum(hours.get(first, np.nan) for first in firsts))
+        totals.append(sum(cost_of.get(first, np.nan) for first in firsts))
     return totals
 
 

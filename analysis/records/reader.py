@@ -20,6 +20,7 @@ from structlearn._compat.run_states import upgrade_outcome
 from structlearn.analysis.records.record_schema import (
     CODE_FILES,
     CUSTOM_METHODS,
+    DEVICES,
     DTYPES,
     EXCHANGE_CHOICE,
     LOGGED,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 
 Columns = dict[str, np.ndarray]
 _NUMPY_TYPES = {kind: (kinds, np.dtype(dtype)) for kind, (kinds, dtype) in DTYPES.items()}
+_ATTRIBUTE_TYPES = {str: "text", int: "a whole number, at least 0", float: "a float, at least 0"}
 _FAST_YAML_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _MAX_NESTING_CHARS = 400
 """Maximum number of characters that may open a YAML level for the C parser to be used: deep nesting crashes it."""
@@ -127,6 +129,7 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
     metrics = _parse_metrics(file, attributes[METRICS])
     series = _parse_series(file, attributes[SERIES])
     _check_custom_methods(file, attributes[CUSTOM_METHODS])
+    _check_devices(file, attributes[DEVICES])
     groups = _read_groups(file, record, metrics, series)
     logged, logged_last = _read_logged(file, record, attributes[LOGGED], groups) if attributes[LOGGED] else (None, {})
     return RunRecord(
@@ -191,8 +194,8 @@ def _read_attributes(file: Path, record: StoredRecord) -> dict[str, Any]:
         raise _corrupt_record_error(file, f"state {found['state']!r}", ", ".join(STATES))
     later = {name: found.get(name, absent) for name, absent in OPTIONAL_ATTRIBUTES.items()}
     for name, value in later.items():
-        if not isinstance(value, type(OPTIONAL_ATTRIBUTES[name])) or (isinstance(value, int) and value < 0):
-            allowed = "text" if isinstance(OPTIONAL_ATTRIBUTES[name], str) else "a whole number, at least 0"
+        if not isinstance(value, type(OPTIONAL_ATTRIBUTES[name])) or (isinstance(value, int | float) and value < 0):
+            allowed = _ATTRIBUTE_TYPES[type(OPTIONAL_ATTRIBUTES[name])]
             raise _corrupt_record_error(file, f"attribute {name}: {value!r}", allowed)
     if later[CODE_FILES] and parse_code_files(later[CODE_FILES]) is None:
         raise _corrupt_record_error(file, f"attribute {CODE_FILES} does not parse", "JSON: lists of checksums by file")
@@ -249,6 +252,14 @@ def _check_custom_methods(file: Path, text: str) -> None:
     for method in _parse_mapping(file, CUSTOM_METHODS, text or "{}").values():
         if not (isinstance(method, dict) and "name" in method and isinstance(method.get("options"), dict)):
             raise _corrupt_record_error(file, f"attribute {CUSTOM_METHODS}: {text[:100]!r}", "names with options")
+
+
+def _check_devices(file: Path, text: str) -> None:
+    with suppress(ValueError):
+        kinds = json.loads(text or "[]")
+        if isinstance(kinds, list) and all(isinstance(kind, str) for kind in kinds):
+            return
+    raise _corrupt_record_error(file, f"attribute {DEVICES}: {text[:100]!r}", "a JSON list of texts")
 
 
 def _read_groups(

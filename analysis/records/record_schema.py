@@ -14,6 +14,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final, Literal
 
+from structlearn.analysis.records.column_table import COLUMNS, Kind, names_of
+
 ColumnKind = Literal["integer", "float"]
 
 RECORD_FILE: Final = "record.h5"
@@ -83,7 +85,9 @@ SPLIT_SIZES: Final = "split_sizes"
 """The attribute with the number of samples in each split, as JSON."""
 SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES)
 """They are also columns of `Records.sources`."""
-OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
+SCRIPT_SECONDS: Final = "seconds"
+"""The attribute with the time of a script's whole command, which may end long after its last row; else 0."""
+OPTIONAL_ATTRIBUTES: Final[dict[str, int | float | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
     "outputs": 0,  # of the network: number of classes, in a regression of targets
@@ -97,6 +101,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     LOGGED: "",
     MONITOR_MODE: "",
     MONITOR_ANSWER: "",
+    SCRIPT_SECONDS: 0.0,
     **CODE_ATTRIBUTES,
     **dict.fromkeys(SOURCE_ATTRIBUTES, ""),
 }
@@ -127,25 +132,18 @@ REQUIRED_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
     "profile": dict.fromkeys(PHASES, "float"),  # one row per epoch: seconds on rank 0
 }
 
+STRENGTH_COLUMNS: Final = {name: COLUMNS[name].heading for name in names_of(Kind.STRENGTH)}
+"""Columns of `epochs` that only runs with such a strength set to `auto` have, with their titles."""
+
 OPTIONAL_COLUMNS: Final[dict[str, dict[str, ColumnKind]]] = {
     "epochs": {
-        "valid_top5_accuracy": "float",  # NaN without more than 5 classes
-        "test_top5_accuracy": "float",
-        "valid_task_loss": "float",  # cross-entropy or mean squared error, beside a custom loss only
-        "test_task_loss": "float",
-        "flops": "float",  # of the forward pass for one sample
+        name: "float"
+        for name, column in COLUMNS.items()
+        if column.in_epochs and name not in REQUIRED_GROUPS["epochs"] and name not in STRENGTH_COLUMNS
     },
     "exchange": {"steps_per_round": "float"},  # of asynchronous exchanges
 }
 """Columns of required groups that a record may lack; they are then NaN."""
-
-STRENGTH_COLUMNS: Final = {
-    "shade_strength": "SHADE strength",
-    "dropout_rate": "dropout rate",
-    "penalty_strength": "penalty strength",
-    "weight_decay": "weight decay",
-}
-"""Columns of `epochs` that only runs with such a strength set to `auto` have, with their titles."""
 
 OPTIONAL_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
     "steps": {"step": "integer", "loss": "float"},

@@ -9,11 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from structlearn.analysis.records.column_table import COLUMNS, Kind, names_of
+from structlearn.analysis.records.cost_estimates import configured_batch
 from structlearn.analysis.records.record_schema import (
     CODE_ATTRIBUTES,
     CODE_FILES,
     METRICS,
     MONITOR,
+    SCRIPT_SECONDS,
     SELECTED_EPOCH,
     STATES,
 )
@@ -28,13 +31,14 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
     epochs = run.groups["epochs"]
     begun = len(epochs["epoch"]) > 0
     until = bisect_right(epochs["epoch"].tolist(), run.attributes[SELECTED_EPOCH] or np.inf)
-    last = {key: float(epochs[key][-1]) if begun else np.nan for key in ("epoch", "step", "seconds", "train_loss")}
+    last = {name: float(values[-1]) if begun else np.nan for name, values in epochs.items()}
+    last["seconds"] = run.attributes[SCRIPT_SECONDS] or last["seconds"]
     parts = {part: _last_scores(epochs, part, until) for part in ("valid", "test")}
+    if not run.config.get("loss"):  # only a custom loss has the task's beside it
+        for part, row in parts.items():
+            row[f"{part}_task_loss"] = row[f"{part}_loss"]
     valid, test = parts.values()
-    batch = run.config.get("data", {}).get("batch_size") if isinstance(run.config.get("data"), dict) else None
-    accumulate = run.config.get("accumulate", 1)
-    known = isinstance(batch, int) and isinstance(accumulate, int)  # a script's keys may hold anything
-    samples = last["step"] * accumulate * run.attributes["world_size"] * batch if known else np.nan
+    samples = last["step"] * configured_batch(run) if math.isnan(last["samples"]) else last["samples"]
     state, error = _state_and_error(run)
     failed = str(run.attributes["failed"]) if state == "done" else ""
     promoted = run.attributes["ended_by"] == "rung" and (state != "stopped" or error)  # since its last record
@@ -57,20 +61,13 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         "epochs": int(last["epoch"]) if begun else 0,
         "steps": int(last["step"]) if begun else 0,
         "answer_epoch": selected_epoch,
-        "parameters": epochs["parameters"][until - 1] if until else np.nan,
-        "flops": epochs["flops"][until - 1] if until else np.nan,
-        "train_loss": last["train_loss"],
-        "valid_loss": valid["valid_loss"],
-        "valid_accuracy": valid["valid_accuracy"],
-        "valid_task_loss": valid["valid_task_loss" if run.config.get("loss") else "valid_loss"],
-        "valid_top5_accuracy": valid["valid_top5_accuracy"],
+        **{name: epochs[name][until - 1] if until else np.nan for name in names_of(Kind.MODEL)},
+        **{name: last[name] for name in names_of(Kind.TRAINING)},
+        **{name: valid[name] for name in names_of(Kind.EVALUATION) if name in valid},
         "best_epoch": _best_epoch(run),
-        "test_loss": test["test_loss"],
-        "test_accuracy": test["test_accuracy"],
-        "test_task_loss": test["test_task_loss" if run.config.get("loss") else "test_loss"],
-        "test_top5_accuracy": test["test_top5_accuracy"],
+        **{name: test[name] for name in names_of(Kind.EVALUATION) if name in test},
         "test_epoch": test["epoch"],
-        "seconds": last["seconds"],
+        **{name: last[name] for name in names_of(Kind.COST) if COLUMNS[name].in_epochs},
         "samples_per_second": samples / last["seconds"] if last["seconds"] > 0 else np.nan,
         **_inference_columns(run.inference if timed else {}),
         **{f"{part}_{name}": row[f"{part}_{name}"] for name in run.metrics for part, row in parts.items()},

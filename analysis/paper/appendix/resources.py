@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from structlearn.analysis.formatting import format_duration
+from structlearn.analysis.compare.device_kinds import UNKNOWN_DEVICE, devices_by_run
+from structlearn.analysis.formatting import format_duration, format_of
 from structlearn.analysis.grouping import is_trial
+from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.tuning_table import format_hours, hours_by_run
+from structlearn.analysis.records.column_table import COLUMNS, Kind, names_of
+from structlearn.analysis.records.record_schema import LOGGED
 
 if TYPE_CHECKING:
+    import pandas as pd
+
     from structlearn.analysis.paper.comparison import Comparison
 
 _PACKAGES: Final = {"structlearn": "structlearn", "python": "Python", "torch": "PyTorch", "numpy": "NumPy"}
@@ -18,22 +24,23 @@ _PACKAGES: Final = {"structlearn": "structlearn", "python": "Python", "torch": "
 
 def describe_hardware(comparison: Comparison) -> list[str]:
     """Return the kinds of device on which the results and their trials have trained."""
-    kinds = Counter(map(_name_hardware, _versions_of_runs(comparison)))
+    sources = _sources_of_runs(comparison)
+    kinds = Counter(map(_name_hardware, devices_by_run(sources), sources["versions"]))
     sentences = [f"{_count_runs(count)} on {kind}." for kind, count in kinds.most_common()]
     ranks = sorted(set(comparison.runs["world_size"]))
     sentences.append(f"Processes per run: {' or '.join(map(str, ranks))}.")
     return [" ".join(sentences)]
 
 
-def _name_hardware(versions: dict[str, Any]) -> str:
-    if "hardware" in versions:
-        return str(versions["hardware"])
-    return f"hardware whose model was not recorded ({versions.get('machine', 'unknown architecture')})"
+def _name_hardware(devices: list[str], versions: str) -> str:
+    if devices == [UNKNOWN_DEVICE]:
+        return f"hardware whose model was not recorded ({json.loads(versions).get('machine', 'unknown architecture')})"
+    return " and ".join(sorted(devices))
 
 
 def describe_versions(comparison: Comparison) -> list[str]:
     """Return the versions that have trained, with their numbers of runs if they differ."""
-    recorded, parts = _versions_of_runs(comparison), []
+    recorded, parts = [json.loads(text) for text in _sources_of_runs(comparison)["versions"]], []
     packages = _PACKAGES | {"mpi": "MPI:"} if comparison.runs["world_size"].max() > 1 else _PACKAGES
     for key, name in packages.items():
         counts = Counter(str(run[key]) for run in recorded if run.get(key, "") not in ("", "not installed"))
@@ -43,11 +50,11 @@ def describe_versions(comparison: Comparison) -> list[str]:
     return [f"{', '.join(parts) or 'Not recorded'}."]
 
 
-def _versions_of_runs(comparison: Comparison) -> list[dict[str, Any]]:
+def _sources_of_runs(comparison: Comparison) -> pd.DataFrame:
     trials = [run for cell in comparison.cells for run in cell.trial_runs]
     runs = {*comparison.runs["run"], *comparison.rivals["run"], *trials}
     sources = comparison.loaded.sources
-    return [json.loads(text) for text in sources.loc[sources["run"].isin(runs), "versions"]]
+    return sources[sources["run"].isin(runs)]
 
 
 def describe_compute(comparison: Comparison) -> list[str]:
@@ -62,15 +69,42 @@ def describe_compute(comparison: Comparison) -> list[str]:
             sentences.append(f"{name} took {_format_time(hours[mask].sum())} in {_count_runs(mask.sum())}.")
     if runs["world_size"].max() > 1:
         sentences.append(f"Summed over processes, the total is {_format_time((hours * runs['world_size']).sum())}.")
-    sentences.append(
-        "Times include evaluations and checkpoints, but no start-up, and no training that was started over."
-    )
+    sentences += _describe_clocks(runs)
     uncounted = {
         "without a recorded time": hours.isna().sum() + len(comparison.loaded.missing),
         "that the study has replaced": len(comparison.loaded.study.replaced),
     }
     sentences += [f"They omit {_count_runs(count)} {reason}." for reason, count in uncounted.items() if count]
-    return [" ".join(sentences)]
+    return [" ".join([*sentences, *_describe_counted_costs(runs[hours.notna()])])]
+
+
+def _describe_clocks(runs: pd.DataFrame) -> list[str]:
+    """Say what the seconds of these runs include."""
+    is_script = [bool(logged) for logged in runs.get(LOGGED, [""])]
+    sentences = []
+    if not all(is_script):
+        sentences.append(
+            "Times include evaluations, checkpoints and compilation, but no start-up, and no training that was lost "
+            "in an interruption or started over."
+        )
+    if any(is_script):
+        sentences.append(
+            "A script's time is that of its whole command, with one start-up. Before version 0.5.0, it ran only from "
+            "the script's first call of job() to its last log."
+        )
+    return sentences
+
+
+def _describe_counted_costs(runs: pd.DataFrame) -> list[str]:
+    """Return a sentence with the total of each further cost that all of these runs have counted."""
+    totals = []
+    for cost in names_of(Kind.COST):
+        column = COLUMNS[cost]
+        is_ours = column.in_epochs and find_column(runs, cost) is column  # a user's own value need not be a total
+        if cost != "seconds" and is_ours and runs[cost].notna().all() and runs[cost].any():
+            write = format_of(column).write or str
+            totals.append(f"{column.axis.removesuffix(' (s)')}, {write(runs[cost].sum())}")
+    return [f"Counted over all runs: {'; '.join(totals)}."] if totals else []
 
 
 def _format_time(hours: float) -> str:

@@ -13,7 +13,7 @@ from structlearn.analysis import grouping
 from structlearn.analysis.compare.counted_evaluations import could_be_result
 from structlearn.analysis.compare.mean_estimates import estimate_mean
 from structlearn.analysis.compare.speedups import CostCurve, SeedSpeedup, compare_curves, log_speedups
-from structlearn.analysis.compare.training_costs import COST_NEEDS, describe_estimate, describe_unequal_counts
+from structlearn.analysis.compare.training_costs import name_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS, has_first_training
 from structlearn.analysis.formatting import MISSING, describe_seeds
 from structlearn.analysis.metric_columns import higher_is_better
@@ -25,9 +25,10 @@ from structlearn.analysis.paper.baseline.interval_table import (
     IntervalTable,
     mean_and_limits,
 )
-from structlearn.analysis.paper.device_notes import describe_devices
-from structlearn.analysis.paper.notes import BYTES_ESTIMATED, Note, Place
+from structlearn.analysis.paper.cost_notes import describe_cost
+from structlearn.analysis.paper.notes import Note, Place
 from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.run_costs import samples_per_step, spent
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.load import Records
     from structlearn.analysis.paper.baseline.columns import BaselineColumn
     from structlearn.analysis.paper.comparison import Comparison
+    from structlearn.analysis.run_costs import Table
 
 _METHOD: Final = (
     "Speed-ups are paired by seed, with costs interpolated between evaluations. A seed that never arrives is compared "
@@ -52,6 +54,8 @@ class _ColumnSpeedups:
     score: str
     pairs: dict[str, list[SeedSpeedup]]
     counted: set[str]
+    tables: dict[str, Table]
+    """The table that has each run's curve."""
 
 
 def build_speedups(
@@ -63,7 +67,7 @@ def build_speedups(
     if not any(len(found.pairs) > 1 for found in compared):
         raise NothingToCompareError(
             f"there is no speed-up in {cost}, because the baseline and another row need curves with {cost} above 0; "
-            f"that takes {COST_NEEDS[cost]}, or give another --x"
+            f"that takes {COLUMNS[cost].needs}, or give another --x"
         )
     parts = [(found.column.label, [found]) for found in compared]
     if len(compared) > 1:
@@ -76,10 +80,13 @@ def build_speedups(
         cells += own
     numbers = pd.DataFrame(cells)
     counted = set.union(*(found.counted for found in compared))
-    caveats = describe_left_out(comparison, columns, counted, table="speed-ups", needed=cost.replace("_", " "))
-    caveats += map(Note.caveat, _describe_costs(comparison.records, columns, cost))
-    if cost == "seconds":
-        caveats += describe_devices(comparison, with_unknown=True)
+    caveats = describe_left_out(comparison, columns, counted, table="speed-ups", needed=name_cost(cost))
+    uses: dict[Table | None, list[str]] = {}
+    for found in compared:
+        for run in found.counted & found.tables.keys():
+            uses.setdefault(found.tables[run], []).append(run)
+    caveats += describe_cost(comparison, cost, uses, with_unknown_devices=True)
+    caveats += map(Note.caveat, _describe_work(columns, cost))
     notes = [*_describe_table(compared, numbers, cost), *caveats]
     if numbers["at_first_evaluation"].any():
         notes.append(
@@ -93,11 +100,11 @@ def _compare_column(comparison: Comparison, column: BaselineColumn, shown: str, 
     finished = runs[grouping.is_averaged(runs)]
     baselines = finished[finished["group"] == column.baseline]
     score = f"valid_{shown.removeprefix('test_')}" if shown.startswith("test") else shown
-    if not _read_curves(comparison.records, baselines, score, cost):
+    if not _read_curves(comparison.records, baselines, score, cost)[0]:
         score = comparison.tasks[column.label].chosen_by
-    curves = _read_curves(comparison.records, finished, score, cost)
+    curves, tables = _read_curves(comparison.records, finished, score, cost)
     baseline_of = {seed: run for seed, run in zip(baselines["seed"], baselines["run"], strict=True) if run in curves}
-    found = _ColumnSpeedups(column, score, {}, set())
+    found = _ColumnSpeedups(column, score, {}, set(), tables)
     for run, row, seed, has_learned in zip(
         runs["run"], runs["group"], runs["seed"], grouping.is_averaged(runs), strict=True
     ):
@@ -116,17 +123,21 @@ def _compare_column(comparison: Comparison, column: BaselineColumn, shown: str, 
     return found
 
 
-def _read_curves(records: Records, runs: pd.DataFrame, score: str, cost: str) -> dict[str, CostCurve]:
-    """Return the curve of each run that has the score and the cost, which includes any first training."""
+def _read_curves(
+    records: Records, runs: pd.DataFrame, score: str, cost: str
+) -> tuple[dict[str, CostCurve], dict[str, Table]]:
+    """Return the curve of each run that has the score and the cost, with any first training, and its table."""
     if score not in runs:
-        return {}
+        return {}, {}
     sign, named = 1 if higher_is_better(runs, score) else -1, runs.set_index("run")
-    curves = {}
-    for table in (records.steps, records.epochs):  # the epochs replace the steps
-        if score not in table:
+    curves: dict[str, CostCurve] = {}
+    tables: dict[str, Table] = {}
+    frames: dict[Table, pd.DataFrame] = {"steps": records.steps, "epochs": records.epochs}
+    for table, frame in frames.items():  # the epochs replace the steps
+        if score not in frame:
             continue
-        points = table[table["run"].isin(named.index)]
-        values, costs = points[score], spent(records, points, cost)
+        points = frame[frame["run"].isin(named.index)]
+        values, costs = points[score], spent(records, table, cost)[points.index]
         if score in {"valid_task_loss", "test_task_loss"}:  # runs without a custom loss have it as their loss
             values = values.fillna(points[score.replace("task_", "")])
         values = values.where(could_be_result(records, points))
@@ -139,7 +150,8 @@ def _read_curves(records: Records, runs: pd.DataFrame, score: str, cost: str) ->
             if xs[known].any():
                 # A score that was computed after the training may lie beyond the curve.
                 curves[run] = CostCurve(xs[known], ys[known], float(np.fmin(finals[run], ys[known].max())))
-    return curves
+                tables[run] = table
+    return curves, tables
 
 
 def _summarize_row(row: str, part: Sequence[_ColumnSpeedups]) -> dict[str, Any]:
@@ -186,7 +198,7 @@ def _describe_table(compared: Sequence[_ColumnSpeedups], numbers: pd.DataFrame, 
     seeds = describe_seeds(numbers.loc[numbers["score"] != "", "runs"])
     source = f" ({AGGREGATE_SOURCE})" if len(compared) > 1 else ""
     interval = ", with 95 % intervals" if numbers["low"].notna().any() else ""
-    subject = f"Speed-up in {cost.replace('_', ' ')} to {baseline}'s final"
+    subject = f"Speed-up in {name_cost(cost)} to {baseline}'s final"
     sentences = [
         Note(
             f"{subject} {' or '.join(names)}: geometric means{source} over {seeds}{interval}.",
@@ -202,15 +214,14 @@ def _describe_table(compared: Sequence[_ColumnSpeedups], numbers: pd.DataFrame, 
     return [*sentences, Note.detail(_METHOD)]
 
 
-def _describe_costs(records: Records, columns: Sequence[BaselineColumn], cost: str) -> list[str]:
-    """Return sentences on what the costs include, and on why they may not be alike."""
-    sentences = [BYTES_ESTIMATED] if describe_estimate(records, cost) else []
+def _describe_work(columns: Sequence[BaselineColumn], cost: str) -> list[str]:
+    """Return sentences on what the costs include, and on why the work behind them may not be alike."""
+    sentences = []
     for column in columns:
         runs = column.runs[grouping.is_averaged(column.runs)]
-        sentences += describe_unequal_counts(runs, cost)
         if has_first_training(runs):
             sentences.append("Costs include training the initial model.")
-        if cost == "seconds" and grouping.differs(runs["world_size"]):
+        if COLUMNS[cost].is_timed and grouping.differs(runs["world_size"]):
             sentences.append("The numbers of ranks differ.")
         if cost == "steps" and grouping.differs(samples_per_step(runs).dropna()):
             sentences.append("Batch sizes differ.")

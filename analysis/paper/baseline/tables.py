@@ -6,13 +6,14 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from structlearn.analysis.html_report.report_options import read_options
+from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.baseline.columns import NothingToCompareError, find_baselines
 from structlearn.analysis.paper.baseline.difference_table import build_differences
 from structlearn.analysis.paper.baseline.speedup_table import build_speedups
 from structlearn.analysis.paper.column_scores import advise_on_mixed_data
 from structlearn.analysis.paper.comparison import describe_unaveraged
 from structlearn.analysis.paper.notes import Note, essential
-from structlearn.analysis.paper.score_table import COST_SCORES, score_direction
+from structlearn.analysis.paper.score_table import score_direction
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.what_ran import list_names
 
@@ -65,6 +66,10 @@ def compare_with_baseline(comparison: Comparison, scores: ScoreTable, baseline: 
 def _compared_scores(comparison: Comparison, column: BaselineColumn, table: ScoreTable) -> list[str]:
     """Return a column's scores that are no costs and have a known direction, or else its test score."""
     numbers = table.numbers[(table.numbers["column"] == column.label) & table.numbers["mean"].notna()]
-    scores = [name for name in numbers["score"].unique() if name not in (*COST_SCORES, "samples_per_second")]
-    scores = [name for name in scores if name in column.runs and score_direction(column.runs, name)]
+    scores = []
+    for name in numbers["score"].unique():
+        known = find_column(column.runs, name)
+        is_cost = known is not None and bool(known.direction) and not known.is_score
+        if not is_cost and name in column.runs and score_direction(column.runs, name):
+            scores.append(name)
     return scores or [comparison.tasks[column.label].tested]

@@ -6,6 +6,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pandas as pd
 import pytest
@@ -185,6 +186,29 @@ def test_costs_come_without_and_with_a_chain_of_first_trainings(records, tmp_pat
     assert points["samples"].tolist() == [320, 640, 1600, 1920]
     totals = tables.settings_table(records.runs)["seconds_with_first_training"] / 3600
     assert totals.tolist() == [4, 8, 3, 3, 6, 10, 7, 11, 1, 1]
+
+
+def test_a_total_is_an_estimate_if_only_the_first_training_is_old(study, tmp_path) -> None:
+    copy = shutil.copytree(study, tmp_path / "runs")
+    for file in copy.glob("*/record.h5"):
+        if not file.parent.name.startswith("SGD"):
+            with h5py.File(file, "a") as record:
+                record["epochs/samples"] = [100.0, 200.0]
+    records, out = load(copy), tmp_path / "t.tex"
+    paper.table(records, out, score="samples", only=["variant=Again,Plain", "data.batch_size=8"])
+    assert pd.read_csv(tmp_path / "t.csv")["mean"].tolist() == [200, 200, 200 + 200 + 80 * 8, 200]
+    assert "estimates" in out.read_text()
+    paper.table(records, out, score="samples", only=["variant=Plain"])
+    assert "estimates" not in out.read_text()
+
+
+def test_the_tuning_table_sums_the_cost_of_the_axis_over_the_trials(records) -> None:
+    sources = {f"trial{index}": "Plain-8-0" for index in range(len(TRIALS))}
+    table = build_tuning_table(methods(change_cells(records, "SGD", sources=sources)), "samples")
+    trials = len(TRIALS) * 80 * 4
+    assert table.numbers.loc[0, ["samples", "samples_with_first_training"]].tolist() == [trials, trials + 80 * 8]
+    assert "estimates" in table.caption
+    assert math.isnan(build_tuning_table(methods(records), "tokens").numbers.loc[0, "tokens"])
 
 
 def test_a_model_that_all_trials_start_from_counts_once(records) -> None:

@@ -68,6 +68,32 @@ def test_logged_names_are_columns_and_the_report_ranks_by_the_monitor(tmp_path, 
     assert pd.read_csv(tmp_path / "out" / "rungs.csv").groupby("epoch").size().to_dict() == {1: 24, 3: 4, 9: 2}
 
 
+def test_a_script_keeps_the_names_of_our_costs_for_its_values_and_keys(tmp_path, caplog):
+    for size in (1, 2):
+        rows = [
+            {"epoch": n, "val_loss": 1 + abs(n - 2), "tokens": size * 4000 * n, "samples": 7 * n} for n in (1, 2, 3)
+        ]
+        script_run(tmp_path / str(size), {"samples": size}, rows)
+    records = load(tmp_path)
+    assert records.runs[["tokens", "logged_samples"]].to_numpy().tolist() == [[12000, 21], [24000, 21]]
+    table = paper.table(records, score="tokens")
+    assert table.to_dict("list") == {"Setting": ["samples 1", "samples 2"], "Tokens": ["8,000", "16,000"]}
+    assert paper.curves(records, x="tokens", only="samples=2")["tokens"].tolist() == [8000, 16000, 24000]
+    assert paper.curves(records, x="samples", only="samples=2")["samples"].tolist() == [7, 14, 21]
+    assert "estimates" not in caplog.text
+    for option in ("score", "x"):
+        with pytest.raises(OptionError, match="a script that logs train_seconds"):
+            paper.table(records, reach=1, **{option: "train_seconds"})
+
+
+def test_a_scripts_steps_get_a_cost_between_those_of_its_epochs(tmp_path, caplog):
+    rows = [{"step": 5, "loss": 3}, {"epoch": 1, "step": 10, "val_loss": 2, "tokens": 100}]
+    rows += [{"step": 15, "loss": 2}, {"epoch": 2, "step": 20, "val_loss": 1, "tokens": 500}, {"step": 25, "loss": 1}]
+    script_run(tmp_path / "run", {}, rows)
+    assert paper.curves(tmp_path, curve="loss", x="tokens")["tokens"].tolist() == [50, 300]
+    assert "interpolated" in caplog.text
+
+
 def test_options_take_logged_names_and_a_scripts_keys(tmp_path, unrendered):
     for lr in (1, 2, 3):
         script_run(tmp_path / "runs" / str(lr), {"lr": lr}, [{"epoch": 1, "gap": lr, "other": 0}])

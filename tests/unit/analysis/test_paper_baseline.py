@@ -222,6 +222,8 @@ def test_an_identical_method_has_a_speedup_of_one_and_a_slower_one_less(records,
 
 
 def test_runs_that_sent_nothing_are_not_called_unpaired(records, compare, caplog) -> None:
-    compare(replace(records, exchange=records.exchange[~records.exchange["run"].str.contains("Slow")]), x="bytes_sent")
+    estimates = records.estimates
+    silent = estimates.assign(bytes_sent=estimates["bytes_sent"].mask(estimates["run"].str.contains("Slow"), 0))
+    compare(replace(records, estimates=silent), x="bytes_sent")
     assert "6 without bytes" in caplog.text
     assert "unpaired" not in caplog.text

@@ -366,14 +366,6 @@ def test_the_appendix_lists_the_rank_of_powersgd_only_where_it_is_used(records) 
     assert [row for row, values in by_row.items() if "config.exchange.rank" in values] == ["SGD"]
 
 
-def test_a_pruned_model_sends_less_and_a_resized_run_has_no_known_bytes(records, caplog) -> None:
-    epochs = records.epochs.assign(parameters=np.where(records.epochs["epoch"] == 1, 100, 50))
-    changed = replace(records, epochs=epochs, resized=pd.DataFrame({"run": ["run3"]}))
-    points = paper.curves(changed, x="bytes_sent", only=["variant=SGD", "data=digits"])
-    assert points[["bytes_sent", "seeds"]].to_numpy().tolist() == [[1200, 1], [2400, 1], [3000, 1]]
-    assert "unknown" in caplog.text
-
-
 def test_runs_that_never_reach_a_score_are_counted(records) -> None:
     cells = [row[2::2] for row in accuracies(records, reach=["61%", "valid_loss=1.3"])]
     assert cells == [["1,800 ± 0", "1,200 ± 0"], ["1,800 (1 of 2)", "1,200 ± 0"], ["never", "1,200 ± 0"]]

@@ -1,0 +1,183 @@
+"""The numbers that tables and figures show of a run: each one's heading, unit and direction, and whose value it is.
+
+Readers ask this table, and keep no lists of their own. An entry is all that a new column of /epochs needs in
+`analysis`; ``hpc/files/record_layout.py`` has the steps. A run's metrics and a script's logged values are not here,
+because each record declares its own.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final, Literal, NamedTuple
+
+Unit = Literal["loss", "fraction", "number", "count", "amount", "bytes", "s", "ms", "per second"]
+"""A `fraction` is shown in percent. A `count` is written out, while a paper scales an `amount` by k, M or G."""
+
+
+class Kind(Enum):
+    """Which of a run's values stands for the run, in `Records.runs`."""
+
+    COST = auto()
+    """A total from the run's start. The run has that of its last row, whichever epoch it has selected."""
+    MODEL = auto()
+    """A property of the model. The run has that of its selected epoch."""
+    EVALUATION = auto()
+    """A score, named `valid_NAME` or `test_NAME`. The run has that of its last evaluation up to its selected epoch."""
+    TRAINING = auto()
+    """A score on the epoch's training batches. The run has that of its last row."""
+    STRENGTH = auto()
+    """A strength that is set to `auto`. It has only a curve, and only frames with such a run have the column."""
+    SPEED = auto()
+    """A speed of the run or of its model, which belongs to no epoch."""
+
+
+class Column(NamedTuple):
+    """A number of `Records.epochs` or `Records.runs`.
+
+    Attributes:
+        heading: Its name in a table, without the unit.
+        kind: Which value stands for a run.
+        unit: How it is written. Times and rates depend on the device, and so get a note if devices differ.
+        direction: Whether the `min` or the `max` is best; empty if neither is.
+        axis: The title of a cost's axis. `--x` takes every cost that has one.
+        needs: What the records must have for it to be known, to follow "it needs".
+        meaning: A sentence for the caption of a table, if the heading does not say enough.
+        in_epochs: Whether it is a dataset of /epochs under this name.
+        is_reserved: Whether the name is ours, whatever a user calls so. Leave it False for a new column: released
+            scripts, keys and methods may use its name, and keep it.
+    """
+
+    heading: str
+    kind: Kind
+    unit: Unit
+    direction: Literal["min", "max", ""] = ""
+    axis: str = ""
+    needs: str = "records that have it"
+    meaning: str = ""
+    in_epochs: bool = True
+    is_reserved: bool = False
+
+    @property
+    def is_score(self) -> bool:
+        """Whether it says how well a model has learned."""
+        return self.kind in {Kind.EVALUATION, Kind.TRAINING}
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether it depends on the devices that have trained."""
+        return self.unit in {"s", "per second"}
+
+
+COLUMNS: Final = {
+    "train_loss": Column("train loss", Kind.TRAINING, "loss", "min", is_reserved=True),
+    "valid_loss": Column("valid loss", Kind.EVALUATION, "loss", "min", is_reserved=True),
+    "test_loss": Column("test loss", Kind.EVALUATION, "loss", "min", is_reserved=True),
+    "valid_accuracy": Column("valid acc.", Kind.EVALUATION, "fraction", "max", is_reserved=True),
+    "test_accuracy": Column("test acc.", Kind.EVALUATION, "fraction", "max", is_reserved=True),
+    "valid_top5_accuracy": Column("valid top-5 acc.", Kind.EVALUATION, "fraction", "max", is_reserved=True),
+    "test_top5_accuracy": Column("test top-5 acc.", Kind.EVALUATION, "fraction", "max", is_reserved=True),
+    "valid_task_loss": Column("valid task loss", Kind.EVALUATION, "loss", "min", is_reserved=True),
+    "test_task_loss": Column("test task loss", Kind.EVALUATION, "loss", "min", is_reserved=True),
+    "parameters": Column("parameters", Kind.MODEL, "amount", "min", is_reserved=True),
+    "flops": Column("FLOPs", Kind.MODEL, "amount", "min", is_reserved=True),
+    "epochs": Column("epochs", Kind.COST, "count", in_epochs=False, is_reserved=True),
+    "steps": Column(
+        "steps",
+        Kind.COST,
+        "count",
+        axis="training steps",
+        needs="runs of structlearn train, or a script that logs its scores with a step",
+        in_epochs=False,
+        is_reserved=True,
+    ),
+    "samples": Column(
+        "samples",
+        Kind.COST,
+        "amount",
+        "min",
+        axis="training samples",
+        needs="runs that began with version 0.5.0 or later, earlier ones whose batch and ranks never changed, or a "
+        "script that logs samples with its scores",
+    ),
+    "tokens": Column(
+        "tokens",
+        Kind.COST,
+        "amount",
+        "min",
+        axis="training tokens",
+        needs="runs on sequences that began with version 0.5.0 or later, earlier ones on text or tokens whose batch "
+        "and ranks never changed, or a script that logs tokens with its scores",
+    ),
+    "train_seconds": Column(
+        "train time",
+        Kind.COST,
+        "s",
+        "min",
+        axis="time in training steps (s)",
+        needs="runs of structlearn train, or a script that logs train_seconds with its scores; every script has "
+        "seconds, which include its evaluations",
+        meaning="Train time omits evaluations and checkpoints.",
+    ),
+    "network_bytes": Column(
+        "network traffic",
+        Kind.COST,
+        "bytes",
+        "min",
+        axis="bytes on the network",
+        needs="runs on several ranks that began with version 0.5.0 or later, earlier ones with a built-in exchange, "
+        "constant ranks and no sharding, or a script that logs network_bytes with its scores",
+        meaning="The traffic is that of all ranks.",
+    ),
+    "seconds": Column(
+        "time",
+        Kind.COST,
+        "s",
+        "min",
+        axis="training time (s)",
+        needs="records with the time of each score",
+        is_reserved=True,
+    ),
+    "bytes_sent": Column(
+        "data sent",
+        Kind.COST,
+        "bytes",
+        "min",
+        axis="bytes sent",
+        needs="runs on a constant number of ranks above one, or a script that logs bytes_sent with its scores",
+        meaning="The data sent are those of all ranks.",
+        in_epochs=False,
+        is_reserved=True,
+    ),
+    "samples_per_second": Column("samples/s", Kind.SPEED, "per second", "max", in_epochs=False, is_reserved=True),
+    "inference_ms": Column("one sample", Kind.SPEED, "ms", "min", in_epochs=False, is_reserved=True),
+    "inference_batch_ms": Column("batch", Kind.SPEED, "ms", "min", in_epochs=False, is_reserved=True),
+    "shade_strength": Column("SHADE strength", Kind.STRENGTH, "number"),
+    "dropout_rate": Column("dropout rate", Kind.STRENGTH, "number"),
+    "penalty_strength": Column("penalty strength", Kind.STRENGTH, "number"),
+    "weight_decay": Column("weight decay", Kind.STRENGTH, "number"),
+}
+
+
+def names_of(kind: Kind) -> list[str]:
+    """Return the columns of one kind, in the table's order."""
+    return [name for name, column in COLUMNS.items() if column.kind is kind]
+
+
+def axis_costs() -> list[str]:
+    """Return the costs that `--x` takes."""
+    return [name for name in names_of(Kind.COST) if COLUMNS[name].axis]
+
+
+def model_sizes() -> list[str]:
+    """Return the columns that measure how large a model is."""
+    return [name for name in names_of(Kind.MODEL) if COLUMNS[name].unit in {"amount", "bytes"}]
+
+
+def follows_selected_epoch(name: str) -> bool:
+    """Return whether a column of `Records.runs` changes with the selected epoch, as the scores of all metrics do."""
+    return name.startswith(("valid_", "test_")) or name in names_of(Kind.MODEL)
+
+
+def yields_name(name: str) -> bool:
+    """Return whether this is one of our columns that gives way to a user's key or value of the same name."""
+    return name in COLUMNS and not COLUMNS[name].is_reserved
