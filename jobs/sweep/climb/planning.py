@@ -12,6 +12,13 @@ from structlearn.jobs.sweep.climb.strategy import SIDES, Climber
 _BASE_TRIALS: Final = 5
 _TRIALS_PER_KEY: Final = 25
 
+CLIMBERS: Final = {1: Climber}
+"""The strategy of each version of the climb. A study keeps the version with which it began.
+
+Each `submit` replays its climbs, so other trials would reopen a finished study. Whatever changes them, also in `Axis`
+or in the limit, needs a new version. ``tests/unit/jobs/sweep/test_climb_versions.py`` pins the trials of each.
+"""
+
 
 class ClimbTrial(NamedTuple):
     """The values of all tuned keys in one trial, and its round, from 1."""
@@ -49,6 +56,7 @@ def plan_climb(
     listed: Sequence[dict[str, Any]],
     outcome: Callable[[dict[str, Any]], Outcome],
     is_valid: Callable[[dict[str, Any]], bool],
+    version: int = max(CLIMBERS),
 ) -> Climb:
     """Replay a search up to its first open trials, or to its end.
 
@@ -60,13 +68,14 @@ def plan_climb(
         listed: the distinct combinations of the other tuned keys; ``[{}]`` without any.
         outcome: returns the result of a trial's values.
         is_valid: returns whether a trial may have these values. Others cost no trial, and act as bounds.
+        version: one of `CLIMBERS`.
     """
     limit = trial_limit(len(axes), 1)
     climbs = [Rounds(axes, fixed, outcome, is_valid, limit) for fixed in listed]
     is_ended, at_limit = True, 0
     for rounds in climbs:
         try:
-            Climber(rounds).climb()
+            CLIMBERS[version](rounds).climb()
         except RoundOpenError:
             is_ended = False
         except TrialLimitError:

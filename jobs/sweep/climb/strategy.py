@@ -11,7 +11,7 @@ A move changes one key. Two keys often help for the same reason, as a higher rat
 the steps. Moving both then leads onto a ridge, whose slope is lost in the noise: on the digits, such a climb from a
 rate 1,000 times too low ends near a momentum of 0.999, and two points of accuracy behind.
 
-A change to these choices gives a sweep that has begun other trials.
+This is version 1 of the climb, and must not change: see `CLIMBERS` in ``planning.py``.
 """
 
 import itertools

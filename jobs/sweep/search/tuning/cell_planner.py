@@ -157,7 +157,7 @@ class CellPlanner:
             return cell.outcome(known[key], folder)
 
         axes = self._make_axes(cell, links)
-        climb = plan_climb(axes, search.candidates, outcome, is_valid)
+        climb = plan_climb(axes, search.candidates, outcome, is_valid, self._study.climb_version)
         self._check_untried(cell, axes, [values for values, _ in climb.trials], links)
         cell.trials = []
         for values, number in climb.trials:

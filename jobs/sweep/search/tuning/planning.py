@@ -108,6 +108,7 @@ def plan_study(
     folder = SweepFolder(source.folder.absolute())
     earlier = Study.read(folder) or Study(folder)
     study = Study(folder, list(submitted.cells), [StoredFile.of(source, place(source.file.resources))])
+    study.climb_version = earlier.climb_version
     listed = folder.runs_with(submitted.runs, kept_names=sweep.variants)
     going_on, deleted = _sort_earlier_cells(earlier, submitted, listed)
     for cell in going_on:

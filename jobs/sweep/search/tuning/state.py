@@ -3,6 +3,7 @@
 ### Tuning
 
 `sweep/tuning.json` has the submitted sweep files, from which jobs create the runs of winners, and a list of `cells`.
+Its `climb_version` names the rule by which the study's climbs choose their trials, and is 1 where it is missing.
 A cell has:
 """
 
@@ -12,6 +13,7 @@ from typing import Any
 
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.climb import CLIMBERS
 from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial
 from structlearn.jobs.sweep.stored_file import StoredFile, decode_object, encode_values
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
@@ -27,6 +29,7 @@ class Study:
         files: the sweep files of these cells.
         untuned: the ids of the runs of the variants without `tune`.
         created: the runs that waited for a job in version 0.3, which had no backlog yet.
+        climb_version: the version of the climb with which the study began.
     """
 
     folder: SweepFolder
@@ -34,6 +37,7 @@ class Study:
     files: list[StoredFile] = field(default_factory=list)
     untuned: list[str] = field(default_factory=list)
     created: dict[str, int] = field(default_factory=dict)
+    climb_version: int = field(default_factory=lambda: max(CLIMBERS))
 
     @classmethod
     def read(cls, folder: SweepFolder) -> "Study | None":
@@ -44,7 +48,13 @@ class Study:
                 Cell(**cell | {"trials": [Trial(**trial) for trial in cell["trials"]]}) for cell in values["cells"]
             ]
             files = [StoredFile(**file) for file in values["files"]]
-            return cls(SweepFolder(folder.path.absolute()), cells, files, values["untuned"], values["created"])
+            version = values.get("climb_version", 1)
+            if version not in CLIMBERS:
+                raise ConfigError(
+                    f"{folder.tuning_file}: has the climb_version {version!r}, but this release knows only up to "
+                    f"{max(CLIMBERS)}; use the release that has begun this study, or a later one"
+                )
+            return cls(SweepFolder(folder.path.absolute()), cells, files, values["untuned"], values["created"], version)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
@@ -63,6 +73,7 @@ class Study:
             "files": [encode_values(file._asdict()) for file in self.files],
             "untuned": self.untuned,
             "created": self.created,
+            "climb_version": self.climb_version,
         }
         write_atomically(self.folder.tuning_file, json.dumps(values, separators=(",", ":")) + "\n")
 
