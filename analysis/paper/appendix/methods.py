@@ -7,16 +7,20 @@ from typing import TYPE_CHECKING, Any, Final
 from structlearn.analysis import grouping
 from structlearn.analysis.mixed_runs import name_rule
 from structlearn.analysis.paper.appendix.fixed_values import key_as_written
+from structlearn.analysis.paper.appendix.run_values import is_script
+from structlearn.analysis.paper.appendix.splits import describe_splits
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.tuning_table import describe_choice
 from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.record_schema import USED_VALUES
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from structlearn.analysis.paper.appendix.fixed_values import Choice, FixedValues, Values
+    from structlearn.analysis.paper.appendix.fixed_values import Choice, FixedValues
+    from structlearn.analysis.paper.appendix.run_values import Values
     from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.paper.tuned_methods import TunedMethods
     from structlearn.analysis.records.sweep_files import TunedCell
@@ -30,12 +34,13 @@ _CLIMB: Final = "A climb is a local search in rounds, each of which tries values
 
 def describe_setup(comparison: Comparison, fixed: FixedValues) -> list[Entry]:
     """Return what all methods share, also on each data set; the seeds; and which of a run's scores counts."""
-    entries = [
-        ("", ["Settings are named by their configuration keys. Options that are unset or off throughout are omitted."])
-    ]
+    entries = [("", [_introduce_settings(comparison)])]
     for heading, values in [("All runs", fixed.shared), *fixed.of_column.items()]:
         if values:
             entries.append((heading, [_list_values(comparison.names, values)]))
+    splits = describe_splits(comparison)
+    if splits:
+        entries.append(("Data splits", splits))
     runs = group_by_cell(comparison.finished)
     seeds = {str(name): _list_seeds(values) for name, values in runs.groupby("group", sort=False)["seed"]}
     sentences = [f"Seeds of the results: {_describe_by_place(seeds)}."]
@@ -51,6 +56,26 @@ def describe_setup(comparison: Comparison, fixed: FixedValues) -> list[Entry]:
     described = {column: " or ".join(sorted(found)) for column, found in rules.items()}
     sentences.append(f"A run counts with {_describe_by_place(described)}.")
     return [*entries, ("Seeds and scores", [" ".join(sentences)])]
+
+
+def _introduce_settings(comparison: Comparison) -> str:
+    """Say how the settings are listed, and which runs are too old to have recorded their choices."""
+    sentences = ["Settings are named by their configuration keys."]
+    runs = group_by_cell(comparison.runs)
+    trainings = runs[[not is_script(run) for run in runs.to_dict("records")]]
+    is_recorded = trainings["run"].map(comparison.loaded.sources.set_index("run")[USED_VALUES]) != ""
+    if is_recorded.any():
+        sentences.append("Where the configuration left a choice to structlearn, the value is the one that was used.")
+    if len(trainings):
+        sentences.append("Options that have no effect, or that are off by default and in all runs, are omitted.")
+    if not is_recorded.all():
+        older = trainings.loc[~is_recorded, "group"].tolist()
+        whose = f"Runs of {list_names(older, len(older))}" if is_recorded.any() else "The runs"
+        sentences.append(
+            f"{whose} are from a version that did not record the sizes of the splits, or the choices left to "
+            f"structlearn, such as whether a pruned model has a teacher. These are omitted, too."
+        )
+    return " ".join(sentences)
 
 
 def describe_methods(comparison: Comparison, study: TunedMethods | None, fixed: FixedValues) -> list[Entry]:

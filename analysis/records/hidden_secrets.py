@@ -1,0 +1,135 @@
+"""Take the secrets out of loaded records, before anything is written from them."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+import pandas as pd
+import yaml
+
+from structlearn.analysis.records.reader import parse_yaml
+from structlearn.analysis.records.record_schema import CUSTOM_METHODS, NOTES, WARNINGS
+from structlearn.arguments.secrets import hide_in_text, hide_in_values
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from structlearn.analysis.load import Records
+    from structlearn.analysis.records.sweep_files import Study, TunedCell
+
+HIDDEN: Final = "hidden"
+_MIN_SEARCHED_CHARS: Final = 8
+"""A secret of this length is also replaced where it stands without its key. A shorter one may be an ordinary word."""
+
+
+def hide_secrets(records: Records) -> Records:
+    """Return the records with `hidden` in place of each secret. Different ones get numbers, so settings stay apart."""
+    hider = _Hider()
+    hidden = hider.records(records)
+    if hider.names:  # again, now that all secrets are known by their values
+        hidden = hider.records(records)
+        sources = hidden.sources.assign(config=hidden.sources["config"].map(hider.config))
+        hidden = replace(hidden, sources=sources)
+    return hidden
+
+
+class _Hider:
+    """Replaces secrets, and remembers them.
+
+    Attributes:
+        names: The text that stands in for each secret.
+    """
+
+    def __init__(self) -> None:
+        self.names: dict[str, str] = {}
+
+    def _name(self, secret: str) -> str:
+        if re.fullmatch(rf"{HIDDEN}(-\d+)?", secret):
+            return secret
+        return self.names.setdefault(secret, f"{HIDDEN}-{len(self.names) + 1}" if self.names else HIDDEN)
+
+    def _without_known(self, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: self._without_known(inner) for key, inner in value.items()}
+        if isinstance(value, list):
+            return list(map(self._without_known, value))
+        if isinstance(value, str):
+            for secret in sorted(self.names, key=len, reverse=True):
+                if len(secret) >= _MIN_SEARCHED_CHARS:
+                    value = value.replace(secret, self.names[secret])
+        return value
+
+    def value(self, value: Any, key: str = "") -> Any:
+        """Return a setting or nested ones."""
+        return self._without_known(hide_in_values(value, self._name, key))
+
+    def text(self, text: str) -> str:
+        """Return a label or a message."""
+        return str(self._without_known(hide_in_text(text, self._name)))
+
+    def cell(self, value: Any, key: str = "") -> Any:
+        """Return a frame's cell, in which a list or a mapping is JSON."""
+        if not isinstance(value, str) or not value.startswith(("[", "{")):
+            return self.value(value, key)
+        try:
+            given = json.loads(value)
+        except ValueError:
+            return self.value(value, key)
+        hidden = self.value(given, key)
+        return value if hidden == given else json.dumps(hidden)
+
+    def config(self, text: str) -> str:
+        """Return a record's configuration; as it is if it has no secret."""
+        given = parse_yaml(text)
+        hidden = self.value(given)
+        return text if hidden == given else yaml.safe_dump(hidden, sort_keys=False)
+
+    def records(self, records: Records) -> Records:
+        """Return the records, with the text of their configurations as it is."""
+        settings = [str(column) for column in records.runs.columns if str(column).startswith("config.")]
+        runs = _edit_columns(records.runs, [*settings, CUSTOM_METHODS], self.cell)
+        changes = records.changes.copy()
+        for column in ("before", "after"):
+            changes[column] = pd.Series(map(self.cell, changes[column], changes["key"]), changes.index, object)
+        return replace(
+            records,
+            runs=_edit_columns(runs, [NOTES, WARNINGS], self.cell),
+            changes=changes,
+            missing=_edit_columns(records.missing, ["label"], self.cell),
+            study=self._study(records.study),
+        )
+
+    def _study(self, study: Study) -> Study:
+        published = [replace(row, point=self.value(row.point)) for row in study.published]
+        return replace(study, cells=list(map(self._tuned_cell, study.cells)), published=published)
+
+    def _tuned_cell(self, cell: TunedCell) -> TunedCell:
+        trials = [replace(trial, setting=self.value(trial.setting)) for trial in cell.trials]
+        winner = next((new for new, old in zip(trials, cell.trials, strict=True) if old is cell.winner), cell.winner)
+        return replace(
+            cell,
+            label=self.text(cell.label),
+            point=self.value(cell.point),
+            space=self.value(cell.space),
+            proxy=self.value(cell.proxy),
+            inherited=self.value(cell.inherited),
+            edges=list(map(self.text, cell.edges)),
+            trials=trials,
+            winner=winner,
+        )
+
+
+def _edit_columns(frame: pd.DataFrame, columns: Iterable[str], edit: Callable[[Any, str], Any]) -> pd.DataFrame:
+    """Return a frame with edited cells. Each distinct text or integer of a column is edited once."""
+    changed = {}
+    for column in filter(frame.columns.__contains__, columns):
+        values = frame[column].tolist()
+        distinct = dict.fromkeys(value for value in values if type(value) in {str, int})
+        edited = {value: edit(value, column) for value in distinct}
+        if any(new != old for old, new in edited.items()):
+            cells = [edited[value] if type(value) in {str, int} else value for value in values]
+            changed[column] = pd.Series(cells, frame.index, object)
+    return frame.assign(**changed) if changed else frame
