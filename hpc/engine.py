@@ -65,8 +65,9 @@ class Engine:
         if self.components.training.cuts.is_cut_soon or self._narrow_convolutions.is_needed:
             self._compiled = None
         elif self.components.config.compute.compile and self._compiled is None:
-            torch.compiler.reset()  # graphs of earlier shapes hold memory, and count towards torch's limit of eight
-            self._compiled = torch.compile(self.components.model)
+            with self.state.costs.preparing_to_compile():
+                torch.compiler.reset()  # graphs of earlier shapes hold memory, and count towards torch's limit of eight
+                self._compiled = torch.compile(self.components.model)
 
     @property
     def _forward(self) -> ForwardFn:
@@ -114,6 +115,7 @@ class Engine:
         components, state = self.components, self.state
         if not state.progress.ended_by:  # a run that is done stays done
             self.reporter.write_heartbeat("starting")
+            self.reporter.record_devices()
             self._shares.begin()
             components.callbacks.before_training(
                 state.progress.epoch, state.local_steps, state.length.total_steps, components.comm, components.device
@@ -142,6 +144,18 @@ class Engine:
 
     def _train_epoch(self) -> Pause:
         """Train the rest of the epoch. Return EPOCH, or STOP if the ranks agreed to stop before its end."""
+        while True:
+            # Otherwise a rank's clock would run while another still writes its files.
+            self.components.comm.barrier("continue training")
+            with self.state.costs.counting():
+                pause = self._train_across_cuts()
+            if pause is not Pause.SAVE:
+                return pause
+            self._save_checkpoint(wait=False)
+            self.reporter.write_heartbeat("training")
+
+    def _train_across_cuts(self) -> Pause:
+        """Train and prune until the ranks pause for anything but a cut, and return the reason."""
         exchange, callbacks, progress = self.components.exchange, self.components.callbacks, self.state.progress
         batches = None
         while True:
@@ -167,9 +181,7 @@ class Engine:
             self._cut_if_due(ends_level=pause is Pause.EPOCH and progress.epoch + 1 >= self.state.level_end)
             if pause is not Pause.EPOCH and callbacks.agree_on_stop(self.components.comm):
                 return Pause.EPOCH  # a short one, with which the run ends
-            if pause is Pause.SAVE:
-                self._save_checkpoint(wait=False)
-            elif pause is not Pause.CUT:
+            if pause is not Pause.CUT:
                 return pause
             self.reporter.write_heartbeat("training")
 
@@ -262,6 +274,7 @@ class Engine:
         for number in range(self._shares.own):
             self._timer.enter("data")
             batch = next(batches)
+            state.costs.count_batch(components.config.data.batch_size, components.task.count_tokens(batch))
             if number == 0:
                 self._timer.enter("forward")
                 trial = state.recurrent_state.wrap(self._forward, keep=False)
@@ -336,8 +349,9 @@ class Engine:
         frozen = [name for name, module in components.model.named_modules() if not module.training]
         components.model.eval()
         # Prune first, so that the score is that of the saved model.
-        if training.prune_after_epoch(progress.epoch + 1):
-            self._after_cut()
+        with state.costs.counting():
+            if training.prune_after_epoch(progress.epoch + 1):
+                self._after_cut()
         with (
             training.evaluation_weights(),
             components.inputs.statistics_under_penalty(training, frozen),
@@ -407,6 +421,7 @@ class Engine:
             **components.training.strengths,
             **self.reporter.count_size(),
             **self.reporter.collect_series(),
+            **self.reporter.count_costs(),  # after the series, which may have taken a column
             **valid.by_name("valid_"),
             **test.by_name("test_"),
         )
@@ -479,6 +494,7 @@ class Engine:
         self.reporter.record_measured()
         self._timer.enter("checkpoint")
         state.progress.seconds = self.reporter.seconds()
+        state.costs.gather(self.components.comm)
         shared, per_rank = state.checkpoint_state(self.components)
         if self.components.exchange.replicated:
             self._check_replicas_equal(shared)

@@ -11,6 +11,7 @@ from torch import nn
 from structlearn.hpc.accelerator.gpu_check import check_gpu
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.compute import Compute
+from structlearn.hpc.files.hardware_names import processor_name
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, usable_cores
 from structlearn.hpc.machine.gpus import count_cuda_devices
 from structlearn.hpc.machine.job_gpus import GPU_JOB_VARIABLE, describe_unusable_gpus, job_holds_gpus
@@ -55,6 +56,11 @@ def select_device(config: Compute, comm: Communicator) -> torch.device:
     if cuda and (failure := check_gpu(device.index)):
         raise RunError(f"compute.device: {failure.problem}; {failure.remedy}, or set compute.device: cpu")
     return device
+
+
+def describe_device(device: torch.device) -> str:
+    """Return the kind of a device, such as ``GPU NVIDIA A100``. It names no host."""
+    return f"GPU {torch.cuda.get_device_name(device)}" if device.type == "cuda" else f"CPU {processor_name()}"
 
 
 def _report_unused_gpus(config: Compute, comm: Communicator) -> None:

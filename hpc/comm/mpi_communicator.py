@@ -25,6 +25,7 @@ from structlearn.hpc.comm.mpi_lock import MPI_LOCK, call_mpi, locked_for_abort
 from structlearn.hpc.comm.transfer import MpiAllToAll, split_for_mpi, start_large_message
 from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi, usable_cores
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.torch_utils.traffic import count_all_gather, count_all_reduce, count_message
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -112,6 +113,7 @@ class MpiChannel:
 
     def send(self, message: Buffer, to: int) -> _MpiRequest:
         """Start sending a message. MPI reads the buffer until the request is done."""
+        count_message(message.nbytes)
         return _MpiRequest(call_mpi(start_large_message, self._mpi, self._comm.Isend, message, to), message)
 
     def receive(self, into: Buffer | Callable[[int], Buffer]) -> _MpiReceive:
@@ -174,6 +176,7 @@ class MpiCommunicator(Communicator):
         if values.is_cuda:
             self._start_reduction(values, label, 1).wait()
             return
+        count_all_reduce(values.nbytes, self.size)
         for piece in split_for_mpi(values.numpy()):
             self._wait(call_mpi(self._comm.Iallreduce, self._mpi.IN_PLACE, piece), label)
 
@@ -194,6 +197,7 @@ class MpiCommunicator(Communicator):
             self._wait(request, label)
 
         values = values.view(-1)
+        count_all_reduce(values.nbytes, self.size)
         algorithm = BruckMean if should_use_bruck(values.nbytes, self.size) else PairwiseMean
         if not values.is_cuda:
             spare = self._spare.setdefault((values.dtype, len(values)), [])
@@ -206,6 +210,7 @@ class MpiCommunicator(Communicator):
 
     def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
         """Broadcast the values without a conversion."""
+        count_all_gather(values.nbytes, self.size)
         for piece in split_for_mpi(values.numpy()):
             self._wait(call_mpi(self._comm.Ibcast, piece, root), label)
 

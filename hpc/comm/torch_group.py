@@ -15,6 +15,7 @@ from torch import Tensor, distributed
 
 from structlearn.hpc.comm.communicator import AllToAll, PendingMean
 from structlearn.hpc.comm.deadlines import SIGNAL_CHECK_S, ConnectionLostError, DeviceWatchdog, WorkState, rank_timeout
+from structlearn.torch_utils.traffic import count_all_gather, count_all_reduce
 
 _CONNECTION_ERROR: Final = re.compile(r"by peer|by remote|broken pipe|read error|socket|connect", re.IGNORECASE)
 _WAIT_SLICE: Final = timedelta(seconds=SIGNAL_CHECK_S)
@@ -88,6 +89,7 @@ class TorchGroup:
         if not values.numel():
             return PendingWork(self, None, label)
         values = values.detach()
+        count_all_reduce(values.nbytes, self.size)
         if values.dtype in {torch.bfloat16, torch.float16}:
             return self._start_sum_in_float32(values.view(-1), label, divisor)
         finish = None if divisor == 1 else lambda: values.div_(divisor)
@@ -125,6 +127,7 @@ class TorchGroup:
 
     def start_broadcast(self, values: Tensor, label: str, root: int) -> PendingWork:
         """Start broadcasting a contiguous tensor, in place."""
+        count_all_gather(values.nbytes, self.size)
         work = self._group.broadcast(as_bytes(values), root) if values.numel() else None
         return self._started(work, label)
 
@@ -182,6 +185,7 @@ class GroupAllToAll:
             return self._host.start(out, into, label)
         if not into.numel():
             return PendingWork(self._group, None, label)
+        count_all_gather(into.nbytes, self._group.size)
         if out.stride(0) == 0:
             return self._group.start_all_gather(into, out[0], label)
         return self._group.start_all_to_all(into, out.contiguous(), label)

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from structlearn.hpc.comm.mpi_lock import MPI_LOCK, call_mpi
+from structlearn.torch_utils.traffic import count_all_gather
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -103,6 +104,7 @@ class MpiAllToAll:
 
     def start(self, out: torch.Tensor, into: torch.Tensor, label: str) -> Transfer:
         """Start sending row j of ``out`` to rank j, and receiving row j of ``into`` from rank j."""
+        count_all_gather(into.nbytes, len(into))
         return _RowTransfer(lambda request: self._wait(request, label), self._mpi, self._comm, out, into)
 
 

@@ -11,6 +11,7 @@ from structlearn.hpc.exchange.messages.consensus_monitor import ConsensusMonitor
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
+from structlearn.torch_utils.traffic import uncounted
 
 _CONSENSUS_LABEL: Final = "measure the consensus error"
 
@@ -78,7 +79,8 @@ class SynchronousExchange(Exchange):
         summand = monitor.take_summand(wait=True)  # in the same step on all ranks: means are matched by their order
         if summand is not None:
             values = torch.from_numpy(summand)
-            self._pending_sketch_mean = self.comm.start_mean(values, _CONSENSUS_LABEL), values
+            with uncounted():  # a measurement is no cost of the method
+                self._pending_sketch_mean = self.comm.start_mean(values, _CONSENSUS_LABEL), values
 
     def _finish_measurement(self, monitor: ConsensusMonitor) -> None:
         if self._pending_sketch_mean is not None:

@@ -121,6 +121,8 @@ class Record:
         """The column of /epochs that selects the model; empty for the default rule."""
         self.exchange_choice: dict[str, Any] = {}
         """What ``exchange.name: auto`` has chosen; empty if it has not."""
+        self.devices: list[str] = []
+        """Each kind of device on which a rank has trained."""
 
     def declare_metrics(self, modes: Mapping[str, str | None], monitor: str) -> None:
         """Give /epochs the columns `valid_NAME` and `test_NAME` of some metrics, and note the monitor."""
@@ -131,10 +133,12 @@ class Record:
                 self["epochs"].add_column(f"{part}_{name}")
 
     def declare_series(self, names: Iterable[str]) -> None:
-        """Give /epochs a column for each of these series, unless it has one."""
-        self.series = list(dict.fromkeys([*self.series, *names]))
-        for name in self.series:
-            self["epochs"].add_column(name)
+        """Give /epochs a column for each new series. One that is named like a cost takes that column over."""
+        for name in names:
+            if name not in self.series:
+                self.series.append(name)
+                self["epochs"].add_column(name)
+                self["epochs"].columns[name] = [math.nan] * len(self["epochs"])
 
     def selected_row(self) -> dict[str, Any]:
         """Return the row of /epochs for the selected model; empty if there is none."""
@@ -170,6 +174,7 @@ class Record:
             **({"metrics": {"modes": dict(self.metrics), "monitor": self.monitor}} if self._has_metrics else {}),
             **({"series": {"names": list(self.series)}} if self.series else {}),
             **({"exchange_choice": self.exchange_choice} if self.exchange_choice else {}),
+            **({"devices": {"names": list(self.devices)}} if self.devices else {}),
         }
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
@@ -190,6 +195,7 @@ class Record:
         self.sparsity.load(state.get("sparsity", {}))
         self.selected_epoch = int(state["answer"]["epoch"])
         self.exchange_choice = dict(state.get("exchange_choice", {}))
+        self.devices = list(state.get("devices", {}).get("names", ()))
 
     def contents(self, attributes: Mapping[str, Any]) -> RecordContents:
         """Return a snapshot of the file's contents, which later rows do not change."""
@@ -204,6 +210,8 @@ class Record:
             attributes = {**attributes, "series": json.dumps(self.series)}
         if self.exchange_choice:
             attributes = {**attributes, "exchange_choice": json.dumps(self.exchange_choice)}
+        if self.devices:
+            attributes = {**attributes, "devices": json.dumps(self.devices)}
         return RecordContents(
             {"schema_version": SCHEMA_VERSION, **attributes, "answer_epoch": self.selected_row().get("epoch", 0)},
             {name: table.arrays() for name, table in groups.items() if len(table) or name in always},

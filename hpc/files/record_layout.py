@@ -7,10 +7,8 @@ A value that belongs to one method needs no column here: return it from the meth
 
 1. Add a float `Field` with ``optional=True``, so that older checkpoints resume without it.
 2. Give its value in `Engine._record_epoch`.
-3. Add it to `OPTIONAL_COLUMNS` in ``analysis/records/record_schema.py``. It is then in `Records.epochs` and reaches
-   the loggers. ``tests/contract/test_record_contract.py`` fails until both schemas agree.
-4. Only if tables should show it: take a run's value in ``analysis/records/run_summary.py``, give it a heading in
-   ``analysis/formatting.py``, and a place in ``analysis/tables.py``.
+3. Give it a heading, a kind, a unit and a direction in ``analysis/records/column_table.py``. It then reaches `Records`,
+   the loggers, `--score` and, if it is a cost, `--x`. ``tests/contract/test_record_contract.py`` fails until then.
 
 ## Record
 
@@ -158,6 +156,20 @@ TABLES: Final = {
             "flops": Field(
                 float, "Forward FLOPs per sample. Absent in older records, or if they cannot be counted.", optional=True
             ),
+            "samples": Field(float, "Training samples that all ranks have taken so far.", optional=True),
+            "tokens": Field(
+                float,
+                "Only for sequences: the tokens of these samples. They are the entries of a batch's `input_ids`, or of "
+                "its only input if that is a matrix of int64. With `data.task: sequence`, they are the positions of any "
+                "input. Padding counts, unless `input_ids` have an `attention_mask`.",
+                optional=True,
+            ),
+            "network_bytes": Field(
+                float, "Bytes that all ranks have sent to each other for training so far; 0 on one rank.", optional=True
+            ),
+            "train_seconds": Field(
+                float, "Time of training so far, without evaluation, checkpoints and compilation.", optional=True
+            ),
             "shade_strength": Field(
                 float, "Only with `strength: auto`: SHADE's strength during the epoch.", optional=True
             ),
@@ -171,7 +183,19 @@ TABLES: Final = {
         "multiply-add is two. Masked weights and all of Alrao's heads count. A run that prunes to a size counts FLOPs "
         "and parameters as its budget does: one head, no switches and no deviations. The count is made at the start "
         "and after cuts, on a copy in evaluation mode without your forward hooks. For dicts and streams it uses the "
-        "first two training samples, so their length matters.",
+        "first two training samples, so their length matters."
+        "\n\n`samples`, `tokens`, `network_bytes` and `train_seconds` are totals from the run's start, over all its "
+        "attempts. Steps that a crash has undone count once, and so does a batch that a closure evaluates several "
+        "times. Of a rank that is lost under `fault_tolerance: shrink`, the work since the last row or checkpoint is "
+        "missing. A run that began before version 0.5.0 has none of the four."
+        "\n\n`network_bytes` counts the tensors that ranks send between two evaluations, also within a node: those "
+        "of the exchange, of FSDP, and of methods that share their work. A message counts with its size. An all-reduce "
+        "of n bytes among W ranks counts as the 2 (W - 1) n bytes that a ring sends. Headers, evaluation, checkpoints "
+        "and the measurement of `/consensus` are left out, and so is what your code sends past structlearn."
+        "\n\n`train_seconds` is the wall-clock time in which the ranks train side by side. It includes waiting for data "
+        "and for other ranks, pruning, and your callbacks within an epoch. The time that `torch.compile` reports is "
+        "subtracted, also for your own compiled functions. The clock waits for a GPU only before an evaluation or a "
+        "checkpoint.",
     ),
     "exchange": Group(
         "One row per rank, with totals up to the last finished epoch.",

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from structlearn._compat.data.metadata import fingerprints_match
+from structlearn._compat.recorded_devices import earlier_devices
 from structlearn.hpc import exchange
 from structlearn.hpc.auto_exchange.choice import apply_choice
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -19,7 +20,7 @@ from structlearn.hpc.methods.code_change_probe import probes_differ
 from structlearn.hpc.methods.torch_state import set_rng_states
 from structlearn.hpc.recovery.merge_ranks import load_consensus
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement
-from structlearn.hpc.run_folder import INHERITED_FILE
+from structlearn.hpc.run_folder import INHERITED_FILE, RECORD_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunProgress, RunState, build_schedule
@@ -59,6 +60,8 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     saved_choice = shared["record"].get("exchange_choice", {})
     saved_exchange = _checkpoint_exchange(apply_choice(before, saved_choice, loaded.world_size), components)
     state.load_shared_state(shared if _has_same_monitor(before, components, shared) else _without_patience(shared))
+    state.costs.load_state_dict(shared.get("costs", {}))
+    state.record.devices = state.record.devices or earlier_devices(Path(given.run_dir, RECORD_FILE))
     epoch_steps = shared["epoch_steps"]
     if before.evaluation.every_steps and changed and state.length.levels == 1:
         epoch_steps = epoch_steps // before.evaluation.every_steps * state.steps_per_epoch

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.accelerator.device_setup import describe_device
 from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_length, summarize_metrics
 from structlearn.hpc.reporting.method_series import MethodSeries
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, format_duration
@@ -172,6 +173,18 @@ class Reporter:
         values = self._series.collect(self.components, self.state.record.series)
         self.state.record.declare_series(values)
         return values
+
+    def count_costs(self) -> dict[str, float]:
+        """Return the costs for the epoch's row, except those whose column a series has. Collective."""
+        self.state.costs.gather(self.components.comm)
+        return {
+            name: value for name, value in self.state.costs.as_row().items() if name not in self.state.record.series
+        }
+
+    def record_devices(self) -> None:
+        """Add the kinds of device of this attempt's ranks to the record. Collective."""
+        kinds = self.components.comm.all_gather(describe_device(self.components.device), "gather the kinds of device")
+        self.state.record.devices = list(dict.fromkeys([*self.state.record.devices, *kinds]))
 
     def count_size(self) -> dict[str, float]:
         """Return the model's `flops` and `parameters` for the epoch's row."""

@@ -10,6 +10,7 @@ In `shared.h5`:
 | `answer_plan` | the units that the selected model has |
 | `sizes` | with `pruning.sizes`: `answer` and `answer_plan` of each finished size but the last |
 | `place` | `epoch`, `step`, `seconds` and `ended_by` |
+| `costs` | the totals `samples`, `tokens`, `network_bytes` and `train_seconds`, as in the record |
 | `record` | the record's tables, so that a resume neither repeats nor loses a row |
 | `data` | [what a user of the model needs to know](#data-description) |
 | `samples` | a checksum of the samples |
@@ -63,6 +64,7 @@ from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.methods.size_counter import SizeCounter
 from structlearn.hpc.methods.torch_state import get_rng_states
 from structlearn.hpc.state.components import Components
+from structlearn.hpc.state.run_costs import RunCosts
 from structlearn.hpc.state.selected_weights import copy_weights, read_weights, unchanged_weights
 from structlearn.hpc.state.training_state import custom_regularizers, split_training_state
 from structlearn.hpc.task.loss_buffer import LossBuffer
@@ -109,6 +111,7 @@ class RunState:
     keeps_selected: bool
     """Whether this rank keeps ``selected_weights``: rank 0, which writes them, or all ranks under fault tolerance."""
     size_counter: SizeCounter
+    costs: RunCosts
     record: Record = field(default_factory=Record)
     progress: RunProgress = field(default_factory=RunProgress)
     local_steps: int = 0
@@ -152,7 +155,9 @@ class RunState:
         recurrent = RecurrentState(components.model)
         record = Record()
         record.exchange_choice = components.exchange_choice or {}
-        return cls(length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter, record)
+        costs = RunCosts(components.comm.rank, components.device)
+        costs.add_seconds(components.measuring_s)
+        return cls(length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter, costs, record)
 
     @property
     def steps_per_epoch(self) -> int:
@@ -276,6 +281,7 @@ class RunState:
         shared, per_rank = split_training_state(components.training, replicated=components.exchange.replicated)
         shared |= {
             "place": dict(vars(self.progress)),
+            "costs": self.costs.state_dict(),
             "record": self.record.state_dict(),
             "schedule": self.schedule.state_dict(),
             "patience": self.patience.state_dict() if self.patience else None,

@@ -27,6 +27,7 @@ from structlearn.torch_utils.model_hooks import EagerHook
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.shards import full_tensor, is_sharded, note_usage, shard_like
 from structlearn.torch_utils.spectral_norm import spectral_norms
+from structlearn.torch_utils.traffic import count_all_gather, count_all_reduce
 
 Owners = dict[nn.Parameter, list[tuple[nn.Module, str]]]
 """The modules that hold each parameter, with its name in each."""
@@ -35,10 +36,10 @@ Owners = dict[nn.Parameter, list[tuple[nn.Module, str]]]
 class _Proxy(nn.Module):
     """Stands for some parameters of a module, which FSDP2 then gathers around the calls of that module."""
 
-    def __init__(self, module: nn.Module, owners: Owners, hooks: ExitStack) -> None:
+    def __init__(self, module: nn.Module, owners: Owners, hooks: ExitStack, mesh: DeviceMesh) -> None:
         super().__init__()
         self.originals = {f"parameter{number}": parameter for number, parameter in enumerate(owners)}
-        self._owners, self._hooks = owners, hooks
+        self._owners, self._hooks, self._mesh = owners, hooks, mesh
         self._watched: dict[str, nn.Parameter] = {}
         self._add_pre_hook, self._add_hook = module.register_forward_pre_hook, module.register_forward_hook
 
@@ -47,15 +48,23 @@ class _Proxy(nn.Module):
         if isinstance(value, nn.Parameter):
             for module, key in self._owners[self.originals[name]]:
                 setattr(module, key, value)
-            if value.requires_grad and not is_sharded(value):
-                self._watch_usage(name, value)
+            if not is_sharded(value):
+                count_all_gather(value.nbytes, self._mesh.size())
+                if value.requires_grad:
+                    self._watch_usage(name, value)
 
     def _watch_usage(self, name: str, gathered: nn.Parameter) -> None:
         original = self.originals[name]
         note_usage(original, is_used=False)
         if self._watched.get(name) is not gathered:
             self._watched[name] = gathered
-            gathered.register_post_accumulate_grad_hook(lambda _: note_usage(original, is_used=True))
+            gathered.register_post_accumulate_grad_hook(lambda _: self._note_gradient(original))
+
+    def _note_gradient(self, original: nn.Parameter) -> None:
+        note_usage(original, is_used=True)
+        # FSDP is about to reduce-scatter it. gloo does that by an all-reduce.
+        count = count_all_reduce if self._mesh.device_type == "cpu" else count_all_gather
+        count(original.numel() * original.element_size(), self._mesh.size())
 
     def register_forward_pre_hook(self, hook: Callable[..., Any], **options: Any) -> Any:
         return self._hooks.enter_context(self._add_pre_hook(EagerHook(hook), **options))
@@ -66,10 +75,10 @@ class _Proxy(nn.Module):
     def call(self, function: Callable[[], Any]) -> Any:
         return function()
 
-    def shard(self, mesh: DeviceMesh, policy: MixedPrecisionPolicy) -> None:
+    def shard(self, policy: MixedPrecisionPolicy) -> None:
         for name, parameter in self.originals.items():
             self.register_parameter(name, nn.Parameter(full_tensor(parameter), parameter.requires_grad))
-        fully_shard(self, mesh=mesh, mp_policy=policy)
+        fully_shard(self, mesh=self._mesh, mp_policy=policy)
         for name, parameter in self.originals.items():
             torch.utils.swap_tensors(parameter, self.get_parameter(name))
         self.load_state_dict(self.originals, strict=False, assign=True)
@@ -154,15 +163,15 @@ class ModelShards:
         for block in self.blocks:
             own = {parameter: owners.pop(parameter) for parameter in self._gathered_with(block) if parameter in owners}
             if own:
-                proxy = _Proxy(block, own, self._hooks)
+                proxy = _Proxy(block, own, self._hooks, self.mesh)
                 proxy.register_forward_hook(_copy_if_view)
-                proxy.shard(self.mesh, policy)
+                proxy.shard(policy)
                 proxy.register_forward_pre_hook(partial(self._note_call, len(proxies)))
                 proxies.append(proxy)
-        self._root = _Proxy(self._model, owners, self._hooks)
+        self._root = _Proxy(self._model, owners, self._hooks, self.mesh)
         self._root.blocks = proxies
         self._root.register_forward_hook(_copy_if_view)
-        self._root.shard(self.mesh, MixedPrecisionPolicy())
+        self._root.shard(MixedPrecisionPolicy())
         register_fsdp_forward_method(self._root, "call")
         if hasattr(self._root, "set_reduce_scatter_unused_params"):  # else ranks with other experts mix their gradients
             self._root.set_reduce_scatter_unused_params(True)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, distributed
 
 from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for
+from structlearn.torch_utils.traffic import count_all_reduce, count_message
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -72,6 +73,7 @@ class RowShard:
         """Sum a contiguous tensor over the ranks."""
         if self.size > 1:
             total = values.to(self.device_type)
+            count_all_reduce(total.nbytes, self.size)
             distributed.all_reduce(total, group=self.group)
             if total is not values:
                 values.copy_(total)
@@ -97,6 +99,7 @@ class RowShard:
         parts = [by_row.narrow(0, rows.start - own.start, len(rows)) for rows in sent if rows]
         outgoing = torch.cat([by_row[:0], *parts]).to(self.device_type)
         incoming = outgoing.new_zeros(sum(counts), *by_row.shape[1:])
+        count_message(outgoing.nbytes)
         distributed.all_to_all_single(incoming, outgoing, counts, list(map(len, sent)), group=self.group)
         before, after = incoming.to(matrices.device).transpose(0, 1).tensor_split([sum(counts[: self.rank])], 1)
         return torch.cat([before, matrices, after], 1)

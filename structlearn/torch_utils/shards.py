@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.utils import get_total_norm
 
 from structlearn.torch_utils.fsdp_modules import is_under_fsdp
+from structlearn.torch_utils.traffic import count_all_gather
 
 _USAGE: Final = "_structlearn_is_used"
 """An attribute of a sharded parameter. A table would need weak references, which torch's `swap_tensors` refuses."""
@@ -54,6 +55,7 @@ def full_tensor(tensor: Any) -> Tensor:
     if is_sharded(tensor):
         # The shards may be on the host: those of a kept copy, or all with FSDP's CPUOffloadPolicy.
         full = tensor.detach().to(tensor.device_mesh.device_type).full_tensor().to(tensor.device)
+        count_all_gather(full.nbytes, tensor.device_mesh.size())
     return full
 
 

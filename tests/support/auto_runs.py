@@ -65,7 +65,7 @@ class Run(SilentDisplay):
     @property
     def epochs(self):
         columns = self.engine.state.record["epochs"].columns
-        return {name: list(column) for name, column in columns.items() if name != "seconds"}
+        return {name: list(column) for name, column in columns.items() if name not in {"seconds", "train_seconds"}}
 
     @property
     def answer(self):

@@ -10,7 +10,7 @@ from typing import Any
 
 import h5py
 
-TIMES = {"seconds", "seconds_blocked"}
+TIMES = {"seconds", "seconds_blocked", "train_seconds"}
 
 
 def last_checkpoint(run_dir: Path) -> Path:

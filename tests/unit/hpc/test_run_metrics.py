@@ -72,7 +72,8 @@ def test_a_metric_is_everywhere_by_its_name_and_leaves_the_training_as_it_is(tra
     print_status(tmp_path / "run", everything=True, as_json=False)
     assert f"{summary['valid_f1']:.4g}" in capsys.readouterr().out
     plain, without, _ = train("plain", model=dropout)
-    assert without.drop(columns="seconds").iloc[:, 1:].equals(epochs[without.columns.drop(["run", "seconds"])])
+    compared = without.columns.drop(["run", "seconds", "train_seconds"])
+    assert without[compared].equals(epochs[compared])
     assert "monitor" not in plain
     assert "monitor" not in load(tmp_path / "plain").runs
 

@@ -43,7 +43,11 @@ def train(run_dir, *callbacks, stop=None, **values):
     config = resolve_with_sgd({**SMALL, "run_dir": str(run_dir), "callbacks": list(callbacks), **values})
     train_run(config, SingleProcess(), stop or StopRequest(), progress="none")
     with h5py.File(run_dir / "record.h5") as file:
-        return {name: column[()].tolist() for name, column in file["epochs"].items() if name != "seconds"}
+        return {
+            name: column[()].tolist()
+            for name, column in file["epochs"].items()
+            if name not in {"seconds", "train_seconds"}
+        }
 
 
 def seen(run_dir):

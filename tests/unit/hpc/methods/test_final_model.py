@@ -125,7 +125,7 @@ def test_last_is_the_last_and_training_is_the_same(tmp_path, capsys):
     assert "answer_epoch" not in summary
     assert "the network of epoch" not in said
     assert summary["test_loss"] == last["test_loss"][-1]
-    for column in best.keys() - {"seconds"}:
+    for column in best.keys() - {"seconds", "train_seconds"}:
         np.testing.assert_array_equal(best[column], last[column])
     run = engine(tmp_path / "last" / "run", answer="last")
     expected = run.components.model.state_dict()

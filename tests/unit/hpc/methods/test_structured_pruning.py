@@ -158,7 +158,7 @@ def test_a_run_that_is_stopped_and_resumed_at_each_epoch_ends_bit_identical(name
         assert_same(one, other)
 
 
-TIMES = {"seconds", "seconds_blocked", "profile"}
+TIMES = {"seconds", "train_seconds", "seconds_blocked", "profile"}
 
 
 def assert_same(one, other, path=""):

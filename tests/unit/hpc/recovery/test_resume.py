@@ -51,7 +51,10 @@ def same(one, other):
     first, second = answer(one), answer(other)
     assert first.keys() == second.keys()
     assert all(torch.equal(first[name], second[name]) for name in first)
-    rows = [{name: str(column) for name, column in columns(each).items() if name != "seconds"} for each in (one, other)]
+    rows = [
+        {name: str(column) for name, column in columns(each).items() if name not in {"seconds", "train_seconds"}}
+        for each in (one, other)
+    ]
     return rows[0] == rows[1]
 
 

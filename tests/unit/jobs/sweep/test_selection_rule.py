@@ -51,7 +51,17 @@ for epoch, loss in enumerate({1: [3, 1, 5], 2: [3, 2, 2.5]}[x], 1):
 """
 SCRIPTED = {"command": "python train.py {x} {seed}", "monitor": "valid_loss", "x": 1, "sweep": {"seeds": 1}}
 TUNED = SCRIPTED | {"sweep": {"seeds": 1, "variants": {"A": {"tune": {"x": [1, 2]}}}}}
-TIMES = ["seconds", "samples_per_second", "path", "config.run_dir", "started", "heartbeat", "pid", "rule"]
+TIMES = [
+    "seconds",
+    "train_seconds",
+    "samples_per_second",
+    "path",
+    "config.run_dir",
+    "started",
+    "heartbeat",
+    "pid",
+    "rule",
+]
 
 
 @pytest.fixture(autouse=True)
@@ -300,7 +310,7 @@ def test_a_script_has_the_record_and_status_of_a_fresh_folder():
     submit(SCRIPTED, monitor="valid_acc")
     submit(SCRIPTED, "fresh", monitor="valid_acc")
     assert results() == results("fresh")
-    frames = [analysis.load(folder).epochs.drop(columns="seconds") for folder in ("runs", "fresh")]
+    frames = [analysis.load(folder).epochs.drop(columns=["seconds", "train_seconds"]) for folder in ("runs", "fresh")]
     pd.testing.assert_frame_equal(*frames)
 
 
