@@ -41,7 +41,7 @@ class AdaptedRates:
     def note_step(self, before: Sequence[Any]) -> None:
         """Note the groups whose rates are no longer those from before a step."""
         for number, (group, rate) in enumerate(zip(self._optimizer.param_groups, before, strict=False)):
-            if rate is not None and is_other_rate(group.get("lr"), rate):
+            if rate is not None and group.get("lr") is not rate and is_other_rate(group.get("lr"), rate):
                 self._unscaled.setdefault(number, None)
 
     @contextmanager

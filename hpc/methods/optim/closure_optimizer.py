@@ -1,7 +1,6 @@
 """A custom optimizer with ``closure: true``, as the rest of a run sees it. ``hpc/closure_step.py`` has the closure."""
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import torch
@@ -9,7 +8,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from structlearn.hpc.methods.optim.custom_part import CustomPart
-from structlearn.hpc.methods.optim.run_optimizer import Draws, RunOptimizer
+from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
+from structlearn.hpc.methods.optim.step_generators import Draws
 
 Closure = Callable[[], Any]
 
@@ -24,6 +24,8 @@ class ClosureOptimizer(RunOptimizer):
     find it under its usual keys. The wrapper's own keys have a prefix meanwhile. The two cannot just share one state,
     because Adam initializes only an empty one.
     """
+
+    runs_model = True
 
     def __init__(self, parts: Sequence[Optimizer | CustomPart], draws: Draws) -> None:
         (custom,) = parts
@@ -43,17 +45,17 @@ class ClosureOptimizer(RunOptimizer):
             make_closure: takes that wrapped function, and returns the closure for the part.
         """
         evaluate = make_closure(closure) if make_closure and closure else _quadratic_loss(self)
-        with self._stepping():
-            self._part.step(evaluate)
+        self._take_step(lambda: self._part.step(evaluate))
 
-    @contextmanager
-    def _running(self) -> Iterator[None]:
-        with super()._running():
+    def _run_parts(self, code: Callable[[], object]) -> None:
+        def run_with_split_states() -> None:
             self._split_states()
             try:
-                yield
+                code()
             finally:
                 self._merge_states(self.parameters)
+
+        super()._run_parts(run_with_split_states)
 
     def _split_states(self) -> None:
         if self._base is None:

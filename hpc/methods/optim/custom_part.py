@@ -1,8 +1,8 @@
 """One custom optimizer of a run, with what the run does around its steps, cuts and checkpoints."""
 
 import copy
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
@@ -43,6 +43,7 @@ class Findings:
         needs_graph: whether it differentiates the gradients.
         needs_tensor_rates: whether it steps only if each `lr` is a tensor.
         draws: whether it has drawn from the global generator of numpy or Python.
+        may_draw: whether its code could do so in any step.
         copies_gradients: whether it gets copies, since an exchange reuses the memory of a `grad` that it may keep.
         restores_memory: whether the weights return to their memory after each step.
         weight_copies: the state that holds weights.
@@ -54,6 +55,7 @@ class Findings:
     needs_graph: bool = False
     needs_tensor_rates: bool = False
     draws: bool = False
+    may_draw: bool = False
     copies_gradients: bool = False
     restores_memory: bool = True
     weight_copies: tuple[Label, ...] = ()
@@ -88,13 +90,15 @@ class CustomPart:
         """Return the optimizer's objects as they are now."""
         return ObjectGraph(self.optimizer, self.modules)
 
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        """Return the context in which the optimizer's `step`, `train` and `eval` are called."""
+    def run(self, code: Callable[[], object]) -> None:
+        """Call a function that uses the optimizer's `step`, `train` or `eval`."""
         memories = [(parameter, parameter.data) for parameter in self._shapes]
         self.copies.to_values()
-        with rates_as_tensors(self.optimizer) if self.findings.needs_tensor_rates else nullcontext():
-            yield
+        if self.findings.needs_tensor_rates:
+            with rates_as_tensors(self.optimizer):
+                code()
+        else:
+            code()
         if self.findings.restores_memory:
             self._restore_memory(memories)
         self.copies.to_differences()

@@ -13,13 +13,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.exchange import Gossip, Sync
+from structlearn.hpc.config.sections.exchange import AutoExchange, CustomExchangeSection, Gossip, Sync
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.sections.pruning import NoPruning
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state, zero_optimizer_state
 from structlearn.hpc.methods.optim.custom_part import Findings, Saving
 from structlearn.hpc.methods.optim.object_graph import describe_label
 from structlearn.hpc.methods.optim.pruning_trial import find_weight_copies, try_cut
+from structlearn.hpc.methods.optim.python_draws import may_draw_from_python
 from structlearn.hpc.methods.optim.stand_ins import Candidate, StepsInBackwardError, Trial
 from structlearn.hpc.methods.optim.trait_checks import has_rate, has_schedule
 from structlearn.hpc.runtime.errors import ConfigError
@@ -143,8 +144,10 @@ def _try_shared_memory(subject: str, config: Config, candidate: Candidate, ranks
             f"{subject} moves the weights into a tensor of its own and updates that, but several ranks, pruning and "
             f"averages need them in their memory; write the new weights with p.copy_(...) in each step, or {_OTHER}"
         )
-    # No trial can rule out that a later step keeps a gradient.
-    return candidate.having(copies_gradients=ranks > 1 and isinstance(candidate.part.section, CustomOptimizer))
+    # No trial can rule out that a later step keeps a gradient. Exchanges of weights leave the gradients alone.
+    exchanges_gradients = ranks > 1 and isinstance(config.exchange, Sync | AutoExchange | CustomExchangeSection)
+    is_custom = isinstance(candidate.part.section, CustomOptimizer)
+    return candidate.having(copies_gradients=exchanges_gradients and is_custom)
 
 
 def _try_schedule(subject: str, candidate: Candidate, warn: Callable[[str], None]) -> None:
@@ -235,7 +238,8 @@ def _try_resuming(subject: str, candidate: Candidate, warn: Callable[[str], None
                 f"{subject}: a checkpoint cannot restore {what}. The next {_STEPS_AFTER_LOADING} steps do not depend "
                 f"on that; if later ones do, a resumed run differs, so keep it as tensors and plain values"
             )
-        return way.having(draws=whole.optimizer.has_drawn)
+        may_draw = may_draw_from_python(whole.part.optimizer)
+        return way.having(draws=whole.optimizer.generators.has_drawn, may_draw=may_draw)
     cause = f"a checkpoint cannot hold {lost[0]}" if lost else _reason(errors[0])
     raise ConfigError(
         f"{subject} cannot be resumed from a checkpoint ({cause}); keep all its state in self.state or in its "

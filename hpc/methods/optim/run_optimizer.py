@@ -1,38 +1,44 @@
 """The optimizer of a run that has a custom one among its parts."""
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from structlearn.hpc.data.reading.rng import python_rng_position, seeded_beside_readers
 from structlearn.hpc.methods.optim.adapted_rates import AdaptedRates
 from structlearn.hpc.methods.optim.custom_part import CustomPart
 from structlearn.hpc.methods.optim.gradient_graph import GradientGraph
+from structlearn.hpc.methods.optim.step_generators import Draws, StepGenerators
 from structlearn.structure import Cut
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
-from structlearn.torch_utils.seeding import seed_for
 
 _SEARCH_PERIOD: Final = 128
 """The most steps between two searches for new copies of the weights."""
 
 
-class Draws(NamedTuple):
-    """Where the random numbers of a run's custom optimizers come from.
+def _running_hooks(step: Callable[..., Any]) -> Callable[..., Any]:
+    """Run an optimizer's own step hooks around its `step`, in place of torch's wrapper.
 
-    Attributes:
-        seed: the run's.
-        rank: this rank if it takes steps of its own; 0 if the ranks must draw the same numbers.
-        deadline_s: how long a step may wait for threads that read data.
+    That wrapper also labels the step for the profiler, and runs the global hooks. Each part's wrapper does so already,
+    and a second one costs 4 % of a small MLP's step.
     """
 
-    seed: int = 0
-    rank: int = 0
-    deadline_s: float = 600.0
+    @wraps(step)
+    def hooked_step(*args: Any, **named: Any) -> Any:
+        optimizer = args[0]
+        for hook in optimizer._optimizer_step_pre_hooks.values():  # noqa: SLF001  torch has no public view
+            args, named = hook(optimizer, args, named) or (args, named)
+        loss = step(*args, **named)
+        for hook in optimizer._optimizer_step_post_hooks.values():  # noqa: SLF001  as above
+            hook(optimizer, args, named)
+        return loss
+
+    hooked_step.hooked = True  # type: ignore[attr-defined]  # torch wraps no step that has this mark
+    return hooked_step
 
 
 class RunOptimizer(CombinedOptimizer, OptimizerTraits):
@@ -46,18 +52,23 @@ class RunOptimizer(CombinedOptimizer, OptimizerTraits):
         graph: the graph of the gradients, if a part differentiates them.
         rates: the learning rates that the parts set themselves.
         steps: the steps since the start, or since a lottery ticket's last rewind.
-        has_drawn: whether a part that may draw from the global generator of Python or numpy has done so.
+        generators: the random numbers of the parts.
         warn: called with a warning if a checkpoint has not restored all state.
     """
 
     may_adapt_lr = True
+    runs_model = False
+    """Whether a step makes passes through the model."""
 
     def __init__(self, parts: Sequence[Optimizer | CustomPart], draws: Draws) -> None:
         super().__init__([part.optimizer if isinstance(part, CustomPart) else part for part in parts])
         self.custom_parts = [part for part in parts if isinstance(part, CustomPart)]
         self._custom_by_id = {id(part.optimizer): part for part in self.custom_parts}
-        self._draws, self.steps, self.has_drawn = draws, 0, False
-        needs_graph = any(part.findings.needs_graph for part in self.custom_parts)
+        self.steps = 0
+        findings = [part.findings for part in self.custom_parts]
+        self.generators = StepGenerators(draws, findings, self.parameters[0].device, runs_model=self.runs_model)
+        self._copies_gradients = any(found.copies_gradients for found in findings)
+        needs_graph = any(found.needs_graph for found in findings)
         self.graph = GradientGraph(self.parameters) if needs_graph else None
         self.rates = AdaptedRates(self)
         self.warn: Callable[[str], None] = lambda _: None
@@ -74,26 +85,18 @@ class RunOptimizer(CombinedOptimizer, OptimizerTraits):
         """Whether a part has other weights for evaluation than for training."""
         return any(part.averaging for part in self.custom_parts)
 
-    @contextmanager
-    def _running(self) -> Iterator[None]:
-        """Return the context in which the parts' code runs. Its random numbers depend only on the seed and the step."""
-        seed = seed_for(self._draws.seed, "optimizer", self._draws.rank, self.steps)
-        draws = any(part.findings.draws for part in self.custom_parts)
-        with ExitStack() as stack:
-            device = self.param_groups[0]["params"][0].device
-            stack.enter_context(seeded_beside_readers(seed, device, self._draws.deadline_s if draws else None))
-            for part in self.custom_parts:
-                stack.enter_context(part.running())
-            position = python_rng_position() if draws and not self.has_drawn else None
-            yield
-            if position is not None:
-                self.has_drawn = position != python_rng_position()
+    def _run_parts(self, code: Callable[[], object]) -> None:
+        """Call a function that runs the parts' code. Its random numbers depend only on the seed and the step.
 
-    @contextmanager
-    def _stepping(self) -> Iterator[None]:
+        This takes functions, because context managers cost several percent of a small MLP's step.
+        """
+        for part in reversed(self.custom_parts):
+            code = partial(part.run, code)
+        self.generators.run(code, self.steps)
+
+    def _take_step(self, step_parts: Callable[[], object]) -> None:
         rates = [group.get("lr") for group in self.param_groups]
-        with self._running():
-            yield
+        self._run_parts(step_parts)
         self.param_groups = [group for part in self.parts for group in part.param_groups]  # a step may replace them
         self.rates.note_step(rates)
         if self.graph is not None:
@@ -102,41 +105,55 @@ class RunOptimizer(CombinedOptimizer, OptimizerTraits):
         if self.steps.bit_count() == 1 or self.steps % _SEARCH_PERIOD == 0:
             self._adopt_late_copies()
 
-    def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
+    @_running_hooks
+    def step(self, closure: Callable[[], float] | None = None) -> float | None:
         """Evaluate the closure once, if there is one, and step each part."""
-        with torch.enable_grad():
-            loss = None if closure is None else closure()
+        loss = None
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
         if self.graph is not None:
             self.graph.attach()
-        elif any(part.findings.copies_gradients for part in self.custom_parts):
+        elif self._copies_gradients:
             for parameter in self.parameters:
                 if parameter.grad is not None:
                     parameter.grad = parameter.grad.clone()
-        with self._stepping():
-            for part in self.parts:
-                part.step()
+        self._take_step(self._step_parts)
         return loss
+
+    def _step_parts(self) -> None:
+        for part in self.parts:
+            part.step()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients. A custom part may clear more than these."""
         for part in self.custom_parts:
             if getattr(type(part.optimizer), "zero_grad", Optimizer.zero_grad) is not Optimizer.zero_grad:
                 part.optimizer.zero_grad()
-        super().zero_grad(set_to_none)
+        if not set_to_none:
+            super().zero_grad(set_to_none)
+            return
+        for group in self.param_groups:  # as in `GradientScaler`, without torch's profiler and compiler
+            for parameter in group["params"]:
+                parameter.grad = None
 
     @torch.no_grad()
     def evaluation_weights(self) -> dict[Tensor, Tensor]:
         """Return the weights that `eval()` gives the parameters. These keep their bits, which `train()` may round."""
         averaging = [optimizer for part in self.custom_parts for optimizer in part.averaging]
         training = {parameter: parameter.clone() for parameter in self.parameters}
-        with self._running():
+        evaluated: dict[Tensor, Tensor] = {}
+
+        def evaluate() -> None:
             for optimizer in averaging:
                 optimizer.eval()
-            evaluated = {parameter: parameter.clone() for parameter in training}
+            evaluated.update({parameter: parameter.clone() for parameter in training})
             for optimizer in averaging:
                 optimizer.train()
             for parameter, weights in training.items():
                 parameter.copy_(weights)
+
+        self._run_parts(evaluate)
         return evaluated
 
     def _adopt_late_copies(self) -> None:

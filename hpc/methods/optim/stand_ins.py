@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from structlearn.hpc.methods.optim.closure_optimizer import ClosureOptimizer
 from structlearn.hpc.methods.optim.custom_part import CustomPart, Findings
 from structlearn.hpc.methods.optim.parameter_groups import OptimizerPart
-from structlearn.hpc.methods.optim.run_optimizer import Draws, RunOptimizer
+from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
+from structlearn.hpc.methods.optim.step_generators import Draws
 from structlearn.hpc.methods.torch_state import load_optimizer_state
 from structlearn.structure.surgery import deep_copy
 from structlearn.torch_utils.restore_state import seed_generators

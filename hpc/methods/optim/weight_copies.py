@@ -44,13 +44,15 @@ class WeightCopies:
 
     def to_values(self) -> None:
         """Give the optimizer its copies, before its code runs."""
-        self._add_weights(self._relative, 1)
-        self._relative = []
+        if self._relative:
+            self._add_weights(self._relative, 1)
+            self._relative = []
 
     def to_differences(self) -> None:
         """Subtract the weights from the copies."""
-        self._add_weights([label for label in self._labels if label not in self._relative], -1)
-        self._relative = list(dict.fromkeys([*self._relative, *self._labels]))
+        if self._labels:
+            self._add_weights([label for label in self._labels if label not in self._relative], -1)
+            self._relative = list(dict.fromkeys([*self._relative, *self._labels]))
 
     @torch.no_grad()
     def _add_weights(self, labels: list[Label], sign: int) -> None:

@@ -17,7 +17,8 @@ from structlearn.hpc.data.reading.rng import seeded_beside_readers
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.optim.custom_part import CustomPart, Findings
 from structlearn.hpc.methods.optim.optimizer_trial import try_optimizer
-from structlearn.hpc.methods.optim.run_optimizer import Draws, RunOptimizer
+from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
+from structlearn.hpc.methods.optim.step_generators import Draws
 from structlearn.hpc.runtime.errors import ConfigError, ReadTimeoutError
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan, Structure
@@ -123,11 +124,26 @@ def test_an_optimizer_may_watch_the_passes_through_the_model(tmp_path):
     assert_same(engine.components.model.state_dict(), model.state_dict())
 
 
-def test_kept_gradients_outlive_the_buffers_of_an_exchange(tmp_path, monkeypatch):
+@pytest.fixture
+def _tried_for_two_ranks(monkeypatch):
     def on_two_ranks(config, candidate, _ranks, *others):
         return try_optimizer(config, candidate, 2, *others)
 
     monkeypatch.setattr("structlearn.hpc.methods.build_optimizer.try_optimizer", on_two_ranks)
+
+
+@pytest.mark.usefixtures("_tried_for_two_ranks")
+def test_gradients_are_not_copied_beside_an_exchange_of_weights(tmp_path):
+    optimizer = start(tmp_path, **run_with("Optimistic", {"exchange": {"name": "local_sgd"}})).components.optimizer
+    gradients = [torch.ones_like(parameter) for parameter in optimizer.parameters]
+    for parameter, gradient in zip(optimizer.parameters, gradients, strict=True):
+        parameter.grad = gradient
+    optimizer.step()
+    assert all(parameter.grad is gradient for parameter, gradient in zip(optimizer.parameters, gradients, strict=True))
+
+
+@pytest.mark.usefixtures("_tried_for_two_ranks")
+def test_kept_gradients_outlive_the_buffers_of_an_exchange(tmp_path):
     optimizer = start(tmp_path, **run_with("Optimistic", {"exchange": {"name": "sync"}})).components.optimizer
     buffers = [torch.ones_like(parameter) for parameter in optimizer.parameters]
     for _ in range(3):
