@@ -26,6 +26,8 @@ _Epochs = dict[int, dict[str, float]]
 
 def number_epochs(rows: Sequence[LoggedRow], before: Sequence[LoggedRow]) -> list[LoggedRow]:
     """Return rows that follow others, each with its epoch. A name that comes again begins the next epoch."""
+    if all(row.is_numbered for row in rows):
+        return list(rows)
     epochs = _values_by_epoch(before)
     epoch = max(epochs, default=1)
     names, numbered = set(epochs.get(epoch, ())), []

@@ -159,7 +159,7 @@ class Job:
         - `step`: without an `epoch`, the values go into the table of steps. This does not wait for the device.
 
         With neither, the values belong to the current or last epoch. In a script that never gives an epoch, a repeated
-        name begins the next one. Steps are written every 5 s.
+        name begins the next one. Steps may wait in memory for up to 5 s, and a kill loses those.
 
         After a requeue, :meth:`load` discards the rows after its checkpoint. With checkpoints of your own, each name
         replaces its values from the epoch or step at which it is logged again. Give `epoch` then: without it, a restart

@@ -8,10 +8,12 @@ separately, because a command may have stages, of which some are repeated and so
 to be assumed becomes a warning of the run.
 """
 
+import copy
 import math
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from typing import Final
 
 from structlearn.hpc.script.epoch_numbers import number_epochs, number_new_attempt
@@ -67,41 +69,56 @@ class _Progress:
     warnings: frozenset[str] = frozenset()
 
     @property
-    def current_rows(self) -> list[LoggedRow]:
-        return [row for row in self.rows if row.offset not in self.stale]
+    def current_rows(self) -> Sequence[LoggedRow]:
+        return [row for row in self.rows if row.offset not in self.stale] if self.stale else self.rows
 
 
 class JoinedRows:
-    """The rows of all attempts, as one run.
+    """The rows of some attempts, as one run. It begins empty."""
 
-    Attributes:
-        rows: those that count, in order, each with its epoch and its time in the run.
-        seconds: the run's time at the end of its last attempt, or else at its last row.
-        warnings: those of `WARNINGS` that apply.
-    """
-
-    def __init__(self, segments: Iterable[Segment]) -> None:
+    def __init__(self) -> None:
         self._run = _Progress()
         self._shifts: list[tuple[int, float]] = [(0, 0.0)]
         """From each place in the log on, what turns the time of its attempt into that of the run."""
         self._before_attempts: list[tuple[int, _Progress]] = []
         """Since the last `job.load`, the run as each attempt has found it. A later `job.load` may return to it."""
         self._attempt_offset = 0
-        for segment in segments:
-            if segment.resume is None:
-                self._start(segment)
-            else:
-                self._resume(segment, segment.resume)
-        self.rows = self._run.current_rows
-        self.seconds = round(self._run.interruption.ran_until, 3)
-        if not self.rows and self._run.interruption.starts > 1:
-            self._warn(TIME_OVERSTATED)
-        self.warnings = [warning for warning in WARNINGS if warning in self._run.warnings]
+
+    @property
+    def rows(self) -> Sequence[LoggedRow]:
+        """The rows that count, in order, each with its epoch and its time in the run."""
+        return self._run.current_rows
+
+    @property
+    def seconds(self) -> float:
+        """The run's time at the end of its last attempt, or else at its last row."""
+        return round(self._run.interruption.ran_until, 3)
+
+    @property
+    def warnings(self) -> list[str]:
+        """Those of `WARNINGS` that apply."""
+        found = set(self._run.warnings)
+        if not self._run.rows and self._run.interruption.starts > 1:
+            found.add(TIME_OVERSTATED)
+        return [warning for warning in WARNINGS if warning in found]
+
+    def followed_by(self, segment: Segment) -> "JoinedRows":
+        """Return the run with one more segment. This one stays as it is, for when that segment has grown."""
+        joined = copy.copy(self)
+        joined._add(segment)  # noqa: SLF001
+        return joined
+
+    def _add(self, segment: Segment) -> None:
+        self._run, self._shifts = replace(self._run), list(self._shifts)
+        if segment.resume is None:
+            self._start(segment)
+        else:
+            self._resume(segment, segment.resume)
 
     def _start(self, segment: Segment) -> None:
         self._attempt_offset = segment.offset
         if segment.rows:
-            self._before_attempts.append((segment.offset, replace(self._run)))
+            self._before_attempts = [*self._before_attempts, (segment.offset, replace(self._run))]
         if segment.found_no_checkpoint and segment.has_saved and not self._continues(segment.rows, self._run.rows):
             kept = 0.0 if self._run.rows else self._run.interruption.saved_until  # the work of an earlier stage
             self._run = _Progress(interruption=Interruption(kept, kept))
@@ -109,7 +126,7 @@ class JoinedRows:
 
     def _resume(self, segment: Segment, resume: Resume) -> None:
         undone = [run for offset, run in self._before_attempts if offset >= resume.size]
-        self._run, self._before_attempts = undone[0] if undone else self._run, []
+        self._run, self._before_attempts = replace(undone[0]) if undone else self._run, []
         lost = [row for row in self._run.rows if row.offset >= resume.size]
         logged_before = group_by_series(self._run.rows).keys() if lost else set()
         adds_only_names = segment.rows and logged_before.isdisjoint(group_by_series(segment.rows))
@@ -135,7 +152,7 @@ class JoinedRows:
         """Add rows that are known to follow the last one."""
         self._shifts.append((segment.offset, shift))
         rows = number_epochs(segment.rows, self._run.current_rows)
-        self._finish(segment, [row._replace(seconds=row.seconds + shift) for row in rows])
+        self._finish(segment, [row.at(row.seconds + shift) for row in rows])
 
     def _continue(self, segment: Segment, began_at: float) -> None:
         """Add rows that may repeat earlier ones. `began_at` is when the work on them began, on their own clock."""
@@ -157,8 +174,9 @@ class JoinedRows:
         run = self._run
         if _has_falling_total(run.current_rows, rows):
             self._warn(TOTAL_FELL)
-        run.rows = sorted([*run.rows, *rows], key=lambda row: row.seconds)
-        last = max((row.seconds for row in run.current_rows), default=0.0)
+        run.rows = sorted([*run.rows, *rows], key=attrgetter("seconds"))
+        current = run.current_rows
+        last = current[-1].seconds if current else 0.0
         end = max(last, segment.duration + self._shifts[-1][1]) if segment.ending else last
         run.interruption = Interruption(end if segment.ending == ENDED_SAVED else last, end, 1)
         run.ending = segment.ending
@@ -200,9 +218,9 @@ class JoinedRows:
         for series, rows in replaced.items():
             if len(rows) == len(old[series]) and not is_guess and _differ(rows, new[series]):
                 self._warn(ROWS_REPLACED)
-        continued = {row.offset for series in replaced for row in old[series]}
         run.rows = [row for row in run.rows if row.offset not in removed]
-        run.stale = (run.stale | {row.offset for row in run.rows if row.seconds > stale_from}) - continued
+        stale = (row for row in run.rows if row.seconds > stale_from or row.offset in run.stale)
+        run.stale = frozenset(row.offset for row in stale if new.keys().isdisjoint(row.series))
         if any(row.seconds > stale_from or row.offset in removed for row in _last_rows(old)):
             run.interruption = run.interruption._replace(saved_until=0.0)
         return replaced
@@ -227,7 +245,7 @@ class JoinedRows:
                 shift = seconds - row.seconds
                 self._shifts.append((row.offset, shift))
             previous, began_at = max(previous, seconds), row.seconds
-            timed.append(row._replace(seconds=previous))
+            timed.append(row.at(previous))
         return timed
 
     def _time_after_interruption(
@@ -275,7 +293,7 @@ def _differ(old: Sequence[LoggedRow], new: Sequence[LoggedRow]) -> bool:
 
 def _has_falling_total(old: Sequence[LoggedRow], new: Sequence[LoggedRow]) -> bool:
     """Return whether a count that has only risen so far is lower in its first new row."""
-    before, now = (group_by_series(row for row in rows if not _TOTALS.isdisjoint(row.values)) for rows in (old, new))
+    before, now = group_by_series(old), group_by_series(new)
     for series in before.keys() & now.keys():
         name = series[1]
         values = [row.values[name] for row in before[series]] if name in _TOTALS else []

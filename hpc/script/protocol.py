@@ -43,7 +43,15 @@ from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE, LOGS_DIR, MESSAGES_DIR, METRICS_LOG, STOP_FILE
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.script.joined_rows import JoinedRows
-from structlearn.hpc.script.segments import ENDED_AT_RUNG, ENDED_SAVED, ENDED_UNSAVED, LoggedRow, Resume, Segment
+from structlearn.hpc.script.segments import (
+    ENDED_AT_RUNG,
+    ENDED_SAVED,
+    ENDED_UNSAVED,
+    LoggedRow,
+    Resume,
+    Segment,
+    series_of,
+)
 
 RUN_DIR_VARIABLE: Final = "STRUCTLEARN_RUN_DIR"
 ATTEMPT_VARIABLE: Final = "STRUCTLEARN_ATTEMPT"
@@ -123,6 +131,8 @@ class ScriptLog:
     def __init__(self, run_dir: Path) -> None:
         self._path, self._size = run_dir / METRICS_LOG, 0
         self._segments = [Segment(0)]
+        """Those that `_closed` does not have. The last one may still grow."""
+        self._closed = JoinedRows()
         self._joined: JoinedRows | None = None
         self._told = self._exited = ""
         self.is_open = self.listening = self.counts_from_zero = False
@@ -175,7 +185,8 @@ class ScriptLog:
         match entry:
             case {"values": dict(values), "seconds": seconds}:
                 place = entry.get("epoch"), entry.get("step"), seconds
-                segment.rows.append(LoggedRow(self._size, *place, values, is_numbered="counted" not in entry))
+                series = series_of("epoch" if "epoch" in entry else "step", tuple(values))
+                segment.rows.append(LoggedRow(self._size, *place, values, "counted" not in entry, series))
             case {"event": "start"}:
                 self._segments.append(Segment(self._size))
             case {"event": "resume", "size": int(size)}:
@@ -195,7 +206,9 @@ class ScriptLog:
     def joined(self) -> JoinedRows:
         """All attempts so far, as one run."""
         if self._joined is None:
-            self._joined = JoinedRows(self._segments)
+            while len(self._segments) > 1:
+                self._closed = self._closed.followed_by(self._segments.pop(0))
+            self._joined = self._closed.followed_by(self._segments[0])
         return self._joined
 
     def tables(self) -> tuple[list[Row], list[Row]]:

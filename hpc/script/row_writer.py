@@ -1,5 +1,6 @@
 """Checks the values that a script logs, numbers its epochs, and appends the rows to its log."""
 
+import math
 import numbers
 import os
 import time
@@ -10,7 +11,9 @@ from typing import Any, Final
 from structlearn.hpc.script.protocol import STARTED_VARIABLE, Row, ScriptLog, append_entries
 
 FLUSH_EVERY_S: Final = 5.0
-"""Rows of steps wait this long in memory, so that a step neither opens a file nor waits for the device."""
+"""The longest that rows of steps wait in memory. Tensors on a device do: reading them waits for the device."""
+_WRITING_SHARE: Final = 0.005
+"""Other rows are written as soon as that takes at most this fraction of the time: a kill loses those that wait."""
 
 
 def is_scalar(value: Any) -> bool:
@@ -57,7 +60,7 @@ class RowWriter:
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir, self._pending = run_dir, list[Row]()
-        self._flushed = time.monotonic()
+        self._flushed, self._flush_after_s, self._fastest_flush_s = time.monotonic(), 0.0, math.inf
         # Only a Unix time can pass between processes, but it may jump, so it is read just once.
         self._started = self._flushed - max(time.time() - float(os.environ.get(STARTED_VARIABLE, "inf")), 0.0)
         self.epoch = 0
@@ -110,7 +113,9 @@ class RowWriter:
         }
         self._pending.append({**position, "seconds": self._seconds(), "values": kept})
         self.epoch = self.epoch if epoch is None else epoch
-        if epoch is not None or time.monotonic() - self._flushed > FLUSH_EVERY_S:
+        if not all(isinstance(value, float) for value in kept.values()):
+            self._flush_after_s = FLUSH_EVERY_S
+        if epoch is not None or time.monotonic() - self._flushed >= self._flush_after_s:
             self.flush()
 
     def _seconds(self) -> float:
@@ -128,6 +133,8 @@ class RowWriter:
             values.update({name: _to_float(value) for name, value in values.items()})
         if entries:
             append_entries(self._run_dir, entries)
+            self._fastest_flush_s = min(self._fastest_flush_s, time.monotonic() - self._flushed)
+            self._flush_after_s = min(self._fastest_flush_s / _WRITING_SHARE, FLUSH_EVERY_S)
 
     def state_dict(self) -> dict[str, Any]:
         """Put all rows on disk, and return the position in the log."""

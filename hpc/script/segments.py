@@ -1,7 +1,11 @@
 """The parts of a script's log, as they were written. A part ends where an attempt starts or a checkpoint is loaded."""
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
+from itertools import groupby
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 Series = tuple[str, str]
@@ -24,6 +28,7 @@ class LoggedRow(NamedTuple):
         seconds: its time, on the clock of its attempt until it is joined with the earlier ones.
         values: the numbers by their names.
         is_numbered: whether its epoch is known. If not, `epoch` is only what one process has counted.
+        series: those to which it adds, from :func:`series_of`.
     """
 
     offset: int
@@ -32,17 +37,22 @@ class LoggedRow(NamedTuple):
     seconds: float
     values: dict[str, float]
     is_numbered: bool
+    series: tuple[Series, ...]
 
     @property
     def position(self) -> int:
         """Its epoch, or else its step."""
         return self.epoch if self.epoch is not None else self.step or 0
 
-    @property
-    def series(self) -> list[Series]:
-        """The series to which it adds. Rows without values form one of their own."""
-        table = "step" if self.epoch is None else "epoch"
-        return [(table, name) for name in self.values or [""]]
+    def at(self, seconds: float) -> "LoggedRow":
+        """Return the row with another time. This is several times as fast as `_replace`."""
+        return LoggedRow(self.offset, self.epoch, self.step, seconds, self.values, self.is_numbered, self.series)
+
+
+@lru_cache(maxsize=1024)
+def series_of(table: str, names: tuple[str, ...]) -> tuple[Series, ...]:
+    """Return the series of a row's names. Rows without values form one of their own."""
+    return tuple((table, name) for name in names or [""])
 
 
 class Resume(NamedTuple):
@@ -86,11 +96,12 @@ class Segment:
 
 def group_by_series(rows: Iterable[LoggedRow]) -> dict[Series, list[LoggedRow]]:
     """Return the rows of each series, in their order."""
-    groups: dict[Series, list[LoggedRow]] = {}
-    for row in rows:
-        for series in row.series:
-            groups.setdefault(series, []).append(row)
-    return groups
+    groups: defaultdict[Series, list[LoggedRow]] = defaultdict(list)
+    for names, run in groupby(rows, attrgetter("series")):  # a long log has long runs of rows with the same names
+        alike = list(run)
+        for series in names:
+            groups[series] += alike
+    return dict(groups)
 
 
 def have_same_values(first: dict[str, float], second: dict[str, float]) -> bool:

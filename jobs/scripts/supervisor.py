@@ -18,7 +18,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from structlearn._compat.script_attempts import earlier_attempt_seconds, earlier_devices
+from structlearn._compat.recorded_devices import earlier_devices
+from structlearn._compat.script_attempts import earlier_attempt_seconds
 from structlearn.hpc.code_copy.run_code import update_run_code
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, Heartbeat
@@ -30,7 +31,7 @@ from structlearn.hpc.run_warnings import remove_warnings, save_warnings
 from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
-from structlearn.hpc.script.devices import note_device
+from structlearn.hpc.script.devices import note_device, read_devices
 from structlearn.hpc.script.joined_rows import WARNINGS
 from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, ScriptLog, begin_attempt, end_attempt, request_stop
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
@@ -114,7 +115,9 @@ class Supervisor:
         if self._log.is_open:
             seconds = status["attempt_seconds"] if "attempt_seconds" in status else earlier_attempt_seconds(status)
             end_attempt(self._run_dir, seconds, saved=bool(status.get("saves_itself")))
-            for device in earlier_devices(self._run_dir / RECORD_FILE):
+        record = self._run_dir / RECORD_FILE
+        if record.exists() and not read_devices(self._run_dir):
+            for device in earlier_devices(record):
                 note_device(self._run_dir, device)
 
     def run(self, launcher: Sequence[str]) -> int:

@@ -1,12 +1,7 @@
 """What the scripts' runs that began before 0.5.0 have not recorded of their attempts."""
 
-import json
 from collections.abc import Mapping
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
-
-from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 
 
 def earlier_attempt_seconds(status: Mapping[str, Any]) -> float:
@@ -14,11 +9,3 @@ def earlier_attempt_seconds(status: Mapping[str, Any]) -> float:
     if "error" in status and "reason" not in status:  # not the supervisor's: it may have been written much later
         return 0.0
     return max(float(status.get("heartbeat", 0.0) - status["started"]), 0.0) if "started" in status else 0.0
-
-
-def earlier_devices(record_file: Path) -> list[str]:
-    """Return the kind of node that a record without `devices` names: that of its last attempt."""
-    with suppress(OSError, RuntimeError, KeyError, ValueError), open_unlocked(record_file) as file:
-        if "devices" not in file.attrs:
-            return [json.loads(file.attrs["versions"])["hardware"]]
-    return []

@@ -50,7 +50,6 @@ class Run:
             self.work(EPOCH_S)
             LOGGERS[log](n, score=SCORES[n] + noise)
         if end == "kill":
-            structlearn.job()._rows.flush()
             self.work(EPOCH_S / 2)
             interrupt("kill")
         elif end == "exit":
@@ -74,7 +73,6 @@ def run(tmp_path, monkeypatch):
 
 
 def new_process():
-    structlearn.job()._rows.flush()
     structlearn.job.cache_clear()
 
 

@@ -9,11 +9,15 @@ import sys
 import time
 from pathlib import Path
 
+import h5py
 import psutil
 import pytest
 
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.files.hardware_names import describe_node
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.script.joined_rows import EPOCHS_GUESSED, TIME_OVERSTATED
+from structlearn.hpc.script.protocol import begin_attempt
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.clusters.local_slots import FOLDER_VARIABLE
@@ -126,6 +130,44 @@ def test_a_killed_supervisor_leaves_no_process(write, tmp_path, ranks):
     Path("pids").write_text(" ".join(str(each.pid) for each in below))
     assert len(below) >= 4 * ranks
     until(lambda: not survivors(tmp_path))
+
+
+@pytest.mark.parametrize(
+    "status",
+    [
+        {"attempt_seconds": 1000.0, "started": 0.0, "heartbeat": 9e6, "error": "lost"},
+        {"started": 0.0, "heartbeat": 1e3},
+    ],
+    ids=["killed", "0.4.0"],
+)
+def test_the_next_supervisor_counts_the_time_and_the_node_of_an_attempt_without_an_end(write, status):
+    folder = write("exit 0")
+    (run,) = load_sweep(Path("sweep.yaml")).runs
+    run.freeze()
+    run_dir = Path(run.config["run_dir"])
+    begin_attempt(run_dir)
+    (run_dir / "status.json").write_text(json.dumps({"state": "stopped", **status}))
+    with h5py.File(run_dir / "record.h5", "w") as record:
+        record.attrs["versions"] = json.dumps({"hardware": "a node with CPU Older"})
+    subprocess.run(launcher_of(run_dir).local_command(run_dir, run.resources), check=True, timeout=120)
+    with h5py.File(folder.run_dir(run.id) / "record.h5") as record:
+        assert 1000 < record.attrs["seconds"] < 2000
+        assert set(json.loads(record.attrs["devices"])) == {"a node with CPU Older", describe_node()}
+
+
+def test_a_script_that_resumes_by_itself_keeps_its_rows_and_its_status_says_what_was_assumed(write):
+    script = """
+import pathlib, sys, structlearn
+saved = pathlib.Path("saved")
+structlearn.job().log(score=2 if saved.exists() else 1, samples=16 if saved.exists() else 8)
+sys.exit(0 if saved.exists() else saved.touch() or 75)
+"""
+    folder = write(script, "python script")
+    assert submit() == 0
+    (state,) = query_run_states(folder)
+    assert state.warnings == (EPOCHS_GUESSED, TIME_OVERSTATED)
+    with h5py.File(folder.run_dir(state.id) / "record.h5") as record:
+        assert [record[f"epochs/{name}"][()].tolist() for name in ("score", "samples")] == [[1, 2], [8, 16]]
 
 
 def test_code_0_after_sigterm_is_a_stop_and_the_warning_signal_does_no_harm(write):
