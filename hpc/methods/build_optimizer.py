@@ -43,8 +43,9 @@ from structlearn.hpc.methods.optim.parameter_groups import (
     describe_groups,
     divide_parameters,
 )
-from structlearn.hpc.methods.optim.run_optimizer import Draws, RunOptimizer
+from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.methods.optim.stand_ins import Candidate
+from structlearn.hpc.methods.optim.step_generators import Draws
 from structlearn.hpc.methods.optim.trait_checks import has_rate, trait_problems
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.methods.optimizer_method import OptimizerMethod, find_optimizer_method, mark_auto_decay
