@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from structlearn.analysis.records.column_table import Kind, names_of
+from structlearn.analysis.records.column_table import Role, names_of
 
 if TYPE_CHECKING:
     import pandas as pd
 
-FIRST_TRAINING_COLUMNS: Final = {cost: f"first_training_{cost}" for cost in names_of(Kind.COST)}
+FIRST_TRAINING_COLUMNS: Final = {cost: f"first_training_{cost}" for cost in names_of(Role.COST)}
 """For each cost, the column of `Records.runs` with that of the first training. They exist if any run has one."""
 FIRST_TRAINING_ESTIMATES: Final = "first_training_estimates"
 """The column beside them with a line for each of these costs that is an estimate."""

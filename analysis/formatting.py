@@ -11,12 +11,13 @@ import pandas as pd
 
 from structlearn.analysis.first_training import WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.grouping import column_title, is_missing, value_text
-from structlearn.analysis.records.column_table import COLUMNS, Column, Kind, Unit, names_of
+from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from structlearn.analysis.records.column_table import Column, Unit
     from structlearn.analysis.setting_labels import SettingLabels
 
 MISSING = "–"
@@ -122,7 +123,7 @@ _COLUMN_FORMATS = {
     **{
         total_column(name): ColumnFormat(f"{column.heading} {WITH_FIRST_TRAINING}", format_of(column).write)
         for name, column in _RESERVED.items()
-        if column.kind is Kind.COST
+        if column.role is Role.COST
     },
     "run": ColumnFormat("run"),
     "state": ColumnFormat("state"),
@@ -258,7 +259,7 @@ def _is_metric(name: str, frame: pd.DataFrame) -> bool:
 
 def _format_spread(name: str, value: Any, std: float, names: SettingLabels | None) -> str:
     """Format the standard deviation with the mean's decimals; empty if undefined, or if all runs must agree."""
-    all_agree = std == 0 and name in (*names_of(Kind.MODEL), "epochs")
+    all_agree = std == 0 and name in (*names_of(Role.MODEL), "epochs")
     if math.isnan(std) or format_cell(name, value) == MISSING or all_agree:
         return ""
     write = column_format(name, names).write

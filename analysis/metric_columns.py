@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from structlearn.analysis.records.column_table import COLUMNS, Column, Kind, yields_name
+from structlearn.analysis.records.column_table import COLUMNS, Column, Role, yields_name
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, SERIES_COLUMN
 
 if TYPE_CHECKING:
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 ACCURACIES: Final = ("test_accuracy", "valid_accuracy")
 """The scores that are shown in percent."""
-_LOGGED_SAMPLES: Final = Column("samples", Kind.MODEL, "amount")
+_LOGGED_SAMPLES: Final = Column("samples", Role.MODEL, "amount")
 """The samples that a script logs are scaled like ours. Only the script can give them a direction."""
 
 

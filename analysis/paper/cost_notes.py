@@ -6,11 +6,13 @@ from typing import TYPE_CHECKING
 
 from structlearn.analysis.compare.training_costs import describe_estimate, describe_unequal_counts, name_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
+from structlearn.analysis.metric_columns import logged_modes
 from structlearn.analysis.paper.comparison import COLUMN, group_by_cell
 from structlearn.analysis.paper.device_notes import describe_devices
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.time_to_score import goal_cost, parse_goals, table_of_goal
 from structlearn.analysis.records.column_table import COLUMNS
+from structlearn.analysis.records.record_schema import MONITOR_ANSWER
 from structlearn.analysis.run_costs import find_estimates
 
 if TYPE_CHECKING:
@@ -27,7 +29,12 @@ def describe_totals(comparison: Comparison, scores: Iterable[str]) -> list[Note]
     cost_of = {column: cost for cost, column in FIRST_TRAINING_COLUMNS.items()}
     names = dict.fromkeys(cost_of.get(score, score) for score in scores)
     costs = [name for name in names if name in COLUMNS and (COLUMNS[name].axis or COLUMNS[name].is_timed)]
-    return [note for cost in costs for note in describe_cost(comparison, cost, {None: comparison.finished["run"]})]
+    runs, notes = comparison.finished, []
+    for cost in costs:
+        notes += describe_cost(comparison, cost, {None: runs["run"]})
+        if cost in logged_modes(runs) and (runs[MONITOR_ANSWER] == "best").any():  # as for all that a script logs
+            notes.append(Note.caveat("The costs that a script logs are those of its best epoch."))
+    return notes
 
 
 def describe_goal_costs(comparison: Comparison) -> list[Note]:

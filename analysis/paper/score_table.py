@@ -32,7 +32,7 @@ from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
 from structlearn.analysis.paper.time_to_score import Goal, goal_cost, parse_goals, spent_until
 from structlearn.analysis.paper.unit_counts import UNIT_COUNTS, expand_widths
 from structlearn.analysis.plots.drawing import metric_name
-from structlearn.analysis.records.column_table import COLUMNS, Column, Kind, names_of
+from structlearn.analysis.records.column_table import COLUMNS, Column, Role, names_of
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.seed_statistics import summarize_by_setting
@@ -287,7 +287,7 @@ def _check_scores(comparison: Comparison, scores: list[str]) -> list[str]:
     )
     scores = expand_widths(scores, known)
     for score in scores:
-        if score not in known and score in names_of(Kind.COST):
+        if score not in known and score in names_of(Role.COST):
             raise OptionError(f"--score: the {score} of the runs are unknown; that needs {COLUMNS[score].needs}")
         if score not in known:
             error = unknown_value_error("--score", score, [name for name in usual if name in known], known)

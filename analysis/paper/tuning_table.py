@@ -67,7 +67,7 @@ def build_tuning_table(study: TunedMethods, cost: str = "") -> ScoreTable:
         sums, notes = _sum_over_trials(study, cost)
         numbers = numbers.join(sums)
         columns += [_format_cost(cost, sums[name], is_total=name != cost) for name in sums]
-        sentences += notes
+        sentences += [Note.fact(COLUMNS[cost].meaning), *notes]
     sentences += [
         Note.fact(text, "Some rows share their trials.") for text in _describe_shared_trials(study.cells, hours)
     ]
@@ -91,7 +91,8 @@ def _trials_start_from_models(study: TunedMethods) -> bool:
 def _sum_over_trials(study: TunedMethods, cost: str) -> tuple[pd.DataFrame, list[Note]]:
     """Return a cost of each method's trials, also with any first training, and notes. One unknown run leaves no sum."""
     runs = study.loaded.runs
-    trials = runs[runs["run"].isin([run for cell in study.cells for run in cell.trial_runs]) & runs["seconds"].notna()]
+    row_of = {run: method.row for method in study.methods if method.cell for run in method.cell.trial_runs}
+    trials = runs.assign(group=runs["run"].map(row_of)).dropna(subset=["group", "seconds"])
     cost_of = {str(run): value for run, value in total_spent(study.loaded, cost).items()}
     begun = set(trials["run"])
     sums = pd.DataFrame({cost: 0.0}, index=range(len(study.methods)))
@@ -100,8 +101,7 @@ def _sum_over_trials(study: TunedMethods, cost: str) -> tuple[pd.DataFrame, list
             sums.loc[position, cost] = sum(cost_of[run] for run in method.cell.trial_runs if run in begun)
     if _trials_start_from_models(study):
         sums[total_column(cost)] = sums[cost] + _first_training_costs(study, cost_of)
-    named = trials.assign(group=[study.names.value(VARIANT, variant) for variant in trials[VARIANT]])
-    notes = [note_estimate(estimate, named) for estimate in find_estimates(study.loaded, named, cost)]
+    notes = [note_estimate(estimate, trials) for estimate in find_estimates(study.loaded, trials, cost)]
     if sums.isna().to_numpy().any():
         notes.append(Note.caveat(f"The {name_cost(cost)} of some trials are unknown."))
     return sums, notes

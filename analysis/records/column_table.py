@@ -14,7 +14,7 @@ Unit = Literal["loss", "fraction", "number", "count", "amount", "bytes", "s", "m
 """A `fraction` is shown in percent. A `count` is written out, while a paper scales an `amount` by k, M or G."""
 
 
-class Kind(Enum):
+class Role(Enum):
     """Which of a run's values stands for the run, in `Records.runs`."""
 
     COST = auto()
@@ -36,7 +36,7 @@ class Column(NamedTuple):
 
     Attributes:
         heading: Its name in a table, without the unit.
-        kind: Which value stands for a run.
+        role: Which value stands for a run.
         unit: How it is written. Times and rates depend on the device, and so get a note if devices differ.
         direction: Whether the `min` or the `max` is best; empty if neither is.
         axis: The title of a cost's axis. `--x` takes every cost that has one.
@@ -48,7 +48,7 @@ class Column(NamedTuple):
     """
 
     heading: str
-    kind: Kind
+    role: Role
     unit: Unit
     direction: Literal["min", "max", ""] = ""
     axis: str = ""
@@ -60,7 +60,7 @@ class Column(NamedTuple):
     @property
     def is_score(self) -> bool:
         """Whether it says how well a model has learned."""
-        return self.kind in {Kind.EVALUATION, Kind.TRAINING}
+        return self.role in {Role.EVALUATION, Role.TRAINING}
 
     @property
     def is_timed(self) -> bool:
@@ -69,21 +69,21 @@ class Column(NamedTuple):
 
 
 COLUMNS: Final = {
-    "train_loss": Column("train loss", Kind.TRAINING, "loss", "min", is_reserved=True),
-    "valid_loss": Column("valid loss", Kind.EVALUATION, "loss", "min", is_reserved=True),
-    "test_loss": Column("test loss", Kind.EVALUATION, "loss", "min", is_reserved=True),
-    "valid_accuracy": Column("valid acc.", Kind.EVALUATION, "fraction", "max", is_reserved=True),
-    "test_accuracy": Column("test acc.", Kind.EVALUATION, "fraction", "max", is_reserved=True),
-    "valid_top5_accuracy": Column("valid top-5 acc.", Kind.EVALUATION, "fraction", "max", is_reserved=True),
-    "test_top5_accuracy": Column("test top-5 acc.", Kind.EVALUATION, "fraction", "max", is_reserved=True),
-    "valid_task_loss": Column("valid task loss", Kind.EVALUATION, "loss", "min", is_reserved=True),
-    "test_task_loss": Column("test task loss", Kind.EVALUATION, "loss", "min", is_reserved=True),
-    "parameters": Column("parameters", Kind.MODEL, "amount", "min", is_reserved=True),
-    "flops": Column("FLOPs", Kind.MODEL, "amount", "min", is_reserved=True),
-    "epochs": Column("epochs", Kind.COST, "count", in_epochs=False, is_reserved=True),
+    "train_loss": Column("train loss", Role.TRAINING, "loss", "min", is_reserved=True),
+    "valid_loss": Column("valid loss", Role.EVALUATION, "loss", "min", is_reserved=True),
+    "test_loss": Column("test loss", Role.EVALUATION, "loss", "min", is_reserved=True),
+    "valid_accuracy": Column("valid acc.", Role.EVALUATION, "fraction", "max", is_reserved=True),
+    "test_accuracy": Column("test acc.", Role.EVALUATION, "fraction", "max", is_reserved=True),
+    "valid_top5_accuracy": Column("valid top-5 acc.", Role.EVALUATION, "fraction", "max", is_reserved=True),
+    "test_top5_accuracy": Column("test top-5 acc.", Role.EVALUATION, "fraction", "max", is_reserved=True),
+    "valid_task_loss": Column("valid task loss", Role.EVALUATION, "loss", "min", is_reserved=True),
+    "test_task_loss": Column("test task loss", Role.EVALUATION, "loss", "min", is_reserved=True),
+    "parameters": Column("parameters", Role.MODEL, "amount", "min", is_reserved=True),
+    "flops": Column("FLOPs", Role.MODEL, "amount", "min", is_reserved=True),
+    "epochs": Column("epochs", Role.COST, "count", in_epochs=False, is_reserved=True),
     "steps": Column(
         "steps",
-        Kind.COST,
+        Role.COST,
         "count",
         axis="training steps",
         needs="runs of structlearn train, or a script that logs its scores with a step",
@@ -92,7 +92,7 @@ COLUMNS: Final = {
     ),
     "samples": Column(
         "samples",
-        Kind.COST,
+        Role.COST,
         "amount",
         "min",
         axis="training samples",
@@ -101,7 +101,7 @@ COLUMNS: Final = {
     ),
     "tokens": Column(
         "tokens",
-        Kind.COST,
+        Role.COST,
         "amount",
         "min",
         axis="training tokens",
@@ -110,7 +110,7 @@ COLUMNS: Final = {
     ),
     "train_seconds": Column(
         "train time",
-        Kind.COST,
+        Role.COST,
         "s",
         "min",
         axis="time in training steps (s)",
@@ -120,7 +120,7 @@ COLUMNS: Final = {
     ),
     "network_bytes": Column(
         "network traffic",
-        Kind.COST,
+        Role.COST,
         "bytes",
         "min",
         axis="bytes on the network",
@@ -130,7 +130,7 @@ COLUMNS: Final = {
     ),
     "seconds": Column(
         "time",
-        Kind.COST,
+        Role.COST,
         "s",
         "min",
         axis="training time (s)",
@@ -139,7 +139,7 @@ COLUMNS: Final = {
     ),
     "bytes_sent": Column(
         "data sent",
-        Kind.COST,
+        Role.COST,
         "bytes",
         "min",
         axis="bytes sent",
@@ -148,34 +148,34 @@ COLUMNS: Final = {
         in_epochs=False,
         is_reserved=True,
     ),
-    "samples_per_second": Column("samples/s", Kind.SPEED, "per second", "max", in_epochs=False, is_reserved=True),
-    "inference_ms": Column("one sample", Kind.SPEED, "ms", "min", in_epochs=False, is_reserved=True),
-    "inference_batch_ms": Column("batch", Kind.SPEED, "ms", "min", in_epochs=False, is_reserved=True),
-    "shade_strength": Column("SHADE strength", Kind.STRENGTH, "number"),
-    "dropout_rate": Column("dropout rate", Kind.STRENGTH, "number"),
-    "penalty_strength": Column("penalty strength", Kind.STRENGTH, "number"),
-    "weight_decay": Column("weight decay", Kind.STRENGTH, "number"),
+    "samples_per_second": Column("samples/s", Role.SPEED, "per second", "max", in_epochs=False, is_reserved=True),
+    "inference_ms": Column("one sample", Role.SPEED, "ms", "min", in_epochs=False, is_reserved=True),
+    "inference_batch_ms": Column("batch", Role.SPEED, "ms", "min", in_epochs=False, is_reserved=True),
+    "shade_strength": Column("SHADE strength", Role.STRENGTH, "number"),
+    "dropout_rate": Column("dropout rate", Role.STRENGTH, "number"),
+    "penalty_strength": Column("penalty strength", Role.STRENGTH, "number"),
+    "weight_decay": Column("weight decay", Role.STRENGTH, "number"),
 }
 
 
-def names_of(kind: Kind) -> list[str]:
-    """Return the columns of one kind, in the table's order."""
-    return [name for name, column in COLUMNS.items() if column.kind is kind]
+def names_of(role: Role) -> list[str]:
+    """Return the columns with one role, in the table's order."""
+    return [name for name, column in COLUMNS.items() if column.role is role]
 
 
 def axis_costs() -> list[str]:
     """Return the costs that `--x` takes."""
-    return [name for name in names_of(Kind.COST) if COLUMNS[name].axis]
+    return [name for name in names_of(Role.COST) if COLUMNS[name].axis]
 
 
 def model_sizes() -> list[str]:
     """Return the columns that measure how large a model is."""
-    return [name for name in names_of(Kind.MODEL) if COLUMNS[name].unit in {"amount", "bytes"}]
+    return [name for name in names_of(Role.MODEL) if COLUMNS[name].unit in {"amount", "bytes"}]
 
 
 def follows_selected_epoch(name: str) -> bool:
     """Return whether a column of `Records.runs` changes with the selected epoch, as the scores of all metrics do."""
-    return name.startswith(("valid_", "test_")) or name in names_of(Kind.MODEL)
+    return name.startswith(("valid_", "test_")) or name in names_of(Role.MODEL)
 
 
 def yields_name(name: str) -> bool:

@@ -82,6 +82,7 @@ def _time_without_pauses(run: RunRecord) -> np.ndarray:
 
     The sum of the other phases would be too small: it has device times under CUDA, and lacks the part of an epoch
     before a resume. A row's checkpoint is mostly written after its `seconds` were taken, so it counts in the next row.
+    Unlike a counted value, the result includes compilation, and omits the pruning at the end of an epoch.
     """
     seconds, profile = run.groups["epochs"]["seconds"], run.groups["profile"]
     pauses = np.zeros(len(seconds) + 1)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final, Literal
 
-from structlearn.analysis.records.column_table import COLUMNS, Kind, names_of
+from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
 
 ColumnKind = Literal["integer", "float"]
 
@@ -132,7 +132,7 @@ REQUIRED_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
     "profile": dict.fromkeys(PHASES, "float"),  # one row per epoch: seconds on rank 0
 }
 
-STRENGTH_COLUMNS: Final = {name: COLUMNS[name].heading for name in names_of(Kind.STRENGTH)}
+STRENGTH_COLUMNS: Final = {name: COLUMNS[name].heading for name in names_of(Role.STRENGTH)}
 """Columns of `epochs` that only runs with such a strength set to `auto` have, with their titles."""
 
 OPTIONAL_COLUMNS: Final[dict[str, dict[str, ColumnKind]]] = {

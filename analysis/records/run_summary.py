@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from structlearn.analysis.records.column_table import COLUMNS, Kind, names_of
+from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
 from structlearn.analysis.records.cost_estimates import configured_batch
 from structlearn.analysis.records.record_schema import (
     CODE_ATTRIBUTES,
@@ -61,13 +61,13 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         "epochs": int(last["epoch"]) if begun else 0,
         "steps": int(last["step"]) if begun else 0,
         "answer_epoch": selected_epoch,
-        **{name: epochs[name][until - 1] if until else np.nan for name in names_of(Kind.MODEL)},
-        **{name: last[name] for name in names_of(Kind.TRAINING)},
-        **{name: valid[name] for name in names_of(Kind.EVALUATION) if name in valid},
+        **{name: epochs[name][until - 1] if until else np.nan for name in names_of(Role.MODEL)},
+        **{name: last[name] for name in names_of(Role.TRAINING)},
+        **{name: valid[name] for name in names_of(Role.EVALUATION) if name in valid},
         "best_epoch": _best_epoch(run),
-        **{name: test[name] for name in names_of(Kind.EVALUATION) if name in test},
+        **{name: test[name] for name in names_of(Role.EVALUATION) if name in test},
         "test_epoch": test["epoch"],
-        **{name: last[name] for name in names_of(Kind.COST) if COLUMNS[name].in_epochs},
+        **{name: last[name] for name in names_of(Role.COST) if COLUMNS[name].in_epochs},
         "samples_per_second": samples / last["seconds"] if last["seconds"] > 0 else np.nan,
         **_inference_columns(run.inference if timed else {}),
         **{f"{part}_{name}": row[f"{part}_{name}"] for name in run.metrics for part, row in parts.items()},

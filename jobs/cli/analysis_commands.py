@@ -63,7 +63,12 @@ _Metric = Annotated[
 ]
 _Cost = Annotated[
     str | None,
-    typer.Option("--x", metavar="COST", help="Count steps, seconds, samples or bytes_sent; curves default to epochs."),
+    typer.Option(
+        "--x",
+        metavar="COST",
+        help="Count steps, samples, tokens, train_seconds, network_bytes, seconds or bytes_sent; curves default to "
+        "epochs.",
+    ),
 ]
 _Reach = Annotated[
     _Strings, _repeatable_option("VALUE", "Show the time to this score; also NAME=VALUE, or one for each data set.")
@@ -132,7 +137,7 @@ def paper(
         _Strings,
         _repeatable_option(
             "NAME",
-            "The table's scores, such as flops, seconds or bytes_sent; default: the test score and any differing size.",
+            "The table's scores, such as flops or train_seconds; default: the test score and any differing size.",
         ),
     ] = None,
     curve: Annotated[

@@ -287,11 +287,14 @@ their sum; and `unit_epochs`, the units that were left after each epoch, summed 
 Against: with `--against KEY`, `against.tex` draws each score of the table against that key, in at most 24 panels. Rows
 that differ only in it make a line. Lists such as [64, N] or [N, N] count as N. A row without a number is horizontal.
 
-Costs: `seconds` is the training time, with evaluations and checkpoints. `samples` and `bytes_sent` are sums over all
-ranks, and unknown if the ranks changed; `samples` also if the batch changed. A record has only the total of its bytes,
-which curves divide among the epochs by their steps and the model's size. A script must log `samples` or `bytes_sent`
-with its scores. `--reach` adds the cost of `--x`, by default seconds, until the first evaluation that is at least as
-good as the value. Without NAME, the score is the one that ranks settings. A run that failed to learn never reaches it.
+Costs: `--x` and `--score` take `samples`, `tokens`, `network_bytes` and `train_seconds`, which a run counts over all
+its ranks and attempts. `train_seconds` omits evaluations, checkpoints and compilation, and `seconds` includes them.
+`network_bytes` is what travels under any exchange, while `bytes_sent` counts the values of an all-reduce once. A script
+must log the first four with its scores. For a run that began before version 0.5.0 they are estimated or unknown, and
+the caption says so. With one of them as `--x`, `tuning.tex` gives that cost of the trials, too.
+
+Reach: `--reach` adds the cost of `--x`, by default seconds, until the first evaluation that is at least as good as the
+value. Without NAME, the score is the one that ranks settings. A run that failed to learn never reaches it.
 
 Bold: the best mean of a column as it is printed, with ties. That is no test of significance; `report` has intervals.
 Nothing is bold if a score's direction is unknown, or if the runs minimize different losses and the score is that loss.

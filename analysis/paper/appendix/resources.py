@@ -6,17 +6,18 @@ import json
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
+import pandas as pd
+
 from structlearn.analysis.compare.device_kinds import UNKNOWN_DEVICE, devices_by_run
 from structlearn.analysis.formatting import format_duration, format_of
 from structlearn.analysis.grouping import is_trial
 from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.tuning_table import format_hours, hours_by_run
-from structlearn.analysis.records.column_table import COLUMNS, Kind, names_of
-from structlearn.analysis.records.record_schema import LOGGED
+from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
+from structlearn.analysis.records.record_schema import DEVICES, LOGGED
 
 if TYPE_CHECKING:
-    import pandas as pd
-
+    from structlearn.analysis.load import Records
     from structlearn.analysis.paper.comparison import Comparison
 
 _PACKAGES: Final = {"structlearn": "structlearn", "python": "Python", "torch": "PyTorch", "numpy": "NumPy"}
@@ -69,7 +70,7 @@ def describe_compute(comparison: Comparison) -> list[str]:
             sentences.append(f"{name} took {_format_time(hours[mask].sum())} in {_count_runs(mask.sum())}.")
     if runs["world_size"].max() > 1:
         sentences.append(f"Summed over processes, the total is {_format_time((hours * runs['world_size']).sum())}.")
-    sentences += _describe_clocks(runs)
+    sentences += _describe_clocks(comparison.loaded)
     uncounted = {
         "without a recorded time": hours.isna().sum() + len(comparison.loaded.missing),
         "that the study has replaced": len(comparison.loaded.study.replaced),
@@ -78,27 +79,25 @@ def describe_compute(comparison: Comparison) -> list[str]:
     return [" ".join([*sentences, *_describe_counted_costs(runs[hours.notna()])])]
 
 
-def _describe_clocks(runs: pd.DataFrame) -> list[str]:
-    """Say what the seconds of these runs include."""
-    is_script = [bool(logged) for logged in runs.get(LOGGED, [""])]
-    sentences = []
-    if not all(is_script):
-        sentences.append(
-            "Times include evaluations, checkpoints and compilation, but no start-up, and no training that was lost "
-            "in an interruption or started over."
-        )
-    if any(is_script):
-        sentences.append(
-            "A script's time is that of its whole command, with one start-up. Before version 0.5.0, it ran only from "
-            "the script's first call of job() to its last log."
-        )
-    return sentences
+def _describe_clocks(records: Records) -> list[str]:
+    """Say what the seconds of these runs include. A script's record without `devices` has the older clock."""
+    runs, sources = records.runs, records.sources
+    is_script = runs.get(LOGGED, pd.Series("", index=runs.index)) != ""
+    is_older = runs["run"].isin(sources.loc[sources[DEVICES] == "", "run"])
+    sentences = {
+        "Times include evaluations, checkpoints and compilation, but no start-up, and no training that was lost in "
+        "an interruption or started over.": ~is_script,
+        "A script's time is that of its whole command, with one start-up.": is_script & ~is_older,
+        "For scripts from before version 0.5.0, the time is that from their first call of job() to their last "
+        "log.": is_script & is_older,
+    }
+    return [sentence for sentence, applies in sentences.items() if applies.any()]
 
 
 def _describe_counted_costs(runs: pd.DataFrame) -> list[str]:
     """Return a sentence with the total of each further cost that all of these runs have counted."""
     totals = []
-    for cost in names_of(Kind.COST):
+    for cost in names_of(Role.COST):
         column = COLUMNS[cost]
         is_ours = column.in_epochs and find_column(runs, cost) is column  # a user's own value need not be a total
         if cost != "seconds" and is_ours and runs[cost].notna().all() and runs[cost].any():

@@ -5,7 +5,7 @@
 #
 # Eight workers exchange their weights by gossip (GoSGD) or by EASGD, after 2 % of their steps. The source prints no
 # numbers; on Tesla K20 cards, GoSGD's training loss falls clearly faster in wall time.
-# Draw the figure with `paper --curve train_loss --x seconds`.
+# Draw the figure with `paper --curve train_loss --x train_seconds`.
 # The source leaves open: the widths of its CNN of "200K" parameters (ours has 211,818); the number of steps and seeds;
 # momentum (none); the scaling of inputs (by channel); the validation set (a tenth); the initialization (that of torch,
 # which is that of Torch7; He initialization is unstable at this rate).

@@ -8,7 +8,7 @@
 #     structlearn submit optimizers.yaml --cluster local --only variant=Mine
 # Then `paper --columns model` makes the table.
 # The published values have no times, since those hold only for our machine. For speed-ups, train a baseline too
-# (`--only variant=Mine,AdamW`), and give `paper` the options `--baseline variant=AdamW --x seconds`.
+# (`--only variant=Mine,AdamW`), and give `paper` the options `--baseline variant=AdamW --x train_seconds`.
 #
 # Muon, SOAP, Schedule-Free, Prodigy and SPlus need these packages, which we used with torch 2.13.0:
 #     pip install pytorch_optimizer==4.1.2 schedulefree==1.4.1 prodigyopt==1.1.2

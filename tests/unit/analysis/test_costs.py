@@ -200,13 +200,22 @@ def test_the_appendix_sums_only_what_all_runs_have_counted(counted, mixed) -> No
     assert "tokens" not in describe_compute(load_comparison(mixed))[0]
 
 
+def test_a_scripts_time_is_that_of_its_command_if_the_record_has_it(write, tmp_path) -> None:
+    script = {"logged": json.dumps({"epochs": [], "steps": [], "last": {}})}
+    write(tmp_path / "new", attributes=script | {"seconds": 60.0, "devices": '["a node"]'})
+    write(tmp_path / "old", seed=1, attributes=script)
+    assert load(tmp_path).runs["seconds"].tolist() == [60, 5]
+    said = ["job()" in describe_compute(load_comparison(tmp_path / run))[0] for run in ("new", "old")]
+    assert said == [False, True]
+
+
 WITH_INVENTED_COLUMNS = """
 import sys, types
 
 table = sys.modules["structlearn.analysis.records.column_table"] = types.ModuleType("column_table")
 exec(compile(open(sys.argv[1]).read(), sys.argv[1], "exec"), vars(table))
-table.COLUMNS["joules"] = table.Column("energy", table.Kind.COST, "amount", "min", axis="energy (J)")
-table.COLUMNS["zeros"] = table.Column("zero weights", table.Kind.MODEL, "fraction", "max")
+table.COLUMNS["joules"] = table.Column("energy", table.Role.COST, "amount", "min", axis="energy (J)")
+table.COLUMNS["zeros"] = table.Column("zero weights", table.Role.MODEL, "fraction", "max")
 
 from structlearn.analysis import paper
 

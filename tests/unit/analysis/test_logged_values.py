@@ -78,6 +78,7 @@ def test_a_script_keeps_the_names_of_our_costs_for_its_values_and_keys(tmp_path,
     assert records.runs[["tokens", "logged_samples"]].to_numpy().tolist() == [[12000, 21], [24000, 21]]
     table = paper.table(records, score="tokens")
     assert table.to_dict("list") == {"Setting": ["samples 1", "samples 2"], "Tokens": ["8,000", "16,000"]}
+    assert "best epoch" in caplog.text
     assert paper.curves(records, x="tokens", only="samples=2")["tokens"].tolist() == [8000, 16000, 24000]
     assert paper.curves(records, x="samples", only="samples=2")["samples"].tolist() == [7, 14, 21]
     assert "estimates" not in caplog.text
