@@ -12,7 +12,7 @@ from functools import lru_cache
 from pathlib import PurePath
 from typing import Any, Final
 
-from structlearn.arguments.secrets import hide_in_text, hide_in_values
+from structlearn.arguments.secrets import hide_in_text, hide_in_values, hide_known_secrets
 from structlearn.jobs.artifact.private_facts import PUBLIC_RESOURCES, PrivateFacts
 from structlearn.jobs.artifact.stored_runs import StoredRun
 
@@ -43,6 +43,9 @@ class Anonymizer:
 
     def __init__(self, facts: PrivateFacts, runs: Sequence[StoredRun], code_files: Iterable[str]) -> None:
         self._facts = facts
+        self._secrets: dict[str, str] = {}
+        for run in runs:
+            hide_in_values(run.config, lambda secret: self._secrets.setdefault(secret, ANONYMOUS))
         self._code = {str(path) for file in code_files for path in (file, *PurePath(file).parents)}
         self._sweep_dirs = sorted(map(self._absolute, facts.sweep_dirs), key=len, reverse=True)
         self._run_ids = {run.planned.id for run in runs}
@@ -63,8 +66,8 @@ class Anonymizer:
             self.text(text)
 
     def message(self, text: str) -> str:
-        """Return a warning or a note, also without names."""
-        return self._names.sub(ANONYMOUS, self.text(text))
+        """Return a warning or a note, also without names, and without secrets that it quotes."""
+        return self._names.sub(ANONYMOUS, self.text(hide_known_secrets(text, self._secrets)))
 
     def values(self, value: Any, key: str = "") -> Any:
         """Return nested values with rewritten texts, and without secrets, loggers and a site's resources."""

@@ -21,6 +21,7 @@ Replace = Callable[[str], str]
 """Returns the text that stands in for a secret."""
 
 SECRET_FOLDERS: Final = ("secret", "secrets", "credentials")
+_MIN_SEARCHED_CHARS: Final = 8
 
 _ANYWHERE: Final = r"secret|credential|password|passwd|passphrase|api[-_]?key"
 _OWNERS: Final = (
@@ -107,6 +108,14 @@ def hide_in_values(value: Any, replace: Replace, key: str = "") -> Any:
     if not isinstance(value, str):
         return value
     return hide_in_command(value, replace) if key.rpartition(".")[2] == "command" else hide_in_text(value, replace)
+
+
+def hide_known_secrets(text: str, stand_ins: Mapping[str, str]) -> str:
+    """Replace secrets where they stand without their names, as in a warning. A short one may be an ordinary word."""
+    for secret in sorted(stand_ins, key=len, reverse=True):
+        if len(secret) >= _MIN_SEARCHED_CHARS:
+            text = text.replace(secret, stand_ins[secret])
+    return text
 
 
 def _items_with_keys(items: Sequence[Any], key: str) -> Iterator[tuple[str, Any]]:

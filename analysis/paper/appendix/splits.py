@@ -26,7 +26,7 @@ def describe_splits(comparison: Comparison) -> list[str]:
         for row, names in runs.groupby(ROW, sort=False)["run"]:
             sizes = [json.loads(text) for text in dict.fromkeys(recorded[names]) if text]
             rows.setdefault(_describe_sizes(sizes) if sizes else "", []).append(str(row))
-        start = f"With {column}, samples" if column else "Samples"
+        start = f"With {column!s}, samples" if column else "Samples"
         for text, labels in rows.items():
             whose = f" of {list_names(labels, len(labels))}" if len(rows) > 1 else ""
             if text:

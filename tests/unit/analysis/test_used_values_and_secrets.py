@@ -7,9 +7,9 @@ import pytest
 
 from structlearn.analysis import load
 from structlearn.analysis.exports.csv_files import export_files
+from structlearn.analysis.hidden_secrets import hide_secrets
 from structlearn.analysis.paper.appendix.section import write_appendix
 from structlearn.analysis.paper.comparison import load_comparison
-from structlearn.analysis.records.hidden_secrets import hide_secrets
 
 OFF = {"reason": "off"}
 IMAGES = {"name": "images", "batch_size": 8, "augment": {"flip": False, "mixup": 0.0}}
@@ -74,3 +74,9 @@ def test_hidden_records_have_no_secret_and_keep_their_settings_apart(write_run, 
     assert hidden.runs["config.wandb_key"].nunique() == 2
     assert hidden.runs["config.max_tokens"].tolist() == [5, 5]
     assert loaded.runs["config.wandb_key"].tolist() == ["INVENTED0", "INVENTED1"]
+
+
+def test_the_login_of_an_address_is_hidden_in_the_stored_configuration_too(write_run, config_of, tmp_path) -> None:
+    write_run(tmp_path / "run", config=config_of(database="postgres://me:INVENTED@example.org/a"))
+    (config,) = hide_secrets(load(tmp_path)).sources["config"]
+    assert "postgres://example.org/a" in config

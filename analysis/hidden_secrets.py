@@ -12,7 +12,7 @@ import yaml
 
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import CUSTOM_METHODS, NOTES, WARNINGS
-from structlearn.arguments.secrets import hide_in_text, hide_in_values
+from structlearn.arguments.secrets import hide_in_text, hide_in_values, hide_known_secrets
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -21,15 +21,13 @@ if TYPE_CHECKING:
     from structlearn.analysis.records.sweep_files import Study, TunedCell
 
 HIDDEN: Final = "hidden"
-_MIN_SEARCHED_CHARS: Final = 8
-"""A secret of this length is also replaced where it stands without its key. A shorter one may be an ordinary word."""
 
 
 def hide_secrets(records: Records) -> Records:
     """Return the records with `hidden` in place of each secret. Different ones get numbers, so settings stay apart."""
     hider = _Hider()
     hidden = hider.records(records)
-    if hider.names:  # again, now that all secrets are known by their values
+    if hider.names or hidden.runs is not records.runs:  # again, now that all secrets are known by their values
         hidden = hider.records(records)
         sources = hidden.sources.assign(config=hidden.sources["config"].map(hider.config))
         hidden = replace(hidden, sources=sources)
@@ -56,11 +54,7 @@ class _Hider:
             return {key: self._without_known(inner) for key, inner in value.items()}
         if isinstance(value, list):
             return list(map(self._without_known, value))
-        if isinstance(value, str):
-            for secret in sorted(self.names, key=len, reverse=True):
-                if len(secret) >= _MIN_SEARCHED_CHARS:
-                    value = value.replace(secret, self.names[secret])
-        return value
+        return hide_known_secrets(value, self.names) if isinstance(value, str) else value
 
     def value(self, value: Any, key: str = "") -> Any:
         """Return a setting or nested ones."""
@@ -68,7 +62,7 @@ class _Hider:
 
     def text(self, text: str) -> str:
         """Return a label or a message."""
-        return str(self._without_known(hide_in_text(text, self._name)))
+        return hide_known_secrets(hide_in_text(text, self._name), self.names)
 
     def cell(self, value: Any, key: str = "") -> Any:
         """Return a frame's cell, in which a list or a mapping is JSON."""
