@@ -20,7 +20,8 @@ class Code:
     - **Data:** files above 1 MB that are not Python, binary files, tables, logs, and what is no source file in `data/`,
       `datasets/` or `data.root`. So do more than 200 untracked files in one folder, except source files and YAML.
     - **Secrets:** hidden files, keys, and names with `secret`, `credential` or `password`, or that end in `token`,
-      `_key` or another [credential](../../guides/analysis.md#what-counts-as-secret). A module that your code imports is copied whatever its name.
+      `_key` or another [credential](../../guides/analysis.md#what-counts-as-secret). A module that
+      your code imports is copied whatever its name.
     - Environments, and the folders of sweeps and runs.
     - **What does not fit** into 10,000 files and 100 MB: the most numerous or largest kinds of files, such as
       `outputs/*/*.json`. `submit` refuses only if what the runs name or import and what you include is too large.
