@@ -50,9 +50,9 @@ def _part_choices(key: str, part: OptimizerPart, built: Optimizer) -> dict[str, 
             entries[f"{key}.{option}"] = {"rule": "as auto chooses"}
             continue
         if value is None:
-            value = built.defaults.get(option)
+            value = getattr(built, "defaults", {}).get(option)  # a wrapper may have none
         if value is not None and not (key == "optimizer" and value == "auto"):
-            entries[f"{key}.{option}"] = {"value": value.item() if isinstance(value, Tensor) else value}
+            entries[f"{key}.{option}"] = {"value": value.tolist() if isinstance(value, Tensor) else value}
     return entries
 
 
