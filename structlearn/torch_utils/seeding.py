@@ -45,6 +45,32 @@ def seed_for(seed: int, purpose: Purpose, *keys: int) -> int:
     return int(sequence.generate_state(1, np.uint64)[0] >> np.uint64(1))
 
 
+def seeds_for_steps(seed: int, purpose: Purpose, key: int, steps: range) -> list[int]:
+    """Return `seed_for(seed, purpose, key, step)` for each step, about thirty times as fast.
+
+    SeedSequence mixes the step into its pool last. This does only that part of its hash, for all steps at once.
+    """
+    assert max(key, steps.stop - 1) < 2**32, "each key must be one word"
+    pool = np.random.SeedSequence(entropy=seed, spawn_key=(PURPOSES.index(purpose), key)).pool
+
+    def hashed(words: npt.NDArray[Any], first: int, factor: int, earlier_calls: int) -> npt.NDArray[Any]:
+        before, after = (np.uint32(first * factor**calls % 2**32) for calls in (earlier_calls, earlier_calls + 1))
+        return folded((words ^ before) * after)
+
+    def folded(words: npt.NDArray[Any]) -> npt.NDArray[Any]:
+        return words ^ (words >> np.uint32(16))
+
+    # Each earlier word took four calls of the hash: the seed's, which are at least four, the purpose, and the key.
+    mixing_calls = 4 * (max(4, (seed.bit_length() + 31) // 32) + 2)
+    halves = []
+    for index in (0, 1):
+        words = hashed(np.array(steps, dtype=np.uint32), 0x43B0D7E5, 0x931E8875, mixing_calls + index)
+        mixed = folded(np.uint32(0xCA01F9DD * int(pool[index]) % 2**32) - np.uint32(0x4973F715) * words)
+        halves.append(hashed(mixed, 0x8B51F9DD, 0x58F38DED, index).astype(np.uint64))
+    seeds: list[int] = ((halves[0] | halves[1] << np.uint64(32)) >> np.uint64(1)).tolist()
+    return seeds
+
+
 def make_generator(seed: int, purpose: Purpose, *keys: int) -> np.random.Generator:
     """Return a numpy generator for one purpose and keys; it gives the same numbers on every platform and device."""
     return np.random.Generator(np.random.PCG64(seed_for(seed, purpose, *keys)))

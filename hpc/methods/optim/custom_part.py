@@ -85,6 +85,9 @@ class CustomPart:
         self._options = {name: copy.deepcopy(value) for name, value in attributes.items() if _is_plain(value)}
         self._initial_lrs = [group.get("lr") for group in optimizer.param_groups]
         self._shapes = {parameter: parameter.shape for parameter in self.graph().parameters}
+        self._memories: list[tuple[Tensor, Tensor]] = []
+        """Each parameter with its memory from before the latest step. Holding it keeps its address from reuse."""
+        self._addresses: list[int] = []
 
     def graph(self) -> ObjectGraph:
         """Return the optimizer's objects as they are now."""
@@ -92,22 +95,27 @@ class CustomPart:
 
     def run(self, code: Callable[[], object]) -> None:
         """Call a function that uses the optimizer's `step`, `train` or `eval`."""
-        memories = [(parameter, parameter.data) for parameter in self._shapes]
+        if self.findings.restores_memory and self._have_weights_moved():
+            self._memories = [(parameter, parameter.data) for parameter in self._shapes]
+            self._addresses = [parameter.data_ptr() for parameter in self._shapes]
         self.copies.to_values()
         if self.findings.needs_tensor_rates:
             with rates_as_tensors(self.optimizer):
                 code()
         else:
             code()
-        if self.findings.restores_memory:
-            self._restore_memory(memories)
+        if self.findings.restores_memory and self._have_weights_moved():
+            self._restore_memory()
         self.copies.to_differences()
 
-    def _restore_memory(self, memories: Sequence[tuple[Tensor, Tensor]]) -> None:
+    def _have_weights_moved(self) -> bool:
+        return [parameter.data_ptr() for parameter in self._shapes] != self._addresses
+
+    def _restore_memory(self) -> None:
         """Undo `parameter.data = ...`, since exchanges and averages hold views of the weights."""
         moved = {
             parameter: memory
-            for parameter, memory in memories
+            for parameter, memory in self._memories
             if parameter.data_ptr() != memory.data_ptr() and parameter.dtype == memory.dtype
         }
         if not moved:
@@ -225,6 +233,7 @@ class CustomPart:
                 if pruned is not value:
                     value.data = pruned  # in place, since it may be in a tuple, or in several places
         self._shapes = {parameter: parameter.shape for parameter in self._shapes}
+        self._memories, self._addresses = [], []
         for optimizer in pruning_itself:
             optimizer.restructure(cut)
 

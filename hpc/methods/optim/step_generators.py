@@ -8,9 +8,9 @@ import torch
 
 from structlearn.hpc.data.reading.rng import python_rng_position, seeded_beside_readers
 from structlearn.hpc.methods.optim.custom_part import Findings
-from structlearn.torch_utils.seeding import seed_for
+from structlearn.torch_utils.seeding import seeds_for_steps
 
-_SEEDS_PER_BLOCK: Final = 64
+_SEEDS_PER_BLOCK: Final = 1024
 
 
 class Draws(NamedTuple):
@@ -79,6 +79,6 @@ class StepGenerators:
 
 @lru_cache(maxsize=4)
 def _block_of_seeds(draws: Draws, block: int) -> list[int]:
-    """Return the seeds of consecutive steps. A single one, on the cold caches after a step, takes 7 times as long."""
+    """Return the seeds of consecutive steps. To derive one in each step took 8 % of a small MLP's step."""
     steps = range(block * _SEEDS_PER_BLOCK, (block + 1) * _SEEDS_PER_BLOCK)
-    return [seed_for(draws.seed, "optimizer", draws.rank, step) for step in steps]
+    return seeds_for_steps(draws.seed, "optimizer", draws.rank, steps)

@@ -16,7 +16,7 @@ from structlearn.hpc.methods.optim.custom_part import CustomPart, Findings
 from structlearn.hpc.methods.optim.python_draws import may_draw_from_python
 from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.methods.optim.step_generators import Draws
-from structlearn.torch_utils.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for, seeds_for_steps
 from tests.unit.hpc.methods.optim.test_optimizers_in_runs import STEPS, assert_same, finish, start
 
 LATE = """
@@ -151,6 +151,23 @@ def test_a_class_of_torch_takes_the_steps_of_its_twin_without_the_slow_calls(tmp
     assert seed_python.call_count == 0
     assert label.call_count == 3 * STEPS  # only torch's own, around the class's step
     assert_same(custom.components.model.state_dict(), built_in.components.model.state_dict())
+
+
+@pytest.mark.parametrize("seed", [0, 7, 2**32, 2**63 - 1, 2**130])
+@pytest.mark.parametrize("steps", [range(3), range(1023, 1026), range(2**32 - 2, 2**32)], ids=str)
+def test_seeds_that_are_derived_together_are_those_of_single_steps(seed, steps):
+    for rank in (0, 5):
+        assert seeds_for_steps(seed, "optimizer", rank, steps) == [seed_for(seed, "optimizer", rank, n) for n in steps]
+
+
+def test_weights_return_to_the_memory_that_they_got_between_steps():
+    optimizer = RunOptimizer([CustomPart(tiny.HeavyBall(parameters()), Findings())], Draws())
+    for _ in range(2):
+        memories = [parameter.detach().clone() for parameter in optimizer.parameters]
+        for parameter, memory in zip(optimizer.parameters, memories, strict=True):
+            parameter.data, parameter.grad = memory, torch.ones_like(memory)
+        optimizer.step()
+        assert [each.data_ptr() for each in optimizer.parameters] == [each.data_ptr() for each in memories]
 
 
 def test_step_hooks_run_once_and_may_replace_the_closure():
