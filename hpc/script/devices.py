@@ -5,6 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.files.hardware_names import describe_node
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import LOGS_DIR
 
@@ -18,6 +19,11 @@ def note_device(run_dir: Path, description: str) -> None:
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, description, durable=False)
+
+
+def note_this_node(run_dir: Path) -> None:
+    """Add the kind of node on which this process runs."""
+    note_device(run_dir, describe_node())
 
 
 def read_devices(run_dir: Path) -> list[str]:

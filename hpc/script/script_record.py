@@ -22,8 +22,8 @@ Otherwise the run's mean pace stands in for the time until the next row, within 
 rows show no pace, the attempts count in full, and the run has a warning. In older records they count from `job()`.
 
 The record is made from `logs/metrics.jsonl`, to which the script appends, and from `logs/run_config.yaml`, because a
-script may overwrite `config.yaml`. `status.json` has the last values under `logged`. In the
-names of a script's checkpoints, `step` counts the saves.
+script may overwrite `config.yaml`. `status.json` has the last values under `logged`, and the time of the current
+attempt under `attempt_seconds`. In the names of a script's checkpoints, `step` counts the saves.
 
 `structlearn.analysis.load` gives each name a column in `runs` (its last value), and in `epochs` or `steps`. A name that
 is also a configuration key, or a column such as `state`, becomes `logged_NAME`. `NAME_std` becomes `NAME std`. A

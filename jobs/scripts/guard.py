@@ -28,14 +28,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, Final
 
-from structlearn.hpc.files.hardware_names import describe_node
 from structlearn.hpc.machine.gpus import torch_finds_no_gpu
 from structlearn.hpc.machine.job_gpus import describe_unusable_gpus, job_holds_gpus
 from structlearn.hpc.run_folder import STOP_FILE
 from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
-from structlearn.hpc.script.devices import note_device
+from structlearn.hpc.script.devices import note_this_node
 from structlearn.hpc.script.protocol import STARTED_VARIABLE, ScriptLog, request_stop
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import RankExit
@@ -102,7 +101,7 @@ class Guard:
         return result.code if result.code >= 0 else 128 - result.code
 
     def _run_to_exit(self, launch: ScriptLaunch, rank: int, env: Mapping[str, str]) -> RankExit:
-        note_device(self._run_dir, describe_node())
+        note_this_node(self._run_dir)
         began, env = time.monotonic(), {**env, STARTED_VARIABLE: str(time.time())}
         try:
             child = _start_child(launch.words, env, launch.working_dir, subprocess.PIPE)
