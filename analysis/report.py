@@ -13,6 +13,7 @@ import jinja2
 from structlearn.analysis import exports, tables
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.grouping import is_trial
+from structlearn.analysis.hidden_secrets import hide_secrets
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections, curves_caption
 from structlearn.analysis.html_report.page_content import (
     best_rows_and_note,
@@ -136,7 +137,7 @@ def write_report(
     """
     for kind in options.export:
         exports.check_export_kind(kind)
-    loaded = load(source, strict=options.strict)
+    loaded = hide_secrets(load(source, strict=options.strict))
     loaded = replace(loaded, problems=[_relative_to_source(problem, source) for problem in loaded.problems])
     study = ReportData(*arrange_records(loaded, options), options)
     compare, listed = _compares_runs(loaded, study), _with_trials(loaded, study)

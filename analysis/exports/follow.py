@@ -25,6 +25,7 @@ from structlearn.analysis import RecordError, load
 from structlearn.analysis.exports.history import display_name, iter_histories, points_until
 from structlearn.analysis.exports.tensorboard_files import EventFile
 from structlearn.analysis.exports.wandb_run import ENVIRONMENT, WandbRun, project_name
+from structlearn.analysis.hidden_secrets import hide_secrets
 from structlearn.analysis.records.discovery import parse_variant
 from structlearn.analysis.records.record_schema import VARIANT_FILE
 
@@ -203,7 +204,7 @@ def _follow_record(attempt: _Attempt, live: LiveRun) -> None:
         try:
             if (mtime := file.stat().st_mtime_ns) != read_mtime or (is_last and run):
                 began = time.process_time()
-                run, read_mtime = next(iter_histories(load(file))), mtime
+                run, read_mtime = next(iter_histories(hide_secrets(load(file)))), mtime
                 pause_s = max(_POLL_S, (time.process_time() - began) / _MAX_CPU_FRACTION)
         except FileNotFoundError:
             pass  # no epoch has ended yet

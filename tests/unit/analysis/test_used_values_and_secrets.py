@@ -8,8 +8,10 @@ import pytest
 from structlearn.analysis import load
 from structlearn.analysis.exports.csv_files import export_files
 from structlearn.analysis.hidden_secrets import hide_secrets
+from structlearn.analysis.paper import table
 from structlearn.analysis.paper.appendix.section import write_appendix
 from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.report import report
 
 OFF = {"reason": "off"}
 IMAGES = {"name": "images", "batch_size": 8, "augment": {"flip": False, "mixup": 0.0}}
@@ -80,3 +82,11 @@ def test_the_login_of_an_address_is_hidden_in_the_stored_configuration_too(write
     write_run(tmp_path / "run", config=config_of(database="postgres://me:INVENTED@example.org/a"))
     (config,) = hide_secrets(load(tmp_path)).sources["config"]
     assert "postgres://example.org/a" in config
+
+
+def test_paper_and_report_write_no_secret_that_tells_settings_apart(write_run, config_of, tmp_path) -> None:
+    for number in range(2):
+        write_run(tmp_path / "runs" / str(number), config=config_of(acme_token=f"INVENTED{number}"))
+    report(tmp_path / "runs", tmp_path / "out")
+    assert len(table(tmp_path / "runs", tmp_path / "out" / "paper.tex")) == 2
+    assert [file.name for file in (tmp_path / "out").iterdir() if b"INVENTED" in file.read_bytes()] == []
