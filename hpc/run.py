@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
@@ -58,7 +58,6 @@ from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import PauseSchedule
 from structlearn.hpc.exchange.gossip_peers import matrix_checksum
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
-from structlearn.hpc.files.hardware_names import processor_name
 from structlearn.hpc.files.heartbeat import Heartbeat, remove_heartbeats_from
 from structlearn.hpc.files.record import Record, RecordWriter
 from structlearn.hpc.files.record_file import software_versions
@@ -101,15 +100,6 @@ from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
 EXIT_DONE: Final = 0
-
-
-@dataclass(kw_only=True)
-class RunComponents(Components):
-    """The components, with the sources of the record's attributes that outlive a set of ranks."""
-
-    used_values: UsedValues
-    recorded_splits: str
-    """The attribute `split_sizes`."""
 
 
 def train_run(
@@ -266,7 +256,7 @@ def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDispl
     return TeeDisplay(open_on(progress, out=message_stream(as_json)), open_on("plain", out=log))
 
 
-def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: Callable[[str], None]) -> RunComponents:
+def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: Callable[[str], None]) -> Components:
     """Build the components of a run, ready for an engine. Collective.
 
     Args:
@@ -323,7 +313,7 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
         for batch in loader.unaugmented_batches(count):
             yield built.scoring_batches.inputs(batch)
 
-    components: RunComponents = RunComponents(
+    components: Components = Components(
         config=config,
         device=device,
         callbacks=build_callbacks(
@@ -431,7 +421,6 @@ def _stage_data(config: DataConfig, comm: Communicator, notify: Callable[[str], 
 
 def _rebuild_for_survivors(components: Components, comm: Communicator) -> Components:
     """Rebuild the components for the surviving ranks, with the same model and samples. Collective over them."""
-    assert isinstance(components, RunComponents)
     if comm.rank == 0:
         remove_heartbeats_from(Path(components.config.run_dir), comm.size)
     loader = components.loader.for_rank(comm.rank, comm.size)
@@ -516,7 +505,7 @@ def _build_rank_components(
 @cache
 def _versions_json(mpi_vendor: str, transport: str, device: torch.device) -> str:
     """Return the record's versions, transport and hardware. Reading metadata is slow, so it is done once."""
-    hardware = f"GPU {torch.cuda.get_device_name(device)}" if device.type == "cuda" else f"CPU {processor_name()}"
+    hardware = device_setup.describe_device(device)
     return json.dumps(software_versions(mpi_vendor) | {"transport": transport, "hardware": hardware})
 
 

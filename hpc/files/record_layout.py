@@ -7,7 +7,7 @@ A value that belongs to one method needs no column here: return it from the meth
 
 1. Add a float `Field` with ``optional=True``, so that older checkpoints resume without it.
 2. Give its value in `Engine._record_epoch`.
-3. Give it a heading, a kind, a unit and a direction in ``analysis/records/column_table.py``. It then reaches `Records`,
+3. Give it a heading, a role, a unit and a direction in ``analysis/records/column_table.py``. It then reaches `Records`,
    the loggers, `--score` and, if it is a cost, `--x`. ``tests/contract/test_record_contract.py`` fails until then.
 
 ## Record
@@ -85,8 +85,18 @@ ATTRIBUTES: Final = {
         str,
         "JSON: the list of each kind of device on which a rank has trained, in any attempt. Older records lack it.",
     ),
-    "used_values": Field(str, "JSON: the values that the run has used. Older records lack it."),
-    "split_sizes": Field(str, "JSON: the number of samples in each split. Older records lack it."),
+    "used_values": Field(
+        str,
+        "JSON: an entry for each dotted key that the configuration left open, that was off, or that had no effect. "
+        "`value` is what the run chose, and `rule` says it in words where one value does not. `reason` says why there "
+        "is no value or no effect; that of a section holds for all its keys. `earlier` lists other values of earlier "
+        "attempts. All other keys were used as given. Scripts and older records lack it.",
+    ),
+    "split_sizes": Field(
+        str,
+        "JSON: the samples in `train`, `valid` and `test`; null for a stream. `valid_scored` and `test_scored` are "
+        "there if `evaluation.samples` limits them. Scripts and older records lack it.",
+    ),
     "code_checksum": Field(str, "12 hexadecimal digits: a hash of `code_files`. Older records lack these four."),
     "code_files": Field(
         str, "JSON: for each file of your own code, its checksums. It has several if the run resumed after an edit."
@@ -160,8 +170,8 @@ TABLES: Final = {
             "tokens": Field(
                 float,
                 "Only for sequences: the tokens of these samples. They are the entries of a batch's `input_ids`, or of "
-                "its only input if that is a matrix of int64. With `data.task: sequence`, they are the positions of any "
-                "input. Padding counts, unless `input_ids` have an `attention_mask`.",
+                "its only input if that is a matrix of int64. With `data.task: sequence`, they are the positions of "
+                "any input. Padding counts, unless `input_ids` have an `attention_mask`.",
                 optional=True,
             ),
             "network_bytes": Field(
@@ -192,9 +202,9 @@ TABLES: Final = {
         "of the exchange, of FSDP, and of methods that share their work. A message counts with its size. An all-reduce "
         "of n bytes among W ranks counts as the 2 (W - 1) n bytes that a ring sends. Headers, evaluation, checkpoints "
         "and the measurement of `/consensus` are left out, and so is what your code sends past structlearn."
-        "\n\n`train_seconds` is the wall-clock time in which the ranks train side by side. It includes waiting for data "
-        "and for other ranks, pruning, and your callbacks within an epoch. The time that `torch.compile` reports is "
-        "subtracted, also for your own compiled functions. The clock waits for a GPU only before an evaluation or a "
+        "\n\n`train_seconds` is the wall-clock time in which the ranks train side by side. It includes waiting for "
+        "data and for other ranks, pruning, and your callbacks within an epoch. The time that `torch.compile` reports "
+        "is subtracted, also for your own compiled functions. The clock waits for a GPU only before an evaluation or a "
         "checkpoint.",
     ),
     "exchange": Group(

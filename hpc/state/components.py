@@ -21,6 +21,7 @@ from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.heartbeat import Heartbeat
 from structlearn.hpc.files.record import RecordWriter
 from structlearn.hpc.methods.run_inputs import RunInputs
+from structlearn.hpc.methods.used_values.attribute import UsedValues
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.task import Task
 from structlearn.training.core import TrainingCore
@@ -65,6 +66,10 @@ class Components:
     heartbeat: Heartbeat
     stop: StopFlag
     record_file: RecordWriter
+    used_values: UsedValues
+    """What the run has chosen where its file left that open."""
+    recorded_splits: str
+    """The record's attribute `split_sizes`."""
     metrics: MetricSet = field(default_factory=MetricSet)
     rung: int = 0
     """Number of epochs after which this attempt pauses, in a sweep with successive halving; 0: no pause."""

@@ -173,7 +173,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         self._codec, self._group = CODECS[config.compress], comm.open_all_to_all()
         self._error_in_weights = error_in_weights
         self._needs_anchor |= comm.size > 1
-        self._delay = 1 if config.delay is None and config.has_outer_step else config.delay
+        self._delay = config.delay_steps
         self._residual: Tensor | None = None
         self._change = torch.empty(0)
         """This rank's change in the latest round. It is rounded to bfloat16; the rest stays in the weights."""

@@ -37,13 +37,13 @@ def score_choices(config: Config, task: Task, metrics: MetricSet, comm: Communic
 
 def _class_metric_choices(config: Config, metrics: MetricSet) -> dict[str, UsedValue]:
     entries: dict[str, UsedValue] = {}
-    for entry, accumulator in zip(metrics.entries, metrics._metrics, strict=False):  # noqa: SLF001 - only read
+    for entry, accumulator in zip(metrics.entries, metrics.accumulators, strict=False):
         key = entry.title.partition(":")[0]
         if not isinstance(accumulator, TorchMetric) or not key.startswith("metrics."):
             continue
         if not isinstance(config.metrics[int(key.removeprefix("metrics."))], ClassMetric):
             continue
-        outer = accumulator._metric  # noqa: SLF001 - only read
+        outer = accumulator.metric
         metric = getattr(outer, "by_class", outer)
         average = getattr(metric, "average", None)
         if type(metric).__name__.startswith("Binary"):

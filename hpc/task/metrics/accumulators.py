@@ -137,7 +137,7 @@ class TorchMetric(Accumulator):
 
     def __init__(self, metric: Any, feed: Feed, device: torch.device) -> None:
         is_double = metric.dtype == torch.float64
-        self._metric, self._feed, self._device = metric.to(device), feed, device
+        self.metric, self._feed, self._device = metric.to(device), feed, device
         if is_double:  # `to` resets it
             metric.set_dtype(torch.float64)
         self._parts = {name: each for name, each in metric.named_modules() if is_torchmetric(each)}  # of a wrapper
@@ -149,7 +149,7 @@ class TorchMetric(Accumulator):
 
     def update(self, batch: Predictions) -> None:
         """Update the metric, and count what it has appended to its lists."""
-        self._metric.update(*self._feed(batch))
+        self.metric.update(*self._feed(batch))
         for key, items in self.state().items():
             self.kept_bytes += sum(getattr(each, "nbytes", 0) for each in items[self._counted.get(key, 1) :])
             self._counted[key] = len(items)
@@ -173,7 +173,7 @@ class TorchMetric(Accumulator):
 
     def compute(self) -> Any:
         """Return the metric's result."""
-        return self._metric.compute()
+        return self.metric.compute()
 
     def reset(self) -> None:
         """Reset the metric and those within it."""

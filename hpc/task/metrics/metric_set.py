@@ -66,13 +66,13 @@ class MetricSet:
         self.entries = [each for each in entries if not each.is_from_loss]
         self.modes: dict[str, Mode | None] = {}
         self.monitor, self.kept_bytes = "", 0
-        self._metrics: list[Accumulator] = []
+        self.accumulators: list[Accumulator] = []
         self._has_samples, self._error = False, ""
 
     def reset(self) -> None:
         """Forget the batches so far."""
         self._has_samples, self._error = False, ""
-        for metric in self._metrics:
+        for metric in self.accumulators:
             metric.reset()
 
     def update(self, outputs: Any, targets: Any, ranks: int = 1) -> None:
@@ -82,13 +82,13 @@ class MetricSet:
             return
         for index, entry in enumerate(self.entries):
             with self._guard(entry, batch):
-                if index == len(self._metrics):
-                    self._metrics.append(entry.build(batch))
-                self._metrics[index].update(batch)
+                if index == len(self.accumulators):
+                    self.accumulators.append(entry.build(batch))
+                self.accumulators[index].update(batch)
             if self._error:
                 return
         self._has_samples = True
-        if (kept := ranks * sum(metric.kept_bytes for metric in self._metrics)) > MAX_STATE_BYTES:
+        if (kept := ranks * sum(metric.kept_bytes for metric in self.accumulators)) > MAX_STATE_BYTES:
             self._error = too_large_message(kept)
 
     def finish(self, score: Score, comm: Communicator, what: str, *, strict: bool = False) -> Score:
@@ -131,10 +131,10 @@ class MetricSet:
     def _reduce(self, comm: Communicator, label: str) -> list[_Result]:
         """Compute the metrics on the first rank that has samples, from the states of all, and share the results."""
         packed = []
-        for entry, metric in zip(self.entries, self._metrics, strict=False) if self._has_samples else ():
+        for entry, metric in zip(self.entries, self.accumulators, strict=False) if self._has_samples else ():
             with self._guard(entry):
                 packed.append(pack_state(metric.state()) if comm.size > 1 else b"")
-        kept = sum(metric.kept_bytes for metric in self._metrics)
+        kept = sum(metric.kept_bytes for metric in self.accumulators)
         everyone = self._share(comm, [kept, list(map(len, packed))], label, MetricError)
         self.kept_bytes = sum(kept for kept, _ in everyone)
         sizes = {rank: lengths for rank, (_, lengths) in enumerate(everyone) if lengths}
@@ -143,7 +143,7 @@ class MetricSet:
         if (total := sum(map(sum, sizes.values()))) > MAX_STATE_BYTES:
             raise MetricError(too_large_message(total))
         others, results = gather_states(packed, sizes, comm, label), []
-        for entry, metric, states in zip(self.entries, self._metrics, others, strict=False):
+        for entry, metric, states in zip(self.entries, self.accumulators, others, strict=False):
             if comm.rank == min(sizes) and not self._error:
                 with self._guard(entry):
                     if states:

@@ -222,7 +222,7 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
         Doubles("regression", device, torch.float32),
         CallbackList(CallbackContext(model, None, tmp_path)), None, Feed(), RunLength(1, 1),
         "", {}, None, {}, CheckpointManager(tmp_path, comm, "", 2), Heartbeat(tmp_path, 0, 1, {}), StopRequest(),
-        RecordWriter(None, lambda *_: {}, 60.0),
+        RecordWriter(None, lambda *_: {}, 60.0), None, "",
     )  # fmt: skip
     Engine(components).run(SilentDisplay())
     after = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
