@@ -6,6 +6,7 @@ import shutil
 import sys
 from pathlib import Path
 
+import h5py
 import pandas as pd
 import pytest
 from safetensors.torch import load_file
@@ -63,7 +64,7 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
 
 
 @pytest.mark.parallel
-@releases_with("stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml")
+@releases_with("stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml", "attributes.yaml")
 def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
     # With auto and cuts, a release's own code ends up to 1.3e-4 apart on different CPUs.
     tolerance = 5e-4 if "name: auto" in Path(f"{name}.yaml").read_text() else 1e-4
@@ -186,6 +187,37 @@ def test_a_collected_study_gives_the_table_that_it_gave_with_its_published_value
     expected = pd.read_csv(f"{name}-table.csv")
     pd.testing.assert_frame_equal(pd.read_csv("paper/table.csv")[expected.columns], expected)
     assert "91.7" in Path("paper/table.tex").read_text(encoding="utf-8")
+
+
+@releases_with("climbed.yaml")
+def test_a_finished_climb_trains_nothing_but_a_further_seed_of_each_variant(structlearn, name):
+    statuses = {path: path.read_bytes() for path in Path(name).glob("*/status.json")}
+    structlearn(f"submit {name}.yaml --cluster debug --outdated --sweep.seeds 3")
+    assert {path: path.read_bytes() for path in statuses} == statuses
+    runs = analysis.load(name).runs
+    assert len(runs) == len(statuses) + 3
+    final = runs.query("stage == 'final'")
+    assert final.variant.value_counts().tolist() == [3, 3, 3]
+    assert set(final.query("variant != 'pruned'")["config.optimizer.lr"]) == {0.64}
+
+
+@releases_with("climbed.yaml")
+@pytest.mark.parametrize("source", ["folder", "artifact"])
+def test_a_climb_gives_the_table_that_it_gave_with_its_added_scores(structlearn, name, source):
+    shutil.unpack_archive(f"{name}.zip", "artifact")
+    runs = name if source == "folder" else next(Path("artifact").rglob("*.h5"))
+    structlearn(f"paper {runs} --out paper --score test_accuracy,test_margin")
+    expected = pd.read_csv(f"{name}-table.csv")
+    pd.testing.assert_frame_equal(pd.read_csv("paper/table.csv")[expected.columns], expected)
+
+
+@releases_with("attributes.yaml")
+def test_a_run_that_began_without_counted_costs_gets_none_and_keeps_its_device(resume, name):
+    hardware = json.loads(analysis.load(name).sources.versions[0])["hardware"]
+    resume(name)
+    with h5py.File(f"{name}/record.h5") as record:
+        assert not {"samples", "network_bytes", "train_seconds"} & set(record["epochs"])
+        assert json.loads(record.attrs["devices"])[0] == hardware
 
 
 @releases_with("search.yaml")
