@@ -1,0 +1,90 @@
+"""The `train_seconds` of runs that do the same work in two ways, as a ratio to those of the plain run.
+
+python -m benchmarks.training.twins [--rounds 7] [NAME ...]
+
+Each run is a command of its own, so an interrupted one pays for a second start. The table also has the ratio of
+`seconds`, which includes what `train_seconds` leaves out. Fashion-MNIST must be installed.
+"""
+
+import os
+import subprocess
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from benchmarks.measure import format_ratio, interleave, make_parser, publish_table
+from structlearn import analysis
+from structlearn.hpc.runtime.errors import EXIT_STOPPED
+
+STEPS = 1500
+PLAIN = {
+    "steps": STEPS,
+    "evaluation": {"every_steps": STEPS, "samples": 2000},
+    "data": {"name": "fashion-mnist", "batch_size": 64},
+    "model": {"name": "mlp"},
+    "optimizer": {"name": "adamw"},
+    "callbacks": [{"name": "user:StopAt", "steps": []}],
+}
+TWINS: dict[str, dict[str, Any]] = {
+    "the plain run again": {},
+    "the optimizer named by its class": {"optimizer": {"name": "torch.optim:AdamW", "fused": True}},
+    "interrupted twice": {"callbacks": [{"name": "user:StopAt", "steps": [STEPS // 3, 2 * STEPS // 3]}]},
+    "50 evaluations": {"evaluation": {"every_steps": STEPS // 50, "samples": 2000}},
+    "5 checkpoints": {"checkpoint": {"every_steps": STEPS // 5}},
+}
+USER_CODE = """
+import os, signal
+import structlearn
+
+class StopAt(structlearn.Callback):
+    def __init__(self, steps):
+        self.steps = steps
+
+    def on_step_end(self, context):
+        if context.step in self.steps:
+            os.kill(os.getpid(), signal.SIGTERM)
+"""
+
+
+def train(changes: dict[str, Any], seconds: list[float]) -> float:
+    """Train a run to its end. Return its `train_seconds`, and append its `seconds` to a list."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "user.py").write_text(USER_CODE)
+        Path(folder, "run.yaml").write_text(yaml.safe_dump(PLAIN | changes | {"run_dir": "run"}))
+        command = [sys.executable, "-m", "structlearn.jobs", "train", "run.yaml", "--progress", "none"]
+        environment = os.environ | {"OMP_NUM_THREADS": "1"}
+        run = partial(subprocess.run, command, cwd=folder, env=environment, capture_output=True, text=True, timeout=600)
+        done = run()
+        while done.returncode == EXIT_STOPPED:
+            done = run()
+        assert done.returncode == 0, done.stderr
+        row = analysis.load(Path(folder, "run")).epochs.iloc[-1]
+    assert row["samples"] == STEPS * 64
+    seconds.append(row["seconds"])
+    return float(row["train_seconds"])
+
+
+def main() -> None:
+    parser = make_parser(__doc__, rounds=7)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of: {'; '.join(TWINS)}")
+    arguments = parser.parse_args()
+    runs = {"plain": {}} | {name: TWINS[name] for name in arguments.names or TWINS}
+    seconds: dict[str, list[float]] = {name: [] for name in runs}
+    trained = interleave({name: partial(train, runs[name], seconds[name]) for name in runs}, arguments.rounds)
+    lines = [f"An MLP takes {STEPS:,} steps of AdamW on Fashion-MNIST, in {arguments.rounds} rounds.", ""]
+    lines += ["| Twin | `train_seconds` | `seconds` |", "|---|---|---|"]
+    for name in list(runs)[1:]:
+        ratios = [format_ratio(measured[name], measured["plain"]) for measured in (trained, seconds)]
+        lines.append(f"| {name} | {' | '.join(ratios)} |")
+    if arguments.names:
+        print("\n".join(lines))
+    else:
+        publish_table("twins", "The time of twins, over that of the plain run", lines)
+
+
+if __name__ == "__main__":
+    main()
