@@ -58,7 +58,7 @@ def seeds_for_steps(seed: int, purpose: Purpose, key: int, steps: range) -> list
         return folded((words ^ before) * after)
 
     def folded(words: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        return words ^ (words >> np.uint32(16))
+        return np.asarray(words ^ (words >> np.uint32(16)))
 
     # Each earlier word took four calls of the hash: the seed's, which are at least four, the purpose, and the key.
     mixing_calls = 4 * (max(4, (seed.bit_length() + 31) // 32) + 2)
