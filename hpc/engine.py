@@ -30,6 +30,7 @@ from structlearn.hpc.state.checkpoint_schedule import CheckpointSchedule
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.state.training_state import frozen_tensors
+from structlearn.hpc.task.batch_counts import BatchCounter
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
@@ -46,6 +47,8 @@ class Engine:
         self.reporter = Reporter(components, self.state)
         self._shares = build_shares(self.reporter)
         self._timer = PhaseTimer(components.device)
+        data = components.config.data
+        self._counter = BatchCounter(components.task.kind, data.batch_size, getattr(data, "collate", None))
         self._checkpoint_schedule = CheckpointSchedule(components.config.checkpoint)
         self._keep_eval = eval_modules(components.model)
         set_train_mode(components.model, self._keep_eval)
@@ -274,7 +277,7 @@ class Engine:
         for number in range(self._shares.own):
             self._timer.enter("data")
             batch = next(batches)
-            state.costs.count_batch(components.config.data.batch_size, components.task.count_tokens(batch))
+            state.costs.count_batch(self._counter.count_samples(batch), self._counter.count_tokens(batch))
             if number == 0:
                 self._timer.enter("forward")
                 trial = state.recurrent_state.wrap(self._forward, keep=False)

@@ -38,6 +38,7 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         for part, row in parts.items():
             row[f"{part}_task_loss"] = row[f"{part}_loss"]
     valid, test = parts.values()
+    scores = sorted(names_of(Role.EVALUATION), key=lambda name: "top5" in name)  # the released order of the columns
     samples = last["step"] * configured_batch(run) if math.isnan(last["samples"]) else last["samples"]
     state, error = _state_and_error(run)
     failed = str(run.attributes["failed"]) if state == "done" else ""
@@ -63,9 +64,9 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         "answer_epoch": selected_epoch,
         **{name: epochs[name][until - 1] if until else np.nan for name in names_of(Role.MODEL)},
         **{name: last[name] for name in names_of(Role.TRAINING)},
-        **{name: valid[name] for name in names_of(Role.EVALUATION) if name in valid},
+        **{name: valid[name] for name in scores if name in valid},
         "best_epoch": _best_epoch(run),
-        **{name: test[name] for name in names_of(Role.EVALUATION) if name in test},
+        **{name: test[name] for name in scores if name in test},
         "test_epoch": test["epoch"],
         **{name: last[name] for name in names_of(Role.COST) if COLUMNS[name].in_epochs},
         "samples_per_second": samples / last["seconds"] if last["seconds"] > 0 else np.nan,

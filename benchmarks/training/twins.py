@@ -35,6 +35,7 @@ TWINS: dict[str, dict[str, Any]] = {
     "interrupted twice": {"callbacks": [{"name": "user:StopAt", "steps": [STEPS // 3, 2 * STEPS // 3]}]},
     "50 evaluations": {"evaluation": {"every_steps": STEPS // 50, "samples": 2000}},
     "5 checkpoints": {"checkpoint": {"every_steps": STEPS // 5}},
+    "a swept script": {"command": f"python script.py {STEPS} {{seed}}", "sweep": {"seeds": 1}},
 }
 USER_CODE = """
 import os, signal
@@ -48,14 +49,41 @@ class StopAt(structlearn.Callback):
         if context.step in self.steps:
             os.kill(os.getpid(), signal.SIGTERM)
 """
+SCRIPT = """
+import gzip, sys, time
+import torch
+import structlearn
+from structlearn.models import mlp
+
+def read(name, header):
+    with gzip.open(f"/usr/share/datasets/fashion-mnist/train-{name}-ubyte.gz") as file:
+        return torch.frombuffer(bytearray(file.read()[header:]), dtype=torch.uint8)
+
+images, labels = read("images-idx3", 16).view(-1, 1, 28, 28).float(), read("labels-idx1", 8).long()
+images = (images - images.mean()) / images.std()
+model = mlp((1, 28, 28), 10)
+optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+samples, began = 0, time.perf_counter()
+for batch in torch.randint(len(images), (int(sys.argv[1]), 64)):
+    torch.nn.functional.cross_entropy(model(images.index_select(0, batch)), labels[batch]).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    samples += len(batch)
+structlearn.job().log(samples=samples, train_seconds=time.perf_counter() - began)
+"""
 
 
 def train(changes: dict[str, Any], seconds: list[float]) -> float:
     """Train a run to its end. Return its `train_seconds`, and append its `seconds` to a list."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "user.py").write_text(USER_CODE)
-        Path(folder, "run.yaml").write_text(yaml.safe_dump(PLAIN | changes | {"run_dir": "run"}))
-        command = [sys.executable, "-m", "structlearn.jobs", "train", "run.yaml", "--progress", "none"]
+        Path(folder, "script.py").write_text(SCRIPT)
+        if "command" in changes:
+            values, arguments = changes, ["submit", "run.yaml", "--cluster", "debug"]
+        else:
+            values, arguments = PLAIN | changes, ["train", "run.yaml", "--progress", "none"]
+        Path(folder, "run.yaml").write_text(yaml.safe_dump(values | {"run_dir": "run"}))
+        command = [sys.executable, "-m", "structlearn.jobs", *arguments]
         environment = os.environ | {"OMP_NUM_THREADS": "1"}
         run = partial(subprocess.run, command, cwd=folder, env=environment, capture_output=True, text=True, timeout=600)
         done = run()

@@ -166,12 +166,17 @@ TABLES: Final = {
             "flops": Field(
                 float, "Forward FLOPs per sample. Absent in older records, or if they cannot be counted.", optional=True
             ),
-            "samples": Field(float, "Training samples that all ranks have taken so far.", optional=True),
+            "samples": Field(
+                float,
+                "Training samples that all ranks have taken so far. A batch from your own `collate` has as many as its "
+                "first input or its targets have rows, whichever are fewer.",
+                optional=True,
+            ),
             "tokens": Field(
                 float,
                 "Only for sequences: the tokens of these samples. They are the entries of a batch's `input_ids`, or of "
-                "its only input if that is a matrix of int64. With `data.task: sequence`, they are the positions of "
-                "any input. Padding counts, unless `input_ids` have an `attention_mask`.",
+                "its first input if that is a matrix of integers. With `data.task: sequence`, they are the positions "
+                "of any input. Padding is left out if an `attention_mask` marks it, or if `collate: pad` has added it.",
                 optional=True,
             ),
             "network_bytes": Field(

@@ -78,7 +78,7 @@ class Components:
     exchange_choice: dict[str, Any] | None = None
     """What ``exchange.name: auto`` has chosen (``auto_exchange/choice.py``); None if the run names its exchange."""
     measuring_s: float = 0.0
-    """Seconds that this attempt has taken for that choice. They count as training time."""
+    """Seconds that this attempt has taken for that choice. They count in the column `seconds`."""
     split_sizes: str = ""
     """A message for the user on how many samples each split has."""
     split_counts: dict[str, int] = field(default_factory=dict)

@@ -55,10 +55,6 @@ class RunCosts:
         self._own.samples += samples
         self._unread_tokens += tokens
 
-    def add_seconds(self, seconds: float) -> None:
-        """Count time that a method has taken before the loop began."""
-        self._own.seconds += seconds
-
     @contextmanager
     def counting(self) -> Iterator[None]:
         """Count the time and the bytes of a block. Use it between pauses: at its end the host waits for the device."""
@@ -75,9 +71,10 @@ class RunCosts:
     @contextmanager
     def preparing_to_compile(self) -> Iterator[None]:
         """Leave out a call of `torch.compile` within :meth:`counting`. The first one imports the compiler."""
-        began = time.perf_counter()
+        began, compiled = time.perf_counter(), _torch_compile_seconds()
         yield
-        self._own.compile_seconds += time.perf_counter() - began
+        cleared = compiled - _torch_compile_seconds()  # by `torch.compiler.reset()`; `counting` will miss it
+        self._own.compile_seconds += time.perf_counter() - began + cleared
 
     def gather(self, comm: Communicator) -> None:
         """Bring the totals up to date. Collective, at a pause."""

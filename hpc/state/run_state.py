@@ -156,7 +156,6 @@ class RunState:
         record = Record()
         record.exchange_choice = components.exchange_choice or {}
         costs = RunCosts(components.comm.rank, components.device)
-        costs.add_seconds(components.measuring_s)
         return cls(length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter, costs, record)
 
     @property

@@ -1,7 +1,7 @@
 """The task: all that the training loop knows about batches, losses and scores."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -14,7 +14,7 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.score import Score
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
-from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
+from structlearn.tasks.batch_tree import Batch, describe_tree
 from structlearn.tasks.model_call import ForwardFn, ModelCall
 from structlearn.tasks.objective import BatchLoss, Objective
 from structlearn.tasks.target_kinds import CUSTOM_KIND, TARGET_KINDS, TargetKind
@@ -82,17 +82,6 @@ class Task(ABC):
         """Return (the loss to minimize, with the regularizers' terms; the detached loss to record) for a batch."""
         found = self.batch_loss(model, batch)
         return found.total(), found.reported
-
-    def count_tokens(self, batch: Batch) -> Tensor | int:
-        """Return the number of tokens in a batch's inputs, without those that it masks as padding; 0 if it has none."""
-        if isinstance(batch, Mapping) and isinstance(ids := batch.get("input_ids"), Tensor):
-            mask = batch.get("attention_mask")
-            return mask.count_nonzero() if isinstance(mask, Tensor) and mask.shape == ids.shape else ids.numel()
-        inputs = [tensor for tensor in iter_tensors(split_batch(batch)[0]) if tensor.dim() > 1]
-        if self.kind == "sequence" and inputs:
-            return inputs[0].shape[:2].numel()
-        are_token_ids = len(inputs) == 1 and inputs[0].dtype == torch.int64 and inputs[0].dim() == 2
-        return inputs[0].numel() if are_token_ids else 0
 
     def forward(self, model: ForwardFn, batch: Batch) -> Any:
         """Return what the model returns for a batch, in the task's precision."""

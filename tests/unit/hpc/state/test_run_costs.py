@@ -13,7 +13,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.state import run_costs
 from structlearn.hpc.state.run_costs import RunCosts
-from structlearn.hpc.task.supervised import SupervisedTask
+from structlearn.hpc.task.batch_counts import BatchCounter
 from structlearn.training.core import TrainingCore
 from tests.support.auto_runs import Run
 
@@ -63,6 +63,19 @@ def test_train_seconds_are_those_of_steps_and_pruning(tmp_path, takes, stop_afte
     assert all(map(math.isnan, columns["tokens"]))
 
 
+def test_a_reset_of_the_compiler_does_not_turn_earlier_compilations_into_training(monkeypatch):
+    clock = SimpleNamespace(now=0.0, compiled=50.0)
+    monkeypatch.setattr(run_costs, "time", SimpleNamespace(perf_counter=lambda: clock.now))
+    monkeypatch.setattr(run_costs, "_torch_compile_seconds", lambda: clock.compiled)
+    costs = RunCosts(0, torch.device("cpu"))
+    with costs.counting():
+        with costs.preparing_to_compile():
+            clock.now, clock.compiled = 1.0, 0.0
+        clock.now, clock.compiled = 1.0 + 20 + 3, 20.0
+    costs.gather(SingleProcess())
+    assert costs.as_row()["train_seconds"] == 3
+
+
 def test_torch_still_reports_the_time_that_it_compiles():
     before = run_costs._torch_compile_seconds()
     torch.compile(lambda values: values + 1, backend="eager")(torch.ones(2))
@@ -89,32 +102,44 @@ def test_a_lost_rank_keeps_what_it_has_reported():
 
 IDS = torch.ones(3, 5, dtype=torch.int64)
 MASK = torch.tensor([[1] * length + [0] * (5 - length) for length in (5, 2, 1)])
+PADDED = torch.tensor([[3, 0, 3, 3, 0], [0, 3, 0, 0, 0], [3, 0, 0, 0, 0]])
 BATCHES = {
-    "text": ("sequence", (IDS, IDS), 15),
-    "features at each position": ("sequence", (torch.ones(3, 5, 4), IDS), 15),
-    "ids with their lengths": ("sequence", (torch.tensor([5, 2, 1]), IDS, IDS), 15),
-    "classified ids": ("classification", (IDS, IDS[:, 0]), 15),
-    "padded ids": ("classification", {"input_ids": IDS, "attention_mask": MASK, "labels": IDS[:, 0]}, 8),
-    "a mask of pairs": ("custom", {"input_ids": IDS, "attention_mask": torch.ones(3, 1, 5, 5)}, 15),
-    "rows of a table": ("classification", (torch.ones(3, 5), IDS[:, 0]), 0),
-    "images with masks": ("segmentation", (torch.ones(3, 1, 5, 5), torch.ones(3, 5, 5, dtype=torch.int64)), 0),
+    "text": ("sequence", None, (IDS, IDS), 15),
+    "features at each position": ("sequence", None, (torch.ones(3, 5, 4), IDS), 15),
+    "ids with their lengths": ("sequence", None, (torch.tensor([5, 2, 1]), IDS, IDS), 15),
+    "classified ids": ("classification", None, (IDS.int(), MASK, IDS[:, 0]), 15),
+    "masked ids": ("classification", "pad", {"attention_mask": MASK, "input_ids": IDS, "labels": IDS[:, 0]}, 8),
+    "masked words": ("custom", "user:collate", {"words": IDS, "attention_mask": MASK}, 8),
+    "a mask of pairs": ("custom", None, {"input_ids": IDS, "attention_mask": torch.ones(3, 1, 5, 5)}, 15),
+    "padded text that ends with 0": ("sequence", "pad", (PADDED, torch.where(MASK == 1, 1, -100)), 8),
+    "padded features": ("sequence", "pad", (MASK[..., None] * torch.ones(4), torch.full((3, 5), -100)), 8),
+    "padded classified ids": ("classification", "pad", (PADDED, IDS[:, 0]), 7),
+    "rows of a table": ("classification", None, (torch.ones(3, 5), IDS[:, 0]), 0),
+    "images with masks": ("segmentation", None, (torch.ones(3, 1, 5, 5), IDS), 0),
 }
 
 
-@pytest.mark.parametrize(("kind", "batch", "tokens"), BATCHES.values(), ids=BATCHES)
-def test_tokens_are_the_positions_of_a_sequence_without_its_padding(kind, batch, tokens):
-    assert SupervisedTask(kind, DEVICE, torch.float32).count_tokens(batch) == tokens
+@pytest.mark.parametrize(("kind", "collate", "batch", "tokens"), BATCHES.values(), ids=BATCHES)
+def test_tokens_are_the_positions_of_a_sequence_without_its_padding(kind, collate, batch, tokens):
+    assert BatchCounter(kind, 3, collate).count_tokens(batch) == tokens
+
+
+def test_a_custom_collate_function_decides_how_many_samples_a_batch_has():
+    joined, graphs = (torch.ones(16, 2), torch.ones(16)), (torch.ones(40, 2), torch.ones(3))
+    flattened = (IDS, IDS.view(-1))
+    counter = BatchCounter("custom", 2, "user:collate")
+    assert list(map(counter.count_samples, (joined, graphs, flattened, {"text": ["a", "b"]}))) == [16, 3, 3, 2]
 
 
 @pytest.mark.device
-def test_counting_a_masked_batch_does_not_wait_for_the_device():
-    task, costs = SupervisedTask("custom", DEVICE, torch.float32), RunCosts(0, DEVICE)
-    batch = {"input_ids": IDS.to(DEVICE), "attention_mask": MASK.to(DEVICE)}
+def test_counting_padded_batches_does_not_wait_for_the_device():
+    counter, costs = BatchCounter("sequence", 3, "pad"), RunCosts(0, DEVICE)
+    batches = [{"input_ids": IDS.to(DEVICE), "attention_mask": MASK.to(DEVICE)}, (PADDED.to(DEVICE), IDS.to(DEVICE))]
     with host_waits() as waits:
-        for _ in range(2):
-            costs.count_batch(3, task.count_tokens(batch))
+        for batch in batches:
+            costs.count_batch(3, counter.count_tokens(batch))
     costs.gather(SingleProcess())
-    assert (waits, costs.as_row()["tokens"]) == ({}, 16)
+    assert (waits, costs.as_row()["tokens"]) == ({}, 8 + 15)
 
 
 def test_a_methods_series_keeps_the_name_that_it_had(tmp_path):
