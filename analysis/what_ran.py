@@ -143,8 +143,12 @@ def describe_warnings(runs: pd.DataFrame) -> list[str]:
 
 
 def describe_notes(runs: pd.DataFrame) -> list[str]:
-    """Return what the runs have found, left out or assumed at their start, like `describe_warnings`."""
-    return _group_messages(runs, NOTES)
+    """Return what the runs have found, left out or assumed at their start, like `describe_warnings`.
+
+    A note that is also a warning is left out.
+    """
+    warnings = set(describe_warnings(runs))
+    return [note for note in _group_messages(runs, NOTES) if note not in warnings]
 
 
 def describe_dropped_samples(runs: pd.DataFrame) -> list[str]:

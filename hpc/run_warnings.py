@@ -22,9 +22,10 @@ MAX_WARNINGS: Final = 20
 
 
 def read_warnings_and_notes(run_dir: Path) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return a run's warnings, and its notes."""
+    """Return a run's warnings, and those of its notes that are not warnings, too."""
     stored = _load(run_dir)
-    return (*stored["attempt"], *stored["run"]), tuple(stored["notes"])
+    warnings = (*stored["attempt"], *stored["run"])
+    return warnings, tuple(note for note in stored["notes"] if note not in warnings)
 
 
 def show_and_save(run_dir: Path, rank: int, notify: Callable[[str], None], scope: Scope, text: str) -> None:

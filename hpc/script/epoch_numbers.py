@@ -1,6 +1,8 @@
 """Gives epochs to the rows that a script has logged without a number, and finds where a new attempt has gone on.
 
-Such a script may start over, continue, or repeat some epochs. The first of these clues decides:
+If the earlier epochs have numbers, what a new attempt logs before its first number belongs to the last of them.
+
+A script without any numbers may start over, continue, or repeat some epochs. The first of these clues decides:
 
 1. Its numbered steps show which of the earlier epochs it has kept.
 2. Its values repeat those of the earlier epochs, from one of them on.
@@ -12,6 +14,7 @@ Only after `job.log` has ended it at a rung is it taken to start over, because i
 
 import math
 from collections.abc import Sequence
+from itertools import takewhile
 
 from structlearn.hpc.script.segments import (
     ENDED_AT_RUNG,
@@ -19,6 +22,7 @@ from structlearn.hpc.script.segments import (
     LoggedRow,
     group_by_series,
     have_same_values,
+    series_of,
 )
 
 _Epochs = dict[int, dict[str, float]]
@@ -37,6 +41,26 @@ def number_epochs(rows: Sequence[LoggedRow], before: Sequence[LoggedRow]) -> lis
             names = {*row.values, *(names if own == epoch else ())}
             epoch = own
         numbered.append(row if row.is_numbered else row._replace(epoch=epoch))
+    return numbered
+
+
+def begins_in_last_epoch(rows: Sequence[LoggedRow], earlier: Sequence[LoggedRow]) -> bool:
+    """Return whether an attempt follows numbered epochs, and begins with unnumbered rows in which no name repeats."""
+    last = next((row for row in reversed(earlier) if row.epoch is not None), None)
+    leading = takewhile(lambda row: not row.is_numbered, (row for row in rows if row.epoch is not None))
+    return last is not None and last.is_numbered and len({row.epoch for row in leading}) == 1
+
+
+def add_to_last_epoch(rows: Sequence[LoggedRow], earlier: Sequence[LoggedRow], *, are_final: bool) -> list[LoggedRow]:
+    """Return the rows of such an attempt, numbered. Only final scores replace that epoch's, and no check at a start."""
+    epochs = _values_by_epoch(earlier)
+    last, numbered = max(epochs), []
+    for row in rows:
+        if row.is_numbered:
+            numbered.append(row)
+        elif values := {name: value for name, value in row.values.items() if are_final or name not in epochs[last]}:
+            series = series_of("epoch", tuple(values))
+            numbered.append(row._replace(epoch=last, values=values, series=series, is_numbered=True))
     return numbered
 
 

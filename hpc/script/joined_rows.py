@@ -16,8 +16,13 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Final
 
-from structlearn.hpc.script.epoch_numbers import number_epochs, number_new_attempt
-from structlearn.hpc.script.run_clock import Interruption, estimate_time, were_first_attempts_lost
+from structlearn.hpc.script.epoch_numbers import (
+    add_to_last_epoch,
+    begins_in_last_epoch,
+    number_epochs,
+    number_new_attempt,
+)
+from structlearn.hpc.script.run_clock import Interruption, estimate_final_time, estimate_time
 from structlearn.hpc.script.segments import (
     ENDED_SAVED,
     LoggedRow,
@@ -33,16 +38,16 @@ EPOCHS_GUESSED: Final = (
     "give job.log the epoch"
 )
 ROWS_REPLACED: Final = (
-    "the script was started again and logged other scores from its first epoch or step on, which have replaced the "
-    "earlier ones; if it has resumed, let it continue their numbers"
+    "the script was started again and logged other scores from its first epoch or step on, so some of its rows and "
+    "their time were left out; if it has resumed, let it continue their numbers"
 )
 TIME_OVERSTATED: Final = (
-    "the script's rows show no pace, so its seconds include the start-up of several attempts and any work that they "
-    "have repeated; log while it trains, or resume with job.load"
+    "the script's rows show no pace at an interruption, so its seconds include the start-up of several attempts and "
+    "any work that they have repeated; use job.load to resume, or log more often"
 )
 TOTAL_FELL: Final = (
     "the script's samples, tokens, network_bytes or train_seconds fell when it resumed; "
-    "keep these totals in its checkpoints"
+    "put these totals in its checkpoints"
 )
 WARNINGS: Final = (EPOCHS_GUESSED, ROWS_REPLACED, TIME_OVERSTATED, TOTAL_FELL)
 _TOTALS: Final = frozenset({"samples", "tokens", "network_bytes", "train_seconds"})
@@ -83,6 +88,10 @@ class JoinedRows:
         self._before_attempts: list[tuple[int, _Progress]] = []
         """Since the last `job.load`, the run as each attempt has found it. A later `job.load` may return to it."""
         self._attempt_offset = 0
+        self._marked_from = math.inf
+        """Before this place in the log, an epoch that seems to be numbered may only be counted."""
+        self._unsaved_from = math.inf
+        """Where `job.load` has first found nothing. Earlier rows are of a stage that does not depend on it."""
 
     @property
     def rows(self) -> Sequence[LoggedRow]:
@@ -117,12 +126,24 @@ class JoinedRows:
 
     def _start(self, segment: Segment) -> None:
         self._attempt_offset = segment.offset
+        if segment.marks_counted:
+            self._marked_from = min(self._marked_from, segment.offset)
         if segment.rows:
             self._before_attempts = [*self._before_attempts, (segment.offset, replace(self._run))]
         if segment.found_no_checkpoint and segment.has_saved and not self._continues(segment.rows, self._run.rows):
-            kept = 0.0 if self._run.rows else self._run.interruption.saved_until  # the work of an earlier stage
-            self._run = _Progress(interruption=Interruption(kept, kept))
+            self._start_over(segment)
+        self._unsaved_from = min(self._unsaved_from, segment.unsaved_from)
         self._continue(segment, began_at=0.0)
+
+    def _start_over(self, segment: Segment) -> None:
+        """Remove what was lost for lack of a checkpoint, and is logged again. The rest is of an earlier stage."""
+        run, again = self._run, set(group_by_series(segment.rows))
+        kept = [row for row in run.rows if row.offset < self._unsaved_from or not again.issuperset(row.series)]
+        if kept:
+            run.rows = kept
+        else:
+            saved = 0.0 if run.rows else run.interruption.saved_until
+            self._run = _Progress(interruption=Interruption(saved, saved))
 
     def _resume(self, segment: Segment, resume: Resume) -> None:
         undone = [run for offset, run in self._before_attempts if offset >= resume.size]
@@ -159,6 +180,19 @@ class JoinedRows:
         run = self._run
         self._shifts.append((segment.offset, run.interruption.ran_until - began_at))
         rows = self._without_preamble(segment.rows)
+        if begins_in_last_epoch(rows, run.current_rows) and run.current_rows[-1].offset > self._marked_from:
+            has_trained = any(row.is_numbered for row in rows)
+            rows = add_to_last_epoch(
+                rows, run.current_rows, are_final=not has_trained and segment.ending == ENDED_SAVED
+            )
+            if rows and not has_trained:
+                elapsed = rows[0].seconds - began_at
+                seconds = estimate_final_time(run.current_rows, run.interruption, elapsed)
+                if seconds is None:
+                    seconds = self._count_all_attempts(elapsed, run.interruption.ran_until)
+                self._shifts.pop()
+                self._append(replace(segment, rows=rows), seconds - rows[0].seconds)
+                return
         if not rows:
             if segment.ending:
                 run.interruption = run.interruption.after_silent_attempt(segment)
@@ -188,8 +222,11 @@ class JoinedRows:
         old, new = group_by_series(self._run.rows), group_by_series(rows)
         last_epoch = max((row.epoch or 0 for row in self._run.rows), default=0)
         numbers_epochs = any(row.is_numbered and row.epoch is not None for row in rows)
+        has_no_progress = all((row.epoch, row.position) == (rows[0].epoch, rows[0].position) for row in rows)
         for index, row in enumerate(rows):
             before, now = old.get(row.series[0], []), new[row.series[0]]
+            if not before and index and has_no_progress and rows[0].is_numbered and row.position < last_epoch:
+                return [rest._replace(is_numbered=rest.epoch is None) for rest in rows[index:]]  # the final scores
             if not before or (row.is_numbered and row.position != before[0].position):
                 return rows[index:]
             if len(before) == len(now) == 1:
@@ -199,8 +236,10 @@ class JoinedRows:
                 updated = before[0]._replace(values=before[0].values | row.values)
                 self._run.rows = [updated if other is before[0] else other for other in self._run.rows]
                 self._run.stale -= {updated.offset}
-            elif not row.is_numbered or _second_position(now) <= _second_position(before, default=math.inf):
+            elif not _is_check_at_start(row, before, now):
                 return rows[index:]
+            elif has_no_progress and row.is_numbered and not _repeats_an_end(row, before):
+                self._warn(ROWS_REPLACED)  # it may have been one more epoch
         return []
 
     def _remove_repeated(self, new: _Groups, *, is_guess: bool) -> _Groups:
@@ -214,9 +253,11 @@ class JoinedRows:
                 stale_from = min(stale_from, replaced[series][0].seconds)
         removed = {row.offset for rows in replaced.values() for row in rows}
         if run.rows and run.rows[0].offset in removed and not is_guess:
-            run.warnings = frozenset()  # they were about the rows that go
+            run.warnings &= {TIME_OVERSTATED}  # the others were about the rows that go, whose time stays
         for series, rows in replaced.items():
-            if len(rows) == len(old[series]) and not is_guess and _differ(rows, new[series]):
+            # The first row may be the score of the untrained model, which only a fresh start logs.
+            begins_again = rows and rows[0].position <= _second_position(old[series])
+            if begins_again and not is_guess and _differ(rows, new[series]):
                 self._warn(ROWS_REPLACED)
         run.rows = [row for row in run.rows if row.offset not in removed]
         stale = (row for row in run.rows if row.seconds > stale_from or row.offset in run.stale)
@@ -262,11 +303,13 @@ class JoinedRows:
                 seconds = estimate_time(old.get(series, ()), following, interruption, elapsed + lead)
                 if seconds is not None:
                     return seconds - lead
-        span = max(rows[-1].seconds for rows in new.values()) - row.seconds
-        if not interruption.ran_until or (not kept and were_first_attempts_lost(interruption, elapsed, span)):
-            return elapsed
-        self._warn(TIME_OVERSTATED)
-        return interruption.ran_until + elapsed
+        return self._count_all_attempts(elapsed, interruption.ran_until)
+
+    def _count_all_attempts(self, elapsed: float, ran_until: float) -> float:
+        """Return the time of a row as it was measured, with a warning if that includes earlier attempts."""
+        if ran_until:
+            self._warn(TIME_OVERSTATED)
+        return ran_until + elapsed
 
     def _warn(self, warning: str) -> None:
         self._run.warnings |= {warning}
@@ -280,8 +323,20 @@ def _last_rows(groups: _Groups) -> list[LoggedRow]:
     return [rows[-1] for rows in groups.values()]
 
 
-def _second_position(rows: Sequence[LoggedRow], default: float = 0.0) -> float:
-    return next((row.position for row in rows if row.position > rows[0].position), default)
+def _second_position(rows: Sequence[LoggedRow]) -> float:
+    return next((row.position for row in rows if row.position > rows[0].position), math.inf)
+
+
+def _is_check_at_start(row: LoggedRow, before: Sequence[LoggedRow], now: Sequence[LoggedRow]) -> bool:
+    """Return whether a row only repeats the first of its series, which has the rows `before` and `now`."""
+    if row.is_numbered:
+        return _second_position(now) > _second_position(before)
+    return row is now[0] and not before[0].is_numbered and any(other.is_numbered for other in (*before, *now))
+
+
+def _repeats_an_end(row: LoggedRow, series: Sequence[LoggedRow]) -> bool:
+    """Return whether a row has the scores of the untrained model, or those of the latest."""
+    return any(have_same_values(end.values, row.values) for end in (series[0], series[-1]))
 
 
 def _differ(old: Sequence[LoggedRow], new: Sequence[LoggedRow]) -> bool:

@@ -14,7 +14,7 @@ Each line of the log is a JSON object, either a row or an event. Its `seconds` c
     {"epoch": 3, "step": 120, "seconds": 8.2, "values": {"val/acc": 0.9}}   a row of an epoch; "step" is optional
     {"epoch": 3, "counted": true, "seconds": 8.2, "values": {"loss": 0.5}}  the script has given no epoch
     {"step": 130, "seconds": 8.9, "values": {"loss": 0.4}}                  a row of a step
-    {"event": "start"}                          a new attempt
+    {"event": "start", "marks_counted": true}   a new attempt
     {"event": "resume", "size": 812, "saved_at": 61.0, "seconds": 4.1}
                                                 it has loaded a checkpoint, which covers the log's first 812 bytes
     {"event": "no_checkpoint"}                  it has looked for one in vain
@@ -26,8 +26,8 @@ Each line of the log is a JSON object, either a row or an event. Its `seconds` c
     {"event": "end", "saved": true, "seconds": 64.3, "epochs": 0}
                                                 the attempt is over; "epochs" are those planned if the run is done
 
-Older logs have no `counted`, `no_checkpoint` and `end`. Their clock starts at `job()`, and a `resume` has only its
-`size`, because it has set that clock itself.
+Older logs have no `counted`, `marks_counted`, `no_checkpoint` and `end`. Their clock starts at `job()`, and a `resume`
+has only its `size`, because it has set that clock itself.
 """
 
 import json
@@ -72,7 +72,7 @@ def begin_attempt(run_dir: Path, rung: int = 0) -> dict[str, str]:
         write_atomically(run_dir / CONFIG_COPY, (run_dir / CONFIG_FILE).read_bytes())
     (run_dir / STOP_FILE).unlink(missing_ok=True)
     shutil.rmtree(run_dir / MESSAGES_DIR, ignore_errors=True)
-    append_entries(run_dir, [{"event": "start"}], after_kill=True)
+    append_entries(run_dir, [{"event": "start", "marks_counted": True}], after_kill=True)
     return {
         RUN_DIR_VARIABLE: str(run_dir.absolute()),
         RUNG_VARIABLE: str(rung),
@@ -188,12 +188,13 @@ class ScriptLog:
                 series = series_of("epoch" if "epoch" in entry else "step", tuple(values))
                 segment.rows.append(LoggedRow(self._size, *place, values, "counted" not in entry, series))
             case {"event": "start"}:
-                self._segments.append(Segment(self._size))
+                self._segments.append(Segment(self._size, marks_counted="marks_counted" in entry))
             case {"event": "resume", "size": int(size)}:
                 resume = Resume(size, entry.get("saved_at", 0.0), entry.get("seconds", 0.0))
                 self._segments.append(Segment(self._size, resume))
-            case {"event": "no_checkpoint"} if not segment.rows:
-                segment.found_no_checkpoint = True
+            case {"event": "no_checkpoint"}:
+                segment.found_no_checkpoint |= not segment.rows
+                segment.unsaved_from = min(segment.unsaved_from, self._size)
             case {"event": "saved"}:
                 segment.has_saved = True
             case {"event": "exit", "reason": reason} if reason == ENDED_BY_RUNG and not self.listening:

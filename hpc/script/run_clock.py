@@ -7,8 +7,9 @@ Each attempt has a clock of its own. It is set against the run's by the first of
 - Otherwise, the time since the last row includes another start-up, and perhaps lost work. It is replaced by the run's
   mean pace, within what was measured: it loses at most the time that the first attempt needed for its first row, and
   the end of an attempt that was killed.
-- The first attempts count as lost if they were killed before a first row that took about as long in the next one.
-- Without a pace, all the time of the attempts counts, and the run gets a warning.
+- An attempt that logs only final scores counts without its start-up, which the pace of the epochs shows.
+- Without a pace, all the time of the attempts counts, and the run gets a warning. That includes the attempts before the
+  first row, unless `job.load` shows that they were lost.
 
 Rejected: a clock that starts at `job()`. A script may train before that call, and start up after it.
 """
@@ -42,16 +43,20 @@ class Interruption(NamedTuple):
         return Interruption(saved_until, self.ran_until + segment.duration, self.starts + 1)
 
 
-def were_first_attempts_lost(interruption: Interruption, elapsed: float, span: float) -> bool:
-    """Return whether the attempts before the run's first row were only killed on their way to it.
+def estimate_final_time(old: Sequence[LoggedRow], interruption: Interruption, elapsed: float) -> float | None:
+    """Return the time of a score that a new attempt adds to the last epoch; None if the epochs show no pace.
 
     Args:
-        interruption: these attempts.
-        elapsed: the seconds that the next one has needed for that row.
-        span: the seconds from there to its last row.
+        old: all rows of the run.
+        interruption: the time since the last of them.
+        elapsed: the seconds that the attempt has needed for the score.
     """
-    logs_as_it_trains = span >= _LEAST_SPAN * elapsed
-    return logs_as_it_trains and not interruption.saved_until and interruption.ran_until <= elapsed + span
+    ends = list({row.epoch: row.seconds for row in old if row.epoch is not None}.values())
+    span = ends[-1] - ends[0]
+    if span <= _LEAST_SPAN * ends[0]:
+        return None
+    start_up = min(max(ends[0] - span / (len(ends) - 1), 0.0), old[0].seconds, elapsed)
+    return max(interruption.ran_until + elapsed - interruption.starts * start_up, old[-1].seconds)
 
 
 def estimate_time(
@@ -68,6 +73,7 @@ def estimate_time(
     if not old:
         return None
     start_up = old[0].seconds  # at most
+    old = list({row.position: row for row in old}.values())  # the pace goes from the end of an epoch to that of another
     seconds = sum(rows[-1].seconds - rows[0].seconds for rows in (old, new))
     advance = sum(rows[-1].position - rows[0].position for rows in (old, new))
     if advance <= 0 or seconds < _LEAST_SPAN * start_up:

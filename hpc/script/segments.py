@@ -1,5 +1,6 @@
 """The parts of a script's log, as they were written. A part ends where an attempt starts or a checkpoint is loaded."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -76,8 +77,10 @@ class Segment:
     Attributes:
         offset: the place in the log at which it begins.
         resume: the checkpoint from which it continues; None at the start of an attempt.
+        marks_counted: whether its attempt tells counted epochs from numbered ones, as those of older logs do not.
         rows: in the order of logging.
         found_no_checkpoint: whether `job.load` has found nothing, before the first row.
+        unsaved_from: the place in the log at which `job.load` has first found nothing, also after some rows.
         has_saved: whether `job.save` has written a checkpoint.
         ending: how the attempt has ended with it; empty if that is not known, or if it has gone on.
         duration: the seconds of that whole attempt.
@@ -86,8 +89,10 @@ class Segment:
 
     offset: int
     resume: Resume | None = None
+    marks_counted: bool = False
     rows: list[LoggedRow] = field(default_factory=list)
     found_no_checkpoint: bool = False
+    unsaved_from: float = math.inf
     has_saved: bool = False
     ending: str = ""
     duration: float = 0.0

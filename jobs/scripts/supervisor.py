@@ -287,6 +287,7 @@ class Supervisor:
         warnings = self._log.joined.warnings
         remove_warnings(self._run_dir, set(WARNINGS).difference(warnings))
         save_warnings(self._run_dir, warnings, "run")
+        save_warnings(self._run_dir, warnings, "notes")  # a paper's appendix lists notes, and only counts warnings
 
     def _lacking_metric(self) -> Outcome | None:
         """Return a failure if the script has not logged the score that halving compares."""

@@ -185,6 +185,12 @@ def test_a_caption_says_what_a_mean_includes_or_omits(add, tmp_path) -> None:
     assert "lost a rank: 1" in caption(replace(records, lost=lost))
 
 
+def test_a_note_that_is_also_a_warning_is_shown_once(add, tmp_path) -> None:
+    (add("a") / "warnings.json").write_text(json.dumps({"run": ["guessed"], "notes": ["guessed"]}))
+    page = template_context(load(tmp_path))
+    assert (len(page["warnings"]), page["notes"]) == (1, [])
+
+
 def test_the_notes_of_runs_are_repeated_apart_from_their_warnings(add, tmp_path, caplog) -> None:
     (add("a") / "warnings.json").write_text(json.dumps({"attempt": [], "run": [], "notes": ["left out 7 rows"]}))
     records = load(tmp_path)

@@ -93,7 +93,6 @@ def test_own_checkpoints_give_the_rows_and_times_of_the_whole_run(run, log, end,
 
 @pytest.mark.parametrize("end", ["exit", "kill"])
 def test_attempts_without_a_row_do_not_slow_a_run_that_shows_its_pace(run, end):
-    run.attempt(lambda: run.train(0, 0, end="kill"))
     run.attempt(lambda: run.train(0, 3, end=end))
     run.attempt(lambda: run.train(3, 3, end=end))
     run.attempt(lambda: run.train(3, 6))
@@ -268,6 +267,75 @@ def test_a_total_that_is_not_restored_gets_a_warning(run, restores):
     assert run.warnings == [TOTAL_FELL] * (not restores)
 
 
+def note(run, event):
+    """Write what `job.load` or `job.save` would, without torch."""
+    append_entries(run.folder, [{"event": event}])
+
+
+@pytest.mark.parametrize("name", ["", "pre_loss", "score"])
+@pytest.mark.parametrize("lost_epochs", [0, 1])
+def test_a_loop_without_a_checkpoint_starts_over_but_keeps_an_earlier_stage(run, name, lost_epochs):
+    def script(is_first):
+        for n in range(4 * bool(name) * is_first):
+            run.work(100)
+            structlearn.job().log({name: n}, epoch=n + 1)
+        note(run, "no_checkpoint")
+        run.train(0, lost_epochs if is_first else 6, end="kill" if is_first else None, noise=0.01 * is_first)
+        note(run, "saved")
+
+    for is_first in (True, False):
+        run.attempt(lambda is_first=is_first: script(is_first))
+    if name == "pre_loss":
+        assert run.curve(name) == [(n + 1, run.curve()[n][1], n) for n in range(4)]
+        assert [score for *_, score in run.curve()] == SCORES
+        assert run.curve()[0][1] >= WHOLE[0][1] + 400
+    assert run.warnings == {"": [], "pre_loss": [TIME_OVERSTATED], "score": [ROWS_REPLACED]}[name]
+    assert name or run.curve() == WHOLE
+
+
+def test_an_attempt_that_is_killed_before_the_first_row_counts_with_a_warning(run):
+    run.attempt(lambda: (run.work(50), interrupt("kill")))
+    run.attempt(lambda: run.train(0, 6))
+    assert run.curve() == [(n, seconds + START_UP_S + 50, score) for n, seconds, score in WHOLE]
+    assert run.warnings == [TIME_OVERSTATED]
+
+
+def test_numbers_that_begin_again_after_the_untrained_score_get_a_warning(run):
+    run.attempt(lambda: (structlearn.job().log(epoch=0, score=0.1), run.train(0, 3, end="exit")))
+    run.attempt(lambda: run.train(0, 3, noise=0.01))
+    assert run.warnings == [ROWS_REPLACED]
+
+
+@pytest.mark.parametrize("checks_fresh_start", [False, True])
+def test_an_unnumbered_check_at_a_start_changes_no_epoch(run, checks_fresh_start):
+    def script(first, last):
+        if first or checks_fresh_start:
+            structlearn.job().log(score=0.1)
+        run.train(first, last, end="kill" if last < 6 else None)
+
+    for first, last in ((0, 3), (3, 3), (3, 6)):
+        run.attempt(lambda first=first, last=last: script(first, last))
+    assert (run.curve(), run.warnings) == (WHOLE, [])
+
+
+@pytest.mark.parametrize("final", [{"test_score": 0.4}, {"score": 0.9, "test_score": 0.4}])
+def test_final_scores_without_a_number_belong_to_the_last_epoch(run, final):
+    run.attempt(lambda: run.train(0, 6, end="exit"))
+    run.attempt(lambda: (run.work(7), structlearn.job().log(final)))
+    end = WHOLE[-1][1] + 7
+    assert run.curve() == [*WHOLE[:5], (6, end, final.get("score", SCORES[-1]))]
+    assert (run.curve("test_score"), run.warnings) == ([(6, end, 0.4)], [])
+
+
+@pytest.mark.parametrize("score", [SCORES[-1], 0.3])
+def test_a_single_row_at_the_first_epoch_removes_no_later_one(run, score):
+    run.attempt(lambda: (structlearn.job().log(epoch=0, score=0.1), run.train(0, 6, end="exit")))
+    run.attempt(lambda: (structlearn.job().log(epoch=0, score=score), structlearn.job().log(test_score=0.4)))
+    assert [value for *_, value in run.curve()] == [0.1, *SCORES]
+    assert [epoch for epoch, *_ in run.curve("test_score")] == [7]
+    assert run.warnings == [ROWS_REPLACED] * (score != SCORES[-1])
+
+
 def old_rows(first, last, seconds):
     return [{"epoch": n + 1, "seconds": seconds + EPOCH_S * (n - first), "values": {"score": SCORES[n]}} for n in
             range(first, last)]  # fmt: skip
@@ -279,6 +347,14 @@ def test_a_log_of_0_4_0_with_our_checkpoints_means_what_it_meant(run):
     append_entries(run.folder, [{"event": "saved"}, *old_rows(2, 4, 33), {"event": "start"}])
     append_entries(run.folder, [{"event": "resume", "size": size}, *old_rows(2, 6, 31)])
     assert [seconds for _, seconds, _ in run.curve()] == [10, 20, 31, 41, 51, 61]
+
+
+def test_one_more_unnumbered_epoch_after_a_log_of_0_4_0_is_no_final_score(run):
+    (run.folder / "logs").mkdir()
+    append_entries(run.folder, [{"event": "start"}, *old_rows(0, 5, 10)])
+    end_attempt(run.folder, 50, saved=True)
+    run.attempt(lambda: run.train(5, 6, "unnumbered"), planned=6)
+    assert [score for *_, score in run.curve()] == SCORES
 
 
 @pytest.mark.parametrize("log", ["from 1", "unnumbered"])

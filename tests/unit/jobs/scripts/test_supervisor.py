@@ -165,7 +165,8 @@ sys.exit(0 if saved.exists() else saved.touch() or 75)
     folder = write(script, "python script")
     assert submit() == 0
     (state,) = query_run_states(folder)
-    assert state.warnings == (EPOCHS_GUESSED, TIME_OVERSTATED)
+    assert (state.warnings, state.notes) == ((EPOCHS_GUESSED, TIME_OVERSTATED), ())
+    assert json.loads((folder.run_dir(state.id) / "warnings.json").read_text())["notes"] == list(state.warnings)
     with h5py.File(folder.run_dir(state.id) / "record.h5") as record:
         assert [record[f"epochs/{name}"][()].tolist() for name in ("score", "samples")] == [[1, 2], [8, 16]]
 
