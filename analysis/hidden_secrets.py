@@ -34,6 +34,16 @@ def hide_secrets(records: Records) -> Records:
     return hidden
 
 
+def describe_hidden_keys(given: Records, hidden: Records) -> list[str]:
+    """Return a sentence that names the keys in which `hide_secrets` has hidden something; none if there is no such."""
+    keys = [key.removeprefix("config.") for key in _settings(given) if not given.runs[key].equals(hidden.runs[key])]
+    return [f"Secrets were hidden in these keys: {', '.join(keys)}."] if keys else []
+
+
+def _settings(records: Records) -> list[str]:
+    return [str(column) for column in records.runs.columns if str(column).startswith("config.")]
+
+
 class _Hider:
     """Replaces secrets, and remembers them.
 
@@ -83,14 +93,13 @@ class _Hider:
 
     def records(self, records: Records) -> Records:
         """Return the records, with the text of their configurations as it is."""
-        settings = [str(column) for column in records.runs.columns if str(column).startswith("config.")]
-        runs = _edit_columns(records.runs, [*settings, CUSTOM_METHODS], self.cell)
+        runs = _edit_columns(records.runs, [*_settings(records), CUSTOM_METHODS], self.cell)
         changes = records.changes.copy()
         for column in ("before", "after"):
             changes[column] = pd.Series(map(self.cell, changes[column], changes["key"]), changes.index, object)
         return replace(
             records,
-            runs=_edit_columns(runs, [NOTES, WARNINGS], self.cell),
+            runs=_edit_columns(runs, [NOTES, WARNINGS, "error"], self.cell),
             changes=changes,
             missing=_edit_columns(records.missing, ["label"], self.cell),
             study=self._study(records.study),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.comparable_runs import USER_FILE_DATASETS, ComparableRuns, split_by_task
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
-from structlearn.analysis.hidden_secrets import hide_secrets
+from structlearn.analysis.hidden_secrets import describe_hidden_keys, hide_secrets
 from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.html_report.run_selection import arrange_records, label_runs, resolve_column
 from structlearn.analysis.load import Records, load
@@ -142,7 +142,10 @@ def load_comparison(
     options = read_options(
         only=only, label=label, order=order, metric=metric, with_failed=with_failed, x=x, reach=reach
     )
-    loaded, advice = select_answer(hide_secrets(source if isinstance(source, Records) else load(source)), answer)
+    given = source if isinstance(source, Records) else load(source)
+    hidden = hide_secrets(given)
+    loaded, advice = select_answer(hidden, answer)
+    advice += describe_hidden_keys(given, hidden)
     comparison = compare_records(loaded, *arrange_records(loaded, options), options, split_words(rows), columns)
     advice += describe_evaluated_scores(loaded, group_by_cell(comparison.runs))
     return replace(comparison, notes=[*comparison.notes, *map(Note.advice, advice)])

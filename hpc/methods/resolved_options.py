@@ -6,6 +6,8 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from typing import Any, Final
 
+import numpy as np
+
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
@@ -50,6 +52,8 @@ def _defaults(key: str, section: CustomSection) -> dict[str, Any]:
 
 def plain_value(value: Any) -> Any:
     """Return a short JSON value as it is, and name any other. A `repr` may hold an address."""
+    if isinstance(value, np.generic):  # the text of a float32 has only the digits that count
+        value = float(str(value)) if isinstance(value, np.floating) else value.item()
     with suppress(TypeError, ValueError):
         if len(json.dumps(value)) <= MAX_VALUE_CHARS:
             return value

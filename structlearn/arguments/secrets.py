@@ -5,11 +5,11 @@ A setting is judged by the words of its name, in any case and spelling, such as 
 - A name that ends in a credential, such as `password`, `api_key` or `github_token`, is secret. So is a text whose name
   or section has `secret`, `password` or `credential` anywhere.
 - A name of a tokenizer's token or of a field, such as `eos_token` or `monitor_key`, is not.
-- Any other `..._token` is secret unless it is a number or looks like `<pad>`. Any other `..._key` is secret unless it
-  is a number or looks like the name of a field.
+- An uncertain name, which is any other that ends in `token`, `key`, `pass`, `pat`, `dsn` or `auth`, is secret only if
+  its value is a text that looks like a credential, and not like words.
 
 Within a text, the same holds for `NAME=VALUE` and `--NAME VALUE`. The login in an address is secret, too, and so is a
-token whose prefix shows its service. A file is judged more strictly, because only its name is known.
+token whose prefix shows its service. A file has a rule of its own, because only its name is known.
 """
 
 import re
@@ -25,21 +25,29 @@ _MIN_SEARCHED_CHARS: Final = 8
 
 _ANYWHERE: Final = r"secret|credential|password|passwd|passphrase|api[-_]?key"
 _OWNERS: Final = (
-    r"api|access|auth|secret|private|session|license|account|subscription|encryption|signing|ssh|client|app|"
+    r"api|access|auth|secret|private|license|subscription|encryption|signing|ssh|"
     r"hf|hub|huggingface|github|gitlab|wandb|comet|neptune|mlflow|clearml|kaggle|openai|anthropic|aws|azure|gcp|slack"
 )
+_OWNED: Final = re.compile(rf"({_OWNERS})_?(token|key)$|access_?key_?id$")
 _CREDENTIAL: Final = re.compile(
-    rf"({_ANYWHERE})s?$|({_OWNERS})_?(token|key)$|access_?key_?id$|^token$"
-    r"|(^|_)(pwd|pat|dsn|bearer|authorization|webhook|webhook_url|connection_string)$"
+    rf"({_ANYWHERE})s?$|{_OWNED.pattern}|^token$|(^|_)(pwd|bearer|authorization|webhook|webhook_url|connection_string)$"
 )
-_LIKELY_CREDENTIAL: Final = re.compile(rf"{_ANYWHERE}|(^|_)({_OWNERS})_(token|key)s?(_|$)|(^|_)(auth|cookie)$|_pass$")
+_LIKELY_CREDENTIAL: Final = re.compile(
+    rf"{_ANYWHERE}|(^|_)({_OWNERS})_(token|key)s?(_|$)|(^|_)(cookie|(db|database|smtp|ftp|proxy|user|admin)_pass)$"
+)
+_UNCERTAIN: Final = re.compile(r"(^|_)(token|key|pass|pat|dsn|auth)$")
 _ORDINARY: Final = re.compile(
     r"(^|_)(pad|padding|bos|eos|sos|eot|unk|unknown|sep|cls|class|mask|blank|start|end|stop|special|image|placeholder|"
     r"first|last|next|per)_token$"
     r"|(^|_)(monitor|metric|score|loss|label|target|input|output|image|text|mask|feature|sort|group|column)_key$"
 )
-_SPECIAL_TOKEN: Final = re.compile(r"<.*>|\[.*\]|.{0,3}", re.DOTALL)
-_FIELD_NAME: Final = re.compile(r"(?=.{0,40}$)[A-Z]?[a-z]*\d{0,3}([-_./@ ][A-Z]?[a-z]*\d{0,3})*|.{0,7}")
+_WORD: Final = re.compile(
+    r"[A-Z]{1,16}|\d{1,4}[a-zA-Z]{0,4}|[a-zA-Z][a-z]{0,11}\d[a-z]{1,8}"
+    r"|[a-z]{0,16}([A-Z][a-z]{2,15})*([A-Z]{1,5}\d{0,2}([A-Z][a-z]{2,15})*|[A-Z][a-z])?\d{0,3}"
+)
+"""A word of a name, such as `PATIENT`, `3d`, `conv2d`, `resnet50`, `mAP`, `F1Score` or `ItemId`."""
+_PASSWORD_SIGN: Final = re.compile(r"[!#$%&*:;?^~]")
+_MIN_CREDENTIAL_CHARS: Final = 6
 _IDENTITY: Final = re.compile(r"(^|_)(user|user_?name|entity|account|host|email)$")
 _SECRET_FILE: Final = re.compile(
     rf"{_ANYWHERE}|^\.env|\.env$|^\.netrc$|^id_(rsa|dsa|ecdsa|ed25519)|\.(pem|key|p12)$|^kaggle\.json$"
@@ -50,7 +58,7 @@ _SECRET_FILE: Final = re.compile(
 _NAME: Final = re.compile(r"""(?<![\w.$-])(?P<dashes>-*)(?P<name>[A-Za-z_][\w.-]*)(?P<joint>=|["']: *| +)""")
 _VALUE: Final = re.compile(r""""(?P<double>[^"]*)"|'(?P<single>[^']*)'|(?P<bare>[^\s"']+)""")
 _NUMBER: Final = re.compile(r"[-+]?[\d.]{1,9}(e[-+]?\d+)?[,}\]]*")
-_NO_VALUE: Final = re.compile(r"(true|false|null|none)[,}\]]*|-.*", re.IGNORECASE)
+_NO_VALUE: Final = re.compile(r"(true|false|null|none)[,}\]]*|--.*|-[a-z_-]*\d{0,2}(=.*)?", re.IGNORECASE)
 _URL_LOGIN: Final = re.compile(r"(?<=://)[^/@\s]+@")
 _KNOWN_FORM: Final = re.compile(
     r"(?<![\w-])(hf_[A-Za-z0-9]{30,}|gh[pousr]_[A-Za-z0-9]{30,}|github_pat_\w{30,}|glpat-[\w-]{20,}|sk-[\w-]{32,}"
@@ -68,22 +76,19 @@ def is_secret(key: str, value: object) -> bool:
     kind = _kind_of_key(key)
     if not isinstance(value, str):
         return kind == "credential"
-    if kind == "token":
-        return not _SPECIAL_TOKEN.fullmatch(value)
-    if kind == "key":
-        return not _FIELD_NAME.fullmatch(value)
-    return kind != "ordinary"
+    return _looks_like_credential(value) if kind == "uncertain" else kind != "ordinary"
 
 
 def is_personal(key: str, value: object) -> bool:
-    """Return whether a value is secret, or may name an author, as a user or a host does. An appendix omits both."""
-    return is_secret(key, value) or bool(_IDENTITY.search(_snake_case(key.rpartition(".")[2])))
+    """Return whether an appendix omits a value: a secret, any under a credential's name, or a user or a host."""
+    name = _snake_case(key.rpartition(".")[2])
+    return is_secret(key, value) or _kind_of_key(key) == "credential" or bool(_IDENTITY.search(name))
 
 
 def is_secret_file(name: str) -> bool:
     """Return whether a file's name says that it must stay out of a folder which users may share."""
     return bool(_SECRET_FILE.search(name)) or (
-        not name.endswith(".py") and _kind_of_key(name.rpartition(".")[0] or name) == "credential"
+        not name.endswith(".py") and bool(_OWNED.search(_snake_case(name.rpartition(".")[0] or name)))
     )
 
 
@@ -127,7 +132,16 @@ def _items_with_keys(items: Sequence[Any], key: str) -> Iterator[tuple[str, Any]
 
 
 def _is_placeholder(value: object) -> bool:
-    return isinstance(value, str) and (not value or bool(re.match(r"\{[\w.:!-]*\}|\$\{?[A-Z_{(]|--", value)))
+    return isinstance(value, str) and (
+        not value or bool(re.match(r"\{[\w.:!-]*\}|\$[A-Z_][A-Z\d_]*(/|$)|\$[{(]|--", value))
+    )
+
+
+def _looks_like_credential(text: str) -> bool:
+    """Return whether a text is neither a number nor made of words, as `eng_Latn`, `val/mAP` and `<pad>` are."""
+    if len(text) < _MIN_CREDENTIAL_CHARS or re.fullmatch(r"[-+]?[\d.]+(e[-+]?\d+)?", text):
+        return False
+    return bool(_PASSWORD_SIGN.search(text)) or not all(map(_WORD.fullmatch, re.findall(r"[A-Za-z0-9]+", text)))
 
 
 def _snake_case(name: str) -> str:
@@ -135,18 +149,13 @@ def _snake_case(name: str) -> str:
 
 
 @lru_cache(maxsize=10_000)
-def _kind_of_key(key: str) -> Literal["credential", "likely", "token", "key", "ordinary"]:
+def _kind_of_key(key: str) -> Literal["credential", "likely", "uncertain", "ordinary"]:
     *sections, name = [_snake_case(part) for part in key.split(".") if not part.isdecimal()] or [""]
     if _CREDENTIAL.search(name) or (name == "key" and sections and _CREDENTIAL.search(f"{sections[-1]}_key")):
         return "credential"
     if _LIKELY_CREDENTIAL.search(name) or any(section in SECRET_FOLDERS for section in sections):
         return "likely"
-    if _ORDINARY.search(name):
-        return "ordinary"
-    last_word = name.rpartition("_")[2]
-    if last_word == "token":
-        return "token"
-    return "key" if last_word == "key" else "ordinary"
+    return "uncertain" if _UNCERTAIN.search(name) and not _ORDINARY.search(name) else "ordinary"
 
 
 def _hide_named_values(

@@ -9,6 +9,7 @@ from structlearn.alrao import Alrao
 from structlearn.arguments.used_values import UsedValue
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.lr_schedule import WsdSchedule, goes_by_step
+from structlearn.hpc.config.sections.optimizer import Adam
 from structlearn.hpc.methods.optim.parameter_groups import OptimizerPart
 from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.schedule_free.auto_optimizer import AutoOptimizer
@@ -30,9 +31,17 @@ def optimizer_choices(
     for part, own in zip(parts, built if len(built) == len(parts) else [optimizer], strict=False):
         for key in {part.key, *(group.key for group in part.groups)}:
             entries |= _part_choices(key, part, own)
+        name = "adamw" if isinstance(part.section, Adam) and part.section.decoupled else part.section.name
         for group in part.groups:
-            entries[f"{group.key}.name"] = {"value": part.section.name}
+            entries[f"{group.key}.name"] = {"value": name}
             entries[f"{group.key}.decay"] = {"value": config.optimizer.decay}
+    decayed = {group.key for part in parts for group in part.groups if group.decays}
+    for number, given in enumerate(config.optimizer.groups):
+        key = f"optimizer.groups.{number}"
+        if key not in decayed and given.weight_decay:
+            entries[f"{key}.weight_decay"] = {"reason": "weight decay acts on none of the group's parameters"}
+        elif key not in decayed and f"{key}.weight_decay" in entries:
+            entries[f"{key}.weight_decay"] = {"value": 0.0}
     entries.pop("optimizer.name", None)  # `auto` is the name of an optimizer
     if isinstance(optimizer, RunOptimizer) and optimizer.graph is not None:
         entries["optimizer.create_graph"] = {"value": True}
@@ -50,7 +59,7 @@ def _part_choices(key: str, part: OptimizerPart, built: Optimizer) -> dict[str, 
             entries[f"{key}.{option}"] = {"rule": "as auto chooses"}
             continue
         if value is None:
-            value = getattr(built, "defaults", {}).get(option)  # a wrapper may have none
+            value = (getattr(built, "defaults", None) or {}).get(option)  # a wrapper may have none
         if value is not None and not (key == "optimizer" and value == "auto"):
             entries[f"{key}.{option}"] = {"value": value.tolist() if isinstance(value, Tensor) else value}
     return entries

@@ -78,6 +78,20 @@ def test_hidden_records_have_no_secret_and_keep_their_settings_apart(write_run, 
     assert loaded.runs["config.wandb_key"].tolist() == ["INVENTED0", "INVENTED1"]
 
 
+def test_the_error_of_a_failed_run_has_no_secret(write_run, config_of, tmp_path) -> None:
+    write_run(tmp_path / "run", config=config_of(wandb_key="INVENTEDone"), state="running")
+    (tmp_path / "run" / "status.json").write_text(json.dumps({"state": "failed", "error": "INVENTEDone refused"}))
+    assert hide_secrets(load(tmp_path)).runs["error"].tolist() == ["hidden refused"]
+
+
+def test_paper_names_the_hidden_keys_and_keeps_ordinary_settings(write_run, config_of, tmp_path) -> None:
+    for pool in ("first", "mean"):
+        write_run(tmp_path / pool, config=config_of(pool_token=pool, acme_key="INVENTEDone"))
+    comparison = load_comparison(tmp_path)
+    assert sorted(comparison.runs["config.pool_token"]) == ["first", "mean"]
+    assert re.findall("acme_key|pool_token|INVENTED", " ".join(comparison.warnings)) == ["acme_key"]
+
+
 def test_the_login_of_an_address_is_hidden_in_the_stored_configuration_too(write_run, config_of, tmp_path) -> None:
     write_run(tmp_path / "run", config=config_of(database="postgres://me:INVENTED@example.org/a"))
     (config,) = hide_secrets(load(tmp_path)).sources["config"]

@@ -100,6 +100,12 @@ def arrays():
     return np.random.default_rng(0).normal(size=(40, 3, 2)).astype(np.float32), np.arange(40) % 2
 
 
+class NumpyRate(torch.optim.SGD):
+    def __init__(self, params) -> None:
+        super().__init__(params, lr=0.01)
+        self.defaults["lr"] = np.float32(0.01)
+
+
 def write_data(folder: Path) -> None:
     rows = [f"{row % 28 + 1}/1/2024;{row},5;{row * 2},25" for row in range(40)]
     (folder / "table.csv").write_text("\n".join(["day;x;y", *rows]))
@@ -202,6 +208,18 @@ def test_only_what_is_off_by_default_counts_as_off(tmp_path) -> None:
     used = train(tmp_path / "run", data=data | {"standardize_targets": False}, sparsity=sparsity).used
     assert used["model.dropout"] == used["ema"] == {"reason": "off"}
     assert not used.keys() & {"data.standardize_targets", "sparsity.remove_units", "optimizer.weight_decay"}
+
+
+def test_a_group_has_the_name_and_the_decay_that_it_was_built_with(tmp_path) -> None:
+    groups = [{"match": "head.bias", "weight_decay": 0.2}, {"match": "*bias"}, {"match": "head.*"}]
+    used = train(tmp_path, optimizer={"name": "adamw", "weight_decay": 0.05, "decay": "weights", "groups": groups}).used
+    assert used["optimizer.groups.1.name"] == {"value": "adamw"}
+    assert "reason" in used["optimizer.groups.0.weight_decay"]
+    assert [used[f"optimizer.groups.{number}.weight_decay"] for number in (1, 2)] == [{"value": 0}, {"value": 0.05}]
+
+
+def test_a_numpy_rate_is_recorded_as_a_number(tmp_path) -> None:
+    assert train(tmp_path, optimizer={"name": f"{__name__}:NumpyRate"}).used["optimizer.lr"] == {"value": 0.01}
 
 
 def test_the_teacher_and_the_schedule_outlast_a_resume_without_the_weights(tmp_path) -> None:
