@@ -223,8 +223,8 @@ def test_columns_stand_as_the_interface_states_them():
     """Readers written elsewhere rely on these names."""
     assert " ".join(COLUMNS["epochs"]) == (
         "epoch step seconds train_loss valid_loss valid_accuracy test_loss test_accuracy parameters lr "
-        "valid_top5_accuracy test_top5_accuracy valid_task_loss test_task_loss flops"
-        " shade_strength dropout_rate penalty_strength weight_decay"
+        "valid_top5_accuracy test_top5_accuracy valid_task_loss test_task_loss flops samples tokens network_bytes"
+        " train_seconds shade_strength dropout_rate penalty_strength weight_decay"
     )
     assert " ".join(COLUMNS["exchange"]) == "rank sent received skipped bytes_sent mass seconds_blocked steps_per_round"
     assert set(COLUMNS["profile"]) >= {"data", "forward", "backward", "optimizer", "exchange", "checkpoint"}
