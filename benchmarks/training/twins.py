@@ -1,9 +1,13 @@
 """The `train_seconds` of runs that do the same work in two ways, as a ratio to those of the plain run.
 
-python -m benchmarks.training.twins [--rounds 7] [NAME ...]
+python -m benchmarks.training.twins [--rounds 5] [NAME ...]
 
 Each run is a command of its own, so an interrupted one pays for a second start. The table also has the ratio of
 `seconds`, which includes what `train_seconds` leaves out. Fashion-MNIST must be installed.
+
+The speed of a virtual machine changes from run to run by more than the difference that is measured. So after every
+fifth step, each run times a step of a second model, as a reference. Its times are taken without these reference steps,
+and divided by their sum. A background write that slows both kinds of step therefore does not show.
 """
 
 import os
@@ -20,7 +24,7 @@ from benchmarks.measure import format_ratio, interleave, make_parser, publish_ta
 from structlearn import analysis
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 
-STEPS = 1500
+STEPS = 1000
 PLAIN = {
     "steps": STEPS,
     "evaluation": {"every_steps": STEPS, "samples": 2000},
@@ -38,14 +42,38 @@ TWINS: dict[str, dict[str, Any]] = {
     "a swept script": {"command": f"python script.py {STEPS} {{seed}}", "sweep": {"seeds": 1}},
 }
 USER_CODE = """
-import os, signal
+import atexit, os, signal, time
+import torch
 import structlearn
+from structlearn.models import mlp
+
+class Reference:
+    def __init__(self):
+        self.model, self.inputs, self.seconds = mlp((784,), 10), torch.randn(64, 784), 0.0
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0, fused=True)
+        self.after_step(0)
+        self.seconds = 0.0
+        atexit.register(self.save)
+
+    @torch.enable_grad()
+    def after_step(self, step):
+        if step % 5 == 0:
+            began = time.perf_counter()
+            self.model(self.inputs).square().mean().backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            self.seconds += time.perf_counter() - began
+
+    def save(self):
+        with open("reference.txt", "a") as file:
+            print(self.seconds, file=file)
 
 class StopAt(structlearn.Callback):
     def __init__(self, steps):
-        self.steps = steps
+        self.steps, self.reference = steps, Reference()
 
     def on_step_end(self, context):
+        self.reference.after_step(context.step)
         if context.step in self.steps:
             os.kill(os.getpid(), signal.SIGTERM)
 """
@@ -54,6 +82,7 @@ import gzip, sys, time
 import torch
 import structlearn
 from structlearn.models import mlp
+from user import Reference
 
 def read(name, header):
     with gzip.open(f"/usr/share/datasets/fashion-mnist/train-{name}-ubyte.gz") as file:
@@ -63,18 +92,19 @@ images, labels = read("images-idx3", 16).view(-1, 1, 28, 28).float(), read("labe
 images = (images - images.mean()) / images.std()
 model = mlp((1, 28, 28), 10)
 optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-samples, began = 0, time.perf_counter()
-for batch in torch.randint(len(images), (int(sys.argv[1]), 64)):
+reference, samples, began = Reference(), 0, time.perf_counter()
+for step, batch in enumerate(torch.randint(len(images), (int(sys.argv[1]), 64)), 1):
     torch.nn.functional.cross_entropy(model(images.index_select(0, batch)), labels[batch]).backward()
     optimizer.step()
     optimizer.zero_grad()
     samples += len(batch)
+    reference.after_step(step)
 structlearn.job().log(samples=samples, train_seconds=time.perf_counter() - began)
 """
 
 
 def train(changes: dict[str, Any], seconds: list[float]) -> float:
-    """Train a run to its end. Return its `train_seconds`, and append its `seconds` to a list."""
+    """Train a run to its end. Return its `train_seconds`, and append its `seconds` to a list, both over the reference."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "user.py").write_text(USER_CODE)
         Path(folder, "script.py").write_text(SCRIPT)
@@ -91,13 +121,14 @@ def train(changes: dict[str, Any], seconds: list[float]) -> float:
             done = run()
         assert done.returncode == 0, done.stderr
         row = analysis.load(Path(folder, "run")).epochs.iloc[-1]
+        reference = sum(map(float, Path(folder, "reference.txt").read_text().split()))
     assert row["samples"] == STEPS * 64
-    seconds.append(row["seconds"])
-    return float(row["train_seconds"])
+    seconds.append(row["seconds"] / reference - 1)
+    return float(row["train_seconds"] / reference - 1)
 
 
 def main() -> None:
-    parser = make_parser(__doc__, rounds=7)
+    parser = make_parser(__doc__, rounds=5)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of: {'; '.join(TWINS)}")
     arguments = parser.parse_args()
     runs = {"plain": {}} | {name: TWINS[name] for name in arguments.names or TWINS}
