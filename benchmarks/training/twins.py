@@ -104,7 +104,7 @@ structlearn.job().log(samples=samples, train_seconds=time.perf_counter() - began
 
 
 def train(changes: dict[str, Any], seconds: list[float]) -> float:
-    """Train a run to its end. Return its `train_seconds`, and append its `seconds` to a list, both over the reference."""
+    """Train a run. Return its `train_seconds`, and append its `seconds` to a list, both over the reference."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "user.py").write_text(USER_CODE)
         Path(folder, "script.py").write_text(SCRIPT)
