@@ -54,6 +54,7 @@ TUNED = SCRIPTED | {"sweep": {"seeds": 1, "variants": {"A": {"tune": {"x": [1, 2
 TIMES = [
     "seconds",
     "train_seconds",
+    "attempt_seconds",
     "samples_per_second",
     "path",
     "config.run_dir",
