@@ -1,4 +1,4 @@
-"""The `train_seconds` of runs that do the same work in two ways, as a ratio to those of the plain run.
+"""The `train_seconds` of runs that do the same work in two ways, as a ratio.
 
 python -m benchmarks.training.twins [--rounds 5] [NAME ...]
 
@@ -6,8 +6,8 @@ Each run is a command of its own, so an interrupted one pays for a second start.
 `seconds`, which includes what `train_seconds` leaves out. Fashion-MNIST must be installed.
 
 The speed of a virtual machine changes from run to run by more than the difference that is measured. So after every
-fifth step, each run times a step of a second model, as a reference. Its times are taken without these reference steps,
-and divided by their sum. A background write that slows both kinds of step therefore does not show.
+fifth step, a hook of the optimizer times a step of a second model, as a reference. A run's times are taken without
+these reference steps, and divided by their sum. A background write that slows both kinds of step does not show.
 """
 
 import os
@@ -33,13 +33,34 @@ PLAIN = {
     "optimizer": {"name": "adamw"},
     "callbacks": [{"name": "user:StopAt", "steps": []}],
 }
-TWINS: dict[str, dict[str, Any]] = {
-    "the plain run again": {},
+INTERRUPTED = {"callbacks": [{"name": "user:StopAt", "steps": [STEPS // 3, 2 * STEPS // 3]}]}
+RUNS: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "plain again": {},
     "the optimizer named by its class": {"optimizer": {"name": "torch.optim:AdamW", "fused": True}},
-    "interrupted twice": {"callbacks": [{"name": "user:StopAt", "steps": [STEPS // 3, 2 * STEPS // 3]}]},
+    "interrupted twice": INTERRUPTED,
     "50 evaluations": {"evaluation": {"every_steps": STEPS // 50, "samples": 2000}},
     "5 checkpoints": {"checkpoint": {"every_steps": STEPS // 5}},
-    "a swept script": {"command": f"python script.py {STEPS} {{seed}}", "sweep": {"seeds": 1}},
+    "a swept script": {"command": f"python script.py {STEPS} 64 {{seed}}", "sweep": {"seeds": 1}},
+    "batches of 256": {"data": {"name": "fashion-mnist", "batch_size": 256}},
+    "a swept script with batches of 256": {"command": f"python script.py {STEPS} 256 {{seed}}", "sweep": {"seeds": 1}},
+    "two ranks": {"ranks": 2},
+    "two ranks, interrupted twice": {"ranks": 2} | INTERRUPTED,
+    "two ranks, 50 evaluations": {"ranks": 2, "evaluation": {"every_steps": STEPS // 50, "samples": 2000}},
+    "two ranks that accumulate": {"ranks": 2, "accumulate": 2},
+    "two ranks that accumulate and balance": {"ranks": 2, "accumulate": 2, "exchange": {"balance": True}},
+}
+BASELINES = {
+    "plain again": "plain",
+    "the optimizer named by its class": "plain",
+    "interrupted twice": "plain",
+    "50 evaluations": "plain",
+    "5 checkpoints": "plain",
+    "a swept script": "plain",
+    "a swept script with batches of 256": "batches of 256",
+    "two ranks, interrupted twice": "two ranks",
+    "two ranks, 50 evaluations": "two ranks",
+    "two ranks that accumulate and balance": "two ranks that accumulate",
 }
 USER_CODE = """
 import atexit, os, signal, time
@@ -48,21 +69,29 @@ import structlearn
 from structlearn.models import mlp
 
 class Reference:
-    def __init__(self):
-        self.model, self.inputs, self.seconds = mlp((784,), 10), torch.randn(64, 784), 0.0
+    def __init__(self, optimizer, step=0, stops=(), rank=0):
+        self.model, self.inputs = mlp((784,), 10), torch.randn(64, 784)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0, fused=True)
-        self.after_step(0)
-        self.seconds = 0.0
-        atexit.register(self.save)
+        self.step, self.stops, self.seconds = step, stops, 0.0
+        self.time_step()
+        optimizer.register_step_post_hook(self.after_step)
+        if rank == 0:
+            atexit.register(self.save)
 
     @torch.enable_grad()
-    def after_step(self, step):
-        if step % 5 == 0:
-            began = time.perf_counter()
-            self.model(self.inputs).square().mean().backward()
-            self.optimizer.step()
-            self.optimizer.zero_grad()
-            self.seconds += time.perf_counter() - began
+    def time_step(self):
+        began = time.perf_counter()
+        self.model(self.inputs).square().mean().backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        return time.perf_counter() - began
+
+    def after_step(self, optimizer, args, kwargs):
+        self.step += 1
+        if self.step % 5 == 0:
+            self.seconds += self.time_step()
+        if self.step in self.stops:
+            os.kill(os.getpid(), signal.SIGTERM)
 
     def save(self):
         with open("reference.txt", "a") as file:
@@ -70,12 +99,10 @@ class Reference:
 
 class StopAt(structlearn.Callback):
     def __init__(self, steps):
-        self.steps, self.reference = steps, Reference()
+        self.steps = steps
 
-    def on_step_end(self, context):
-        self.reference.after_step(context.step)
-        if context.step in self.steps:
-            os.kill(os.getpid(), signal.SIGTERM)
+    def on_train_start(self, context):
+        Reference(context.optimizer, context.step, self.steps, context.rank)
 """
 SCRIPT = """
 import gzip, sys, time
@@ -91,27 +118,33 @@ def read(name, header):
 images, labels = read("images-idx3", 16).view(-1, 1, 28, 28).float(), read("labels-idx1", 8).long()
 images = (images - images.mean()) / images.std()
 model = mlp((1, 28, 28), 10)
-optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-reference, samples, began = Reference(), 0, time.perf_counter()
-for step, batch in enumerate(torch.randint(len(images), (int(sys.argv[1]), 64)), 1):
-    torch.nn.functional.cross_entropy(model(images.index_select(0, batch)), labels[batch]).backward()
+optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0, fused=True)
+Reference(optimizer)
+steps, size = int(sys.argv[1]), int(sys.argv[2])
+samples, total_loss, began = 0, 0.0, time.perf_counter()
+order = torch.cat([torch.randperm(len(images)) for _ in range(steps * size // len(images) + 1)])
+for batch in order.split(size)[:steps]:
+    loss = torch.nn.functional.cross_entropy(model(images.index_select(0, batch)), labels[batch])
+    loss.backward()
     optimizer.step()
     optimizer.zero_grad()
+    total_loss += loss.detach()
     samples += len(batch)
-    reference.after_step(step)
 structlearn.job().log(samples=samples, train_seconds=time.perf_counter() - began)
 """
 
 
-def train(changes: dict[str, Any], seconds: list[float]) -> float:
-    """Train a run. Return its `train_seconds`, and append its `seconds` to a list, both over the reference."""
+def train(changes: dict[str, Any], seconds: list[float], samples: set[float]) -> float:
+    """Train a run. Return its `train_seconds` and append its `seconds`, both over the reference. Add its samples."""
+    ranks = changes.get("ranks", 1)
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "user.py").write_text(USER_CODE)
         Path(folder, "script.py").write_text(SCRIPT)
         if "command" in changes:
             values, arguments = changes, ["submit", "run.yaml", "--cluster", "debug"]
         else:
-            values, arguments = PLAIN | changes, ["train", "run.yaml", "--progress", "none"]
+            values = PLAIN | {key: value for key, value in changes.items() if key != "ranks"}
+            arguments = ["train", "run.yaml", "--progress", "none", "--ranks", str(ranks)]
         Path(folder, "run.yaml").write_text(yaml.safe_dump(values | {"run_dir": "run"}))
         command = [sys.executable, "-m", "structlearn.jobs", *arguments]
         environment = os.environ | {"OMP_NUM_THREADS": "1"}
@@ -122,27 +155,30 @@ def train(changes: dict[str, Any], seconds: list[float]) -> float:
         assert done.returncode == 0, done.stderr
         row = analysis.load(Path(folder, "run")).epochs.iloc[-1]
         reference = sum(map(float, Path(folder, "reference.txt").read_text().split()))
-    assert row["samples"] == STEPS * 64
+    samples.add(row["samples"])
     seconds.append(row["seconds"] / reference - 1)
     return float(row["train_seconds"] / reference - 1)
 
 
 def main() -> None:
     parser = make_parser(__doc__, rounds=5)
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of: {'; '.join(TWINS)}")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of: {'; '.join(BASELINES)}")
     arguments = parser.parse_args()
-    runs = {"plain": {}} | {name: TWINS[name] for name in arguments.names or TWINS}
-    seconds: dict[str, list[float]] = {name: [] for name in runs}
-    trained = interleave({name: partial(train, runs[name], seconds[name]) for name in runs}, arguments.rounds)
+    twins = {name: BASELINES[name] for name in arguments.names or BASELINES}
+    seconds: dict[str, list[float]] = {name: [] for name in RUNS if name in twins or name in twins.values()}
+    samples: dict[str, set[float]] = {name: set() for name in seconds}
+    sides = {name: partial(train, RUNS[name], seconds[name], samples[name]) for name in seconds}
+    trained = interleave(sides, arguments.rounds)
     lines = [f"An MLP takes {STEPS:,} steps of AdamW on Fashion-MNIST, in {arguments.rounds} rounds.", ""]
-    lines += ["| Twin | `train_seconds` | `seconds` |", "|---|---|---|"]
-    for name in list(runs)[1:]:
-        ratios = [format_ratio(measured[name], measured["plain"]) for measured in (trained, seconds)]
-        lines.append(f"| {name} | {' | '.join(ratios)} |")
+    lines += ["| Twin | Baseline | `train_seconds` | `seconds` |", "|---|---|---|---|"]
+    for name, baseline in twins.items():
+        assert len(samples[name] | samples[baseline]) == 1, f"{name} and {baseline} have counted different samples"
+        ratios = [format_ratio(measured[name], measured[baseline]) for measured in (trained, seconds)]
+        lines.append(f"| {name} | {baseline} | {' | '.join(ratios)} |")
     if arguments.names:
         print("\n".join(lines))
     else:
-        publish_table("twins", "The time of twins, over that of the plain run", lines)
+        publish_table("twins", "The time of twins, over that of their baselines", lines)
 
 
 if __name__ == "__main__":

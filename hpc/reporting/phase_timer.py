@@ -37,6 +37,8 @@ class PhaseTimer:
 
     def enter(self, phase: str) -> None:
         """Start a phase: a column of /profile, or "" for time that is not counted."""
+        if phase == self.phase and phase in _ASYNC_PHASES:
+            return
         now = time.perf_counter()
         if self.phase and not self._on_device:
             self.seconds[self.phase] += now - self._since

@@ -40,6 +40,7 @@ _MAX_EVALUATION_VALUES: Final = 1 << 18
 _MAX_WIDE_VALUES: Final = 1 << 22
 """The limit where the batch size affects results: for the stretches of a text, and for typical inputs."""
 _TYPICAL_EMBEDDING: Final = 64
+_ROWS_AT_ONCE: Final = 64
 
 
 class InMemoryLoader(BatchLoader):
@@ -124,7 +125,8 @@ class InMemoryLoader(BatchLoader):
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Return the epoch's training batches from step ``start`` on."""
         order = torch.from_numpy(self._sample_order(epoch, start)).to(self._storage_device)
-        index = (order[step] for step in range(len(order)))  # iterating over a tensor makes all its rows at once
+        # Iterating over a tensor makes all its rows at once, and indexing it in each step is slow.
+        index = (row for first in range(0, len(order), _ROWS_AT_ONCE) for row in order[first : first + _ROWS_AT_ONCE])
         if self._normalized_train is not None:
             return self._select_normalized(*self._normalized_train, index)
         if self._augment is None:
