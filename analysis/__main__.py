@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from structlearn.analysis.exports import ExportError
-from structlearn.analysis.html_report.report_options import FIGURE_NAMES, PANEL_NAMES, OptionError, read_options
 from structlearn.analysis.records.column_table import axis_costs
 from structlearn.analysis.records.record_schema import RecordError
+from structlearn.analysis.report_options import FIGURE_NAMES, PANEL_NAMES, OptionError, read_options
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

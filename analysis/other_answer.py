@@ -13,13 +13,13 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis import grouping
-from structlearn.analysis.html_report.report_options import unknown_value_error
 from structlearn.analysis.metric_columns import logged_modes
 from structlearn.analysis.mixed_runs import name_rule
 from structlearn.analysis.records.column_table import follows_selected_epoch
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, SELECTED_EPOCH
 from structlearn.analysis.records.stored_scores import fill_evaluated_scores
+from structlearn.analysis.report_options import unknown_value_error
 from structlearn.analysis.what_ran import list_names
 from structlearn.arguments.selected_epoch import select_epochs
 

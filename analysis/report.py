@@ -28,11 +28,11 @@ from structlearn.analysis.html_report.provenance import (
     describe_replacement,
     write_provenance,
 )
-from structlearn.analysis.html_report.report_options import read_options
-from structlearn.analysis.html_report.run_selection import arrange_records, select_records
 from structlearn.analysis.load import load
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import LOGGED, RecordError
+from structlearn.analysis.report_options import read_options
+from structlearn.analysis.run_selection import arrange_records, select_records
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.study_sections import build_study_sections
 from structlearn.analysis.style import save
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from structlearn.analysis.html_report.figure_sections import Section
-    from structlearn.analysis.html_report.report_options import OptionValues, ReportOptions
     from structlearn.analysis.load import Records
+    from structlearn.analysis.report_options import OptionValues, ReportOptions
     from structlearn.analysis.setting_labels import SettingLabels
 
 __all__ = ["OutputError", "curves_caption", "report", "write_report"]

@@ -17,8 +17,6 @@ from structlearn.analysis.compare.search_results import SearchResults, collect_s
 from structlearn.analysis.compare.training_costs import against_cost, describe_estimate, describe_unequal_counts
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
 from structlearn.analysis.html_report.page_content import describe_unranked
-from structlearn.analysis.html_report.report_options import FIGURE_NAMES, OptionError, unknown_value_error
-from structlearn.analysis.html_report.run_selection import match_conditions
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, series_columns
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
@@ -29,7 +27,9 @@ from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, 
 from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.records.column_table import COLUMNS, model_sizes
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.report_options import FIGURE_NAMES, OptionError, unknown_value_error
 from structlearn.analysis.run_costs import find_estimates, spent
+from structlearn.analysis.run_selection import match_conditions
 from structlearn.analysis.style import PAGE_WIDTH
 from structlearn.analysis.tables import rmse_replaces_loss
 from structlearn.analysis.what_ran import describe_loss
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.figure import Figure
 
-    from structlearn.analysis.html_report.report_options import ReportOptions
     from structlearn.analysis.load import Records
+    from structlearn.analysis.report_options import ReportOptions
     from structlearn.analysis.run_costs import Table
     from structlearn.analysis.setting_labels import SettingLabels
     from structlearn.analysis.table_writers import TextTable

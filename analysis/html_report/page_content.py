@@ -22,11 +22,11 @@ from structlearn.analysis.grouping import (
     run_outcomes,
 )
 from structlearn.analysis.html_report.provenance import tool_versions
-from structlearn.analysis.html_report.run_selection import label_runs
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, monitored
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import COMMUNICATION, LOGGED
 from structlearn.analysis.run_costs import find_estimates
+from structlearn.analysis.run_selection import label_runs
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import (

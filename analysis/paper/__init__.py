@@ -16,7 +16,6 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any
 
-from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.curve_figure import build_figure, curve_frame
@@ -25,6 +24,7 @@ from structlearn.analysis.paper.notes import Place, texts_for
 from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.records.discovery import expand_path
+from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.what_ran import describe_custom_methods
 
 if TYPE_CHECKING:
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.figure import Figure
 
-    from structlearn.analysis.html_report.report_options import OptionValues
     from structlearn.analysis.paper.comparison import Source
+    from structlearn.analysis.report_options import OptionValues
 
 __all__ = ["curves", "figure", "table"]
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis.compare.comparable_runs import USER_FILE_DATASETS
 from structlearn.analysis.grouping import column_title, differs, varies_within
-from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.paper.comparison import COLUMN
+from structlearn.analysis.report_options import OptionError, unknown_value_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,8 +11,6 @@ from structlearn.analysis import grouping
 from structlearn.analysis.compare.comparable_runs import USER_FILE_DATASETS, ComparableRuns, split_by_task
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.hidden_secrets import describe_hidden_keys, hide_secrets
-from structlearn.analysis.html_report.report_options import OptionError, read_options
-from structlearn.analysis.html_report.run_selection import arrange_records, label_runs, resolve_column
 from structlearn.analysis.load import Records, load
 from structlearn.analysis.mixed_runs import MIXED_RULES_ADVICE, find_mixed_rules
 from structlearn.analysis.other_answer import select_answer
@@ -23,7 +21,9 @@ from structlearn.analysis.paper.unit_counts import add_unit_counts
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.cost_estimates import METHODS
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.report_options import OptionError, read_options
 from structlearn.analysis.run_costs import total_spent
+from structlearn.analysis.run_selection import arrange_records, label_runs, resolve_column
 from structlearn.analysis.what_ran import (
     MISSING_RUNS,
     count_with_names,
@@ -39,8 +39,8 @@ from structlearn.analysis.what_ran import (
 if TYPE_CHECKING:
     import pandas as pd
 
-    from structlearn.analysis.html_report.report_options import OptionValues, ReportOptions
     from structlearn.analysis.records.sweep_files import TunedCell
+    from structlearn.analysis.report_options import OptionValues, ReportOptions
     from structlearn.analysis.setting_labels import SettingLabels
 
 Source = Records | Path | str | Sequence[Path | str]

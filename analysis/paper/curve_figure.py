@@ -11,7 +11,6 @@ import pandas as pd
 from structlearn.analysis.compare.training_costs import against_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
 from structlearn.analysis.formatting import describe_spread
-from structlearn.analysis.html_report.report_options import OptionError, read_options, unknown_value_error
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell, split_words
 from structlearn.analysis.paper.cost_notes import describe_cost
@@ -29,6 +28,7 @@ from structlearn.analysis.plots.mean_curves import (
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import format_spent_axis
 from structlearn.analysis.records.column_table import COLUMNS, axis_costs
+from structlearn.analysis.report_options import OptionError, read_options, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import figure_style, render_figure
 from structlearn.analysis.table_writers import csv_text

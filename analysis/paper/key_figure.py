@@ -11,14 +11,14 @@ from matplotlib.ticker import NullLocator
 
 from structlearn.analysis import grouping
 from structlearn.analysis.formatting import describe_spread
-from structlearn.analysis.html_report.report_options import OptionError
-from structlearn.analysis.html_report.run_selection import label_runs, resolve_column
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.cost_notes import describe_goal_costs, describe_totals
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
 from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
+from structlearn.analysis.report_options import OptionError
+from structlearn.analysis.run_selection import label_runs, resolve_column
 from structlearn.analysis.style import figure_style
 from structlearn.analysis.what_ran import describe_loss
 

@@ -9,11 +9,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.analysis import grouping
-from structlearn.analysis.html_report.report_options import OptionError
-from structlearn.analysis.html_report.run_selection import resolve_column
 from structlearn.analysis.paper.private_paths import hide_all_folders, without_folders
 from structlearn.analysis.records.config_columns import column_of_key, flatten_config
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.report_options import OptionError
+from structlearn.analysis.run_selection import resolve_column
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

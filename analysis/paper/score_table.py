@@ -19,7 +19,6 @@ from structlearn.analysis.first_training import (
     has_first_training,
     total_column,
 )
-from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.metric_columns import find_column, logged_modes, metric_columns, metric_modes
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, describe_doubtful_score, group_by_cell, split_words
@@ -34,6 +33,7 @@ from structlearn.analysis.paper.unit_counts import UNIT_COUNTS, expand_widths
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.column_table import COLUMNS, Column, Role, names_of
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
+from structlearn.analysis.report_options import OptionError, unknown_value_error
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.seed_statistics import summarize_by_setting
 from structlearn.analysis.what_ran import OPTIMIZER_COLUMN, count_with_names, describe_loss, list_names, loss_headings

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from structlearn.analysis.compare.counted_evaluations import could_be_result
-from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.metric_columns import ACCURACIES
 from structlearn.analysis.paper.comparison import COLUMN, split_words
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.learning_curves import measured
 from structlearn.analysis.records.column_table import COLUMNS
+from structlearn.analysis.report_options import OptionError, unknown_value_error
 from structlearn.analysis.run_costs import spent
 
 if TYPE_CHECKING:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 import pandas as pd
 
 from structlearn.analysis import grouping
-from structlearn.analysis.html_report.run_selection import arrange_runs, label_runs, parse_labels, select_records
 from structlearn.analysis.logged_values import logged_column
 from structlearn.analysis.paper.comparison import COLUMN, ROW, assign_columns, find_row_keys
 from structlearn.analysis.paper.private_paths import without_folders
@@ -18,15 +17,16 @@ from structlearn.analysis.paper.tuning_notes import select_cells
 from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import FINAL, STAGE
+from structlearn.analysis.run_selection import arrange_runs, label_runs, parse_labels, select_records
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.what_ran import name_adamw
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from structlearn.analysis.html_report.report_options import ReportOptions
     from structlearn.analysis.load import Records
     from structlearn.analysis.records.sweep_files import TunedCell
+    from structlearn.analysis.report_options import ReportOptions
     from structlearn.analysis.setting_labels import SettingLabels
 
 _CELL: Final = "config:cell"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis.grouping import SEED_COLUMN, has_diverged, is_trial, value_text
-from structlearn.analysis.html_report.run_selection import select_records
 from structlearn.analysis.mixed_runs import find_mixed_cells
 from structlearn.analysis.paper.notes import Note, Place
 from structlearn.analysis.paper.planned_names import name_cells
@@ -13,6 +12,7 @@ from structlearn.analysis.paper.private_paths import without_folders
 from structlearn.analysis.records.config_columns import column_of_key, flatten_config
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import one_line
+from structlearn.analysis.run_selection import select_records
 from structlearn.analysis.what_ran import list_names
 from structlearn.arguments.conditions import parse_condition
 from structlearn.arguments.tuning_messages import advise_on_diverged_seeds

@@ -109,7 +109,7 @@ def report(
         raise RunError(f"report: {error.name} is not installed; pip install 'structlearn[analysis]'") from None
     from structlearn.analysis import RecordError
     from structlearn.analysis.exports import ExportError
-    from structlearn.analysis.html_report.report_options import OptionError, read_options
+    from structlearn.analysis.report_options import OptionError, read_options
 
     try:
         report_options = read_options(
@@ -170,9 +170,9 @@ def paper(
     except ModuleNotFoundError as error:
         raise RunError(f"paper: {error.name} is not installed; pip install 'structlearn[analysis]'") from None
     from structlearn.analysis import RecordError
-    from structlearn.analysis.html_report.report_options import OptionError
     from structlearn.analysis.paper.all_files import write_paper
     from structlearn.analysis.report import OutputError
+    from structlearn.analysis.report_options import OptionError
 
     try:
         comparison = load_comparison(

@@ -9,12 +9,12 @@ import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.paired_differences import baseline_candidates
-from structlearn.analysis.html_report.report_options import OptionError
-from structlearn.analysis.html_report.run_selection import match_conditions
 from structlearn.analysis.paper.comparison import COLUMN, ROW
 from structlearn.analysis.paper.notes import Note, Place
 from structlearn.analysis.paper.planned_names import cell_name
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.report_options import OptionError
+from structlearn.analysis.run_selection import match_conditions
 from structlearn.analysis.what_ran import count_with_names, list_names
 
 if TYPE_CHECKING:

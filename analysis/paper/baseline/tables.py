@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from structlearn.analysis.html_report.report_options import read_options
 from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.baseline.columns import NothingToCompareError, find_baselines
 from structlearn.analysis.paper.baseline.difference_table import build_differences
@@ -14,14 +13,15 @@ from structlearn.analysis.paper.column_scores import advise_on_mixed_data
 from structlearn.analysis.paper.comparison import describe_unaveraged
 from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.paper.score_table import score_direction
+from structlearn.analysis.report_options import read_options
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
-    from structlearn.analysis.html_report.report_options import OptionValues
     from structlearn.analysis.paper.baseline.columns import BaselineColumn
     from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.paper.text_table import ScoreTable
+    from structlearn.analysis.report_options import OptionValues
 
 
 @dataclass(frozen=True)

@@ -7,9 +7,9 @@ from collections import Counter, defaultdict
 from typing import NamedTuple
 
 from structlearn.analysis import RecordError
-from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.load import load
 from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.report_options import OptionError
 from tests.support.histories.courses import find_earning, follow_course, mean_score, trial_runs
 from tests.support.histories.study import EPOCHS, FOLDER, RULES, Setting, result, scores
 

@@ -12,7 +12,6 @@ import pytest
 
 from structlearn.analysis import load, paper
 from structlearn.analysis.compare.device_kinds import device_kinds
-from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.paper.all_files import write_paper
 from structlearn.analysis.paper.appendix.section import write_appendix
 from structlearn.analysis.paper.comparison import load_comparison
@@ -21,6 +20,7 @@ from structlearn.analysis.paper.private_paths import hide_folders, without_folde
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_table import describe_choice
+from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.table_writers import escape_tex
 
 ROOT = "/home/alice/private data/plays.txt"

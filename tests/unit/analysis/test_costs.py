@@ -12,13 +12,13 @@ import pytest
 
 from structlearn.analysis import RecordError, load, paper
 from structlearn.analysis.exports.history import iter_histories
-from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.paper.appendix.resources import describe_compute, describe_hardware
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.key_figure import build_key_figure
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.records import column_table
 from structlearn.analysis.report import report
+from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_costs import find_estimates, spent
 
 EPOCHS = np.arange(1.0, 5)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from structlearn.analysis.html_report.report_options import OptionError
-from structlearn.analysis.html_report.run_selection import resolve_column
 from structlearn.analysis.records.config_columns import column_of_key, config_columns
+from structlearn.analysis.report_options import OptionError
+from structlearn.analysis.run_selection import resolve_column
 
 RUNS = config_columns(
     [

@@ -9,11 +9,11 @@ import pandas as pd
 import pytest
 
 from structlearn.analysis import load
-from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.key_figure import build_key_figure
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.records.sweep_files import PublishedRow, Study
+from structlearn.analysis.report_options import OptionError
 
 
 @pytest.fixture(scope="module")

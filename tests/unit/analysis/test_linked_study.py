@@ -13,13 +13,13 @@ import pytest
 
 from structlearn.analysis import load, paper, tables
 from structlearn.analysis.compare.expected_best import best_by_round
-from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.notes import full_caption
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_figures import build_tuning_figures
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.report import report
+from structlearn.analysis.report_options import OptionError, read_options
 from structlearn.jobs.sweep.climb import Score, make_axis, plan_climb
 
 VARIANTS = ["SGD", "Ablated", "Pruned", "Again", "Plain"]

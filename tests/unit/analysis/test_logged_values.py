@@ -11,11 +11,11 @@ from script_attempts import attempt, make_run
 
 import structlearn
 from structlearn.analysis import load, paper
-from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.logged_values import implied_answer, implied_mode
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.report import report
+from structlearn.analysis.report_options import OptionError, read_options
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.hpc.script import script_record
 from structlearn.hpc.script.protocol import ScriptLog

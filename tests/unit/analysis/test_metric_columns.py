@@ -7,8 +7,8 @@ import pytest
 
 from structlearn.analysis import RecordError, load, tables
 from structlearn.analysis.exports.history import iter_histories
-from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.report import report
+from structlearn.analysis.report_options import OptionError
 
 MODES = {"valid_moves": "max", "gap_std": "", "aux_task_loss": "min"}
 """Names that contain what the standard columns are recognized by."""

@@ -9,8 +9,8 @@ import pandas as pd
 import pytest
 
 from structlearn.analysis import exports, load, paper
-from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.report import report
+from structlearn.analysis.report_options import OptionError
 
 ODD = "=<b>50% & $x_1$/.."
 

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 
 from structlearn.analysis import load, paper
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
-from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.records.sweep_files import PublishedRow
+from structlearn.analysis.report_options import OptionError
 from structlearn.jobs.cli import app
 
 SPEEDS = {

@@ -14,8 +14,6 @@ import pytest
 from structlearn.analysis import load, paper, tables
 from structlearn.analysis.compare.expected_best import expected_best
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
-from structlearn.analysis.html_report.report_options import OptionError, read_options
-from structlearn.analysis.html_report.run_selection import arrange_records
 from structlearn.analysis.paper.all_files import write_paper
 from structlearn.analysis.paper.appendix.fixed_values import find_fixed_values
 from structlearn.analysis.paper.comparison import load_comparison
@@ -27,6 +25,8 @@ from structlearn.analysis.paper.tuning_figures import build_tuning_figures
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.plots.learning_curves import learning_curves
 from structlearn.analysis.report import report
+from structlearn.analysis.report_options import OptionError, read_options
+from structlearn.analysis.run_selection import arrange_records
 
 RATES = [0.01, 0.1, 1]
 TRIAL_SCORES = {"digits": [0.9, 0.99, None], "mnist": [0.7, 0.8, 0.98]}

@@ -11,11 +11,11 @@ import pytest
 from structlearn.analysis import load, paper
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
 from structlearn.analysis.html_report.page_content import best_rows_and_note, template_context
-from structlearn.analysis.html_report.report_options import OptionError, read_options
-from structlearn.analysis.html_report.run_selection import arrange_records
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.report import report
+from structlearn.analysis.report_options import OptionError, read_options
+from structlearn.analysis.run_selection import arrange_records
 from structlearn.analysis.what_ran import describe_loss, loss_headings
 
 ADAM, ADAMW = ({"name": "adam", "decoupled": decoupled} for decoupled in (False, True))

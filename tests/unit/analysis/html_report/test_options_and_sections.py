@@ -13,16 +13,16 @@ from structlearn.analysis.__main__ import main
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
 from structlearn.analysis.html_report.page_content import template_context
 from structlearn.analysis.html_report.provenance import ReportFolder
-from structlearn.analysis.html_report.report_options import (
+from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
+from structlearn.analysis.report import report, write_report
+from structlearn.analysis.report_options import (
     FIGURE_NAMES,
     PANEL_NAMES,
     OptionError,
     ReportOptions,
     read_options,
 )
-from structlearn.analysis.html_report.run_selection import arrange_records, match_conditions
-from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
-from structlearn.analysis.report import report, write_report
+from structlearn.analysis.run_selection import arrange_records, match_conditions
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import render_figure
 from structlearn.analysis.table_writers import write_table

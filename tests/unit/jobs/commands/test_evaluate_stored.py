@@ -15,9 +15,9 @@ import structlearn
 from structlearn import analysis
 from structlearn.analysis.compare.run_sizes import size_scores
 from structlearn.analysis.html_report.page_content import template_context
-from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.report_options import OptionError
 from structlearn.hpc.trained import latency, stored_scores
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.evaluate import evaluate_command

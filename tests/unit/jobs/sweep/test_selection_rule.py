@@ -16,10 +16,10 @@ import structlearn
 from structlearn import analysis
 from structlearn.analysis.html_report.figure_sections import ReportData
 from structlearn.analysis.html_report.page_content import template_context
-from structlearn.analysis.html_report.report_options import read_options
-from structlearn.analysis.html_report.run_selection import arrange_records
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.report_options import read_options
+from structlearn.analysis.run_selection import arrange_records
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.study_sections import build_study_sections
 from structlearn.hpc.run_folder import read_status, try_lock_folder

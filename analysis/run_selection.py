@@ -13,12 +13,12 @@ import pandas as pd
 
 from structlearn.analysis import formatting, grouping, tables
 from structlearn.analysis.grouping import column_title, sorted_unique, value_text
-from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.logged_values import implied_answer
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
 from structlearn.analysis.records.column_table import yields_name
 from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, VARIANT
+from structlearn.analysis.report_options import OptionError, unknown_value_error
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import PALETTE
@@ -36,8 +36,8 @@ from structlearn.arguments.spellings import ALIASES, KeyAlias, released_value, v
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from structlearn.analysis.html_report.report_options import ReportOptions
     from structlearn.analysis.load import Records
+    from structlearn.analysis.report_options import ReportOptions
 
 _MAX_LABEL_CHARS: Final = 60
 _MAX_KEYS_IN_NAME: Final = 4  # keys in the name of a setting, unless more are needed to tell settings apart
