@@ -25,6 +25,7 @@ from structlearn.analysis.paper.comparison import COLUMN, ROW, describe_doubtful
 from structlearn.analysis.paper.cost_notes import describe_goal_costs, describe_totals
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note
+from structlearn.analysis.paper.number_cells import MAX_DECIMALS, format_means
 from structlearn.analysis.paper.planned_names import cell_name
 from structlearn.analysis.paper.published_values import PlacedValues, place_published, source_marks
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
@@ -53,7 +54,6 @@ _HEADINGS: Final = {
     "test_r2": "test R²",
     "valid_r2": "valid R²",
 }
-_MAX_DECIMALS: Final = 6
 
 
 def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTable:
@@ -80,7 +80,7 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
                 continue
             heading, factor = heading_and_factor(comparison, block, score, comparison.finished[score])
             is_count = _is_scaled(find_column(runs, score))
-            cells, bold = _format_means(summary, factor, score_direction(runs, score), is_count=is_count)
+            cells, bold = format_means(summary, factor, score_direction(runs, score), is_count=is_count)
             columns.append(TableColumn(block, capitalize_first(heading), cells, bold, is_score=True))
             if beside:
                 published = _published_numbers(beside, score)
@@ -213,7 +213,7 @@ def _format_published(published: PublishedRow, score: str, factor: float) -> str
     texts = [f"{number:,.7g}" for number in numbers]
     for position, stored in enumerate(published.decimals.get(score, [])[: len(numbers)]):
         decimals = stored - round(math.log10(factor))
-        if not _is_scaled(COLUMNS.get(score)) and 0 < decimals <= _MAX_DECIMALS:
+        if not _is_scaled(COLUMNS.get(score)) and 0 < decimals <= MAX_DECIMALS:
             texts[position] = f"{numbers[position]:,.{decimals}f}"
     return " ± ".join(texts).replace("-", "−")
 
@@ -227,7 +227,7 @@ def _total_columns(
         totals = comparison.finished[cost] + comparison.finished[FIRST_TRAINING_COLUMNS[cost]]
         summary = _summarize_rows(totals[runs.index], runs, rows).assign(column=block, score=total_column(cost))
         heading, factor = heading_and_factor(comparison, block, cost, totals)
-        cells, bold = _format_means(summary, factor, score_direction(runs, cost), is_count=_is_scaled(COLUMNS[cost]))
+        cells, bold = format_means(summary, factor, score_direction(runs, cost), is_count=_is_scaled(COLUMNS[cost]))
         yield TableColumn(block, f"Total {heading}", cells, bold, is_score=True), summary
     if goals:
         column, summary, _ = _goal_column(comparison, block, goals[block], rows, is_total=True)
@@ -253,9 +253,7 @@ def _goal_column(
     summary = _summarize_rows(finite, runs, rows).assign(column=block, score=score)
     summary["never"] = (costs == math.inf).groupby(runs[ROW]).sum().reindex(rows, fill_value=0)
     heading, factor = heading_and_factor(comparison, block, cost, finite)
-    cells, bold = _format_means(
-        summary, factor, "min", is_count=_is_scaled(COLUMNS[cost]), rivals=summary["never"] == 0
-    )
+    cells, bold = format_means(summary, factor, "min", is_count=_is_scaled(COLUMNS[cost]), rivals=summary["never"] == 0)
     for position, (reached, never) in enumerate(zip(summary["count"], summary["never"], strict=True)):
         if never:
             cells[position] = f"{cells[position]} ({reached:.0f} of {reached + never:.0f})" if reached else "never"
@@ -333,30 +331,6 @@ def score_direction(runs: pd.DataFrame, score: str) -> str:
     return column.direction if column else metric_modes(runs).get(score.partition("_")[2], "")
 
 
-def _format_means(
-    summary: pd.DataFrame, factor: float, direction: str, *, is_count: bool, rivals: pd.Series[bool] | None = None
-) -> tuple[list[str], list[int]]:
-    """Format the `mean` and `std` of each row, and return the bold rows, which are the best of the `rivals`.
-
-    Means that look equal are all bold, unless no row is worse.
-    """
-    means, spreads = factor * summary["mean"].to_numpy(), factor * summary["std"].to_numpy()
-    style = number_style(means, spreads, is_count=is_count)
-    cells = []
-    for mean, spread in zip(means, spreads, strict=True):
-        text = formatting.MISSING if math.isnan(mean) else format(mean, style).replace("-", "−")
-        if math.isfinite(spread) and (spread or not is_count):
-            text += f" ± {spread:{style}}"
-        cells.append(text)
-    shown = pd.Series([float(format(mean, style).replace(",", "")) for mean in means])
-    if rivals is not None:
-        shown = shown.where(rivals.to_numpy())
-    bold = []
-    if direction and grouping.differs(shown.dropna()):
-        bold = np.flatnonzero(shown == shown.agg(direction)).tolist()
-    return cells, bold
-
-
 def heading_and_factor(comparison: Comparison, block: str, score: str, values: pd.Series[float]) -> tuple[str, float]:
     """Return a score's heading with its unit, and the factor that converts to that unit."""
     headings = _HEADINGS | loss_headings(comparison.tasks[block].runs)
@@ -384,22 +358,6 @@ def heading_with_unit(column: Column, values: pd.Series[float]) -> tuple[str, fl
 def _is_scaled(column: Column | None) -> bool:
     """Return whether a column is a count that is shown in thousands, millions or billions."""
     return column is not None and column.unit in {"amount", "bytes"}
-
-
-def number_style(means: np.ndarray, spreads: np.ndarray, *, is_count: bool) -> str:
-    """Return one format for a column: three digits of its typical mean, and at least one of its typical spread."""
-    decimals = _decimals_for(means, 3)
-    if not is_count:
-        decimals = max(decimals, _decimals_for(spreads, 1))
-    return f",.{decimals}f" if decimals <= _MAX_DECIMALS else ".2e"
-
-
-def _decimals_for(values: np.ndarray, digits: int) -> int:
-    sizes = np.abs(values[np.isfinite(values) & (values != 0)])
-    if not len(sizes):
-        return 0
-    typical = np.quantile(sizes, 0.5, method="lower")
-    return max(0, digits - 1 - math.floor(math.log10(typical)))
 
 
 def _label_columns(comparison: Comparison, rows: list[str]) -> list[TableColumn]:

@@ -17,7 +17,8 @@ from structlearn.analysis.paper.comparison import ROW
 from structlearn.analysis.paper.cost_notes import note_estimate
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note, essential
-from structlearn.analysis.paper.score_table import heading_with_unit, number_style
+from structlearn.analysis.paper.number_cells import number_style
+from structlearn.analysis.paper.score_table import heading_with_unit
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
 from structlearn.analysis.paper.tuning_notes import describe_origins, describe_tuning
 from structlearn.analysis.plots.drawing import metric_name

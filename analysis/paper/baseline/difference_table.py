@@ -24,7 +24,8 @@ from structlearn.analysis.paper.baseline.interval_table import (
 )
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note
-from structlearn.analysis.paper.score_table import heading_and_factor, number_style
+from structlearn.analysis.paper.number_cells import format_differences
+from structlearn.analysis.paper.score_table import heading_and_factor
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
@@ -141,10 +142,9 @@ def _score_column(comparison: Comparison, score: _ComparedScore, numbers: pd.Dat
 def _format_column(block: str, heading: str, cells: pd.DataFrame, factor: float) -> IntervalColumn:
     column = IntervalColumn(block, heading)
     values = factor * cells[["difference", "low", "high"]].to_numpy()
-    # A tenfold mean gives two digits of the typical difference, where a score has three.
-    style = number_style(10 * np.nanmax(abs(values), axis=1), values[:, 2] - values[:, 0], is_count=False)
-    for row, is_marked, limits in zip(cells["setting"], cells["significant"], values, strict=True):
-        difference, low, high = (format(value, f"+{style}").replace("-", "−") for value in limits)
+    texts = format_differences(values)
+    for row, is_marked, limits, text in zip(cells["setting"], cells["significant"], values, texts, strict=True):
+        difference, low, high = text
         column.estimates[row] = f"{difference}*" if is_marked else difference
         if not math.isnan(limits[1]):
             column.intervals[row] = f"[{low}, {high}]"

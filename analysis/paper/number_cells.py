@@ -1,0 +1,60 @@
+"""The numbers in the cells of a paper's tables."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis import formatting, grouping
+
+MAX_DECIMALS: Final = 6
+
+
+def format_means(
+    summary: pd.DataFrame, factor: float, direction: str, *, is_count: bool, rivals: pd.Series[bool] | None = None
+) -> tuple[list[str], list[int]]:
+    """Format the `mean` and `std` of each row, and return the bold rows, which are the best of the `rivals`.
+
+    Means that look equal are all bold, unless no row is worse.
+    """
+    means, spreads = factor * summary["mean"].to_numpy(), factor * summary["std"].to_numpy()
+    style = number_style(means, spreads, is_count=is_count)
+    cells = []
+    for mean, spread in zip(means, spreads, strict=True):
+        text = formatting.MISSING if math.isnan(mean) else format(mean, style).replace("-", "−")
+        if math.isfinite(spread) and (spread or not is_count):
+            text += f" ± {spread:{style}}"
+        cells.append(text)
+    shown = pd.Series([float(format(mean, style).replace(",", "")) for mean in means])
+    if rivals is not None:
+        shown = shown.where(rivals.to_numpy())
+    bold = []
+    if direction and grouping.differs(shown.dropna()):
+        bold = np.flatnonzero(shown == shown.agg(direction)).tolist()
+    return cells, bold
+
+
+def format_differences(values: np.ndarray) -> list[list[str]]:
+    """Format the difference, the lower limit and the upper limit of each row of `values`, with their signs."""
+    # A tenfold mean gives two digits of the typical difference, where a score has three.
+    style = number_style(10 * np.nanmax(abs(values), axis=1), values[:, 2] - values[:, 0], is_count=False)
+    return [[format(value, f"+{style}").replace("-", "−") for value in row] for row in values]
+
+
+def number_style(means: np.ndarray, spreads: np.ndarray, *, is_count: bool) -> str:
+    """Return one format for a column: three digits of its typical mean, and at least one of its typical spread."""
+    decimals = _decimals_for(means, 3)
+    if not is_count:
+        decimals = max(decimals, _decimals_for(spreads, 1))
+    return f",.{decimals}f" if decimals <= MAX_DECIMALS else ".2e"
+
+
+def _decimals_for(values: np.ndarray, digits: int) -> int:
+    sizes = np.abs(values[np.isfinite(values) & (values != 0)])
+    if not len(sizes):
+        return 0
+    typical = np.quantile(sizes, 0.5, method="lower")
+    return max(0, digits - 1 - math.floor(math.log10(typical)))
