@@ -60,7 +60,8 @@ class Muon(torch.optim.Optimizer):
         for group in self.param_groups:
             by_shape = defaultdict(list)
             for weight in group["params"]:
-                by_shape[weight.shape].append(weight)
+                if weight.grad is not None:  # an expert that no token has chosen has none
+                    by_shape[weight.shape].append(weight)
             for weights in by_shape.values():
                 directions = orthogonalize(torch.stack([self._update_momentum(weight, group) for weight in weights]))
                 length = group["lr"] * 0.2 * math.sqrt(max(directions.shape[1:]))
