@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pandas as pd
 
+from structlearn.analysis.digits import hides_difference
 from structlearn.analysis.first_training import WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.grouping import column_title, is_missing, value_text
 from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
@@ -21,16 +22,19 @@ if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
 
 MISSING = "–"
+_MAX_EXTRA_DIGITS = 4
 
 
-def format_loss(value: float) -> str:
+def format_loss(value: float, extra_digits: int = 0) -> str:
     """Format a loss with four decimals, or in scientific notation if it is very small or very large."""
-    return f"{value:.4f}" if value == 0 or 1e-3 <= abs(value) < 1e4 else f"{value:.2e}"
+    if value == 0 or 1e-3 <= abs(value) < 1e4:
+        return f"{value:.{4 + extra_digits}f}"
+    return f"{value:.{2 + extra_digits}e}"
 
 
-def format_metric(value: float) -> str:
+def format_metric(value: float, extra_digits: int = 0) -> str:
     """Format a metric like a loss. A large one, such as the error of a price, is written out: 49,688."""
-    return format_count(value) if is_written_out(value) else format_loss(value)
+    return f"{value:,.{extra_digits}f}" if is_written_out(value) else format_loss(value, extra_digits)
 
 
 def is_written_out(value: float) -> bool:
@@ -38,9 +42,9 @@ def is_written_out(value: float) -> bool:
     return 1e3 <= abs(value) < 1e9
 
 
-def format_percent(value: float) -> str:
+def format_percent(value: float, extra_digits: int = 0) -> str:
     """Format a fraction as a percentage with two decimals; the percent sign is in the heading."""
-    return f"{100 * value:.2f}"
+    return f"{100 * value:.{2 + extra_digits}f}"
 
 
 def format_count(value: float) -> str:
@@ -93,7 +97,7 @@ class ColumnFormat:
     """The heading and the format of one column."""
 
     heading: str
-    write: Callable[[float], str] | None = None  # None: text, set to the left
+    write: Callable[..., str] | None = None  # None: text, set to the left
 
 
 _UNIT_FORMATS: dict[Unit, tuple[str, Callable[[float], str]]] = {
@@ -212,8 +216,8 @@ def _metric_format(name: str, names: SettingLabels) -> ColumnFormat:
     return ColumnFormat(name.replace("_", " ", 1), format_metric)
 
 
-def format_cell(name: str, value: Any, names: SettingLabels | None = None) -> str:
-    """Format one value of a column."""
+def format_cell(name: str, value: Any, names: SettingLabels | None = None, extra_digits: int = 0) -> str:
+    """Format one value of a column. Only a score can have `extra_digits`."""
     write = column_format(name, names).write
     if write is None:
         return (
@@ -229,7 +233,9 @@ def format_cell(name: str, value: Any, names: SettingLabels | None = None) -> st
         return MISSING
     if isinstance(value, str):
         return value
-    return ("∞" if value > 0 else "−∞") if math.isinf(value) else write(float(value))
+    if math.isinf(value):
+        return "∞" if value > 0 else "−∞"
+    return write(float(value), extra_digits) if extra_digits else write(float(value))
 
 
 def format_frame(frame: pd.DataFrame, names: SettingLabels | None = None) -> pd.DataFrame:
@@ -245,11 +251,24 @@ def format_frame(frame: pd.DataFrame, names: SettingLabels | None = None) -> pd.
         ):
             continue
         stds = frame[f"{name}_std"] if f"{name}_std" in frame else [math.nan] * len(frame)
+        extra_digits = _count_extra_digits(frame, name, names)
         shown[how.heading] = [
-            format_cell(name, value, names) + _format_spread(name, value, std, names)
+            format_cell(name, value, names, extra_digits) + _format_spread(name, value, std, names, extra_digits)
             for value, std in zip(frame[name], stds, strict=True)
         ]
     return pd.DataFrame(shown, dtype="object", index=frame.index)
+
+
+def _count_extra_digits(frame: pd.DataFrame, name: str, names: SettingLabels | None) -> int:
+    """Return the further digits that a column of mean scores needs to tell its rows apart."""
+    is_score = column_format(name, names).write in {format_loss, format_metric, format_percent}
+    if not is_score or f"{name}_std" not in frame or not pd.api.types.is_float_dtype(frame[name]):
+        return 0
+    means, spreads = frame[[name, f"{name}_std"]].to_numpy(dtype="float64").T
+    for extra_digits in range(_MAX_EXTRA_DIGITS):
+        if not hides_difference([format_cell(name, mean, names, extra_digits) for mean in means], means, spreads):
+            return extra_digits
+    return _MAX_EXTRA_DIGITS
 
 
 def _is_metric(name: str, frame: pd.DataFrame) -> bool:
@@ -257,7 +276,7 @@ def _is_metric(name: str, frame: pd.DataFrame) -> bool:
     return name.startswith(("valid_", "test_")) and name.removesuffix("_std") not in frame
 
 
-def _format_spread(name: str, value: Any, std: float, names: SettingLabels | None) -> str:
+def _format_spread(name: str, value: Any, std: float, names: SettingLabels | None, extra_digits: int) -> str:
     """Format the standard deviation with the mean's decimals; empty if undefined, or if all runs must agree."""
     all_agree = std == 0 and name in (*names_of(Role.MODEL), "epochs")
     if math.isnan(std) or format_cell(name, value) == MISSING or all_agree:
@@ -265,6 +284,6 @@ def _format_spread(name: str, value: Any, std: float, names: SettingLabels | Non
     write = column_format(name, names).write
     if write is format_metric and is_written_out(value):
         return f" ± {format_count(std)}" if std >= 10 else f" ± {std:.2g}"
-    if write in {format_loss, format_metric} or name.endswith("_loss"):
-        return f" ± {std:.4f}" if "e" not in format_cell(name, value, names) else f" ± {format_cell(name, std, names)}"
-    return f" ± {format_cell(name, std, names)}"
+    if (write in {format_loss, format_metric} or name.endswith("_loss")) and "e" not in format_cell(name, value, names):
+        return f" ± {std:.{4 + extra_digits}f}"
+    return f" ± {format_cell(name, std, names, extra_digits)}"

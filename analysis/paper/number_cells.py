@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis import formatting, grouping
+from structlearn.analysis.digits import format_difference, hides_difference
 
 MAX_DECIMALS: Final = 6
 
@@ -24,7 +25,7 @@ def format_means(
     style = number_style(means, spreads, is_count=is_count)
     cells = []
     for mean, spread in zip(means, spreads, strict=True):
-        text = formatting.MISSING if math.isnan(mean) else format(mean, style).replace("-", "−")
+        text = formatting.MISSING if math.isnan(mean) else format(mean, f"z{style}").replace("-", "−")
         if math.isfinite(spread) and (spread or not is_count):
             text += f" ± {spread:{style}}"
         cells.append(text)
@@ -39,17 +40,29 @@ def format_means(
 
 def format_differences(values: np.ndarray) -> list[list[str]]:
     """Format the difference, the lower limit and the upper limit of each row of `values`, with their signs."""
-    # A tenfold mean gives two digits of the typical difference, where a score has three.
-    style = number_style(10 * np.nanmax(abs(values), axis=1), values[:, 2] - values[:, 0], is_count=False)
-    return [[format(value, f"+{style}").replace("-", "−") for value in row] for row in values]
+    widths = values[:, 2] - values[:, 0]
+    decimals = max(_decimals_for(np.nanmax(abs(values), axis=1), 2), _decimals_for(widths, 1))
+    style = _separating_style(values[:, 0], widths / 2, decimals)
+    return [format_difference(row, style) for row in values]
 
 
 def number_style(means: np.ndarray, spreads: np.ndarray, *, is_count: bool) -> str:
-    """Return one format for a column: three digits of its typical mean, and at least one of its typical spread."""
+    """Return one format for a column: three digits of its typical mean, and at least one of its typical spread.
+
+    It has more digits if it needs them to tell two rows apart.
+    """
     decimals = _decimals_for(means, 3)
     if not is_count:
         decimals = max(decimals, _decimals_for(spreads, 1))
-    return f",.{decimals}f" if decimals <= MAX_DECIMALS else ".2e"
+    return _separating_style(means, spreads, decimals)
+
+
+def _separating_style(means: np.ndarray, spreads: np.ndarray, least_decimals: int) -> str:
+    fixed = [f",.{decimals}f" for decimals in range(least_decimals, MAX_DECIMALS + 1)]
+    for style in [*fixed, ".2e", ".3e", ".4e"]:
+        if not hides_difference([format(mean, f"z{style}") for mean in means], means, spreads):
+            return style
+    return ".5e"
 
 
 def _decimals_for(values: np.ndarray, digits: int) -> int:
