@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from structlearn.analysis.paper.appendix.section import write_appendix
+from structlearn.analysis.output_folder import files_of_other_writers, renew_files
+from structlearn.analysis.paper.appendix.section import appendix_path, appendix_text
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
 from structlearn.analysis.paper.comparison import split_words
 from structlearn.analysis.paper.curve_figure import CurveFigure, NoCurveError, build_figure, figure_inches
 from structlearn.analysis.paper.key_figure import build_key_figure
+from structlearn.analysis.paper.latex_floats import figure_files
 from structlearn.analysis.paper.notes import essential
 from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
@@ -27,6 +29,12 @@ if TYPE_CHECKING:
     from structlearn.analysis.paper.text_table import ScoreTable
 
 _PAGE_WIDTH_CM: Final = 17
+_WRITER: Final = "structlearn paper"
+_OPTIONAL_FILES: Final = (
+    r"(differences|speedup|tuning)\.(tex|csv)|appendix_generated\.tex"
+    r"|(figure|against|size|(tuned_values|expected_best)(_\d+)?)\.(tex|csv|pdf)"
+)
+"""The files that depend on the options or the runs. Only these are removed when they are outdated."""
 
 
 def write_paper(
@@ -65,18 +73,27 @@ def write_paper(
                 width = figure_inches(width_cm or (_PAGE_WIDTH_CM if part.panels > 2 else None))
                 name = kind if number == 1 else f"{kind}_{number}"
                 figures[name] = CurveFigure(part.draw(width), [*part.notes, *caveats], part.numbers)
-    # Figures come first, because they refuse a path that LaTeX cannot include.
-    drawn = [path for name, figure in figures.items() for path in figure.write(out / f"{name}.pdf")]
-    written = [path for name, table in tables.items() for path in table.write(out / f"{name}.tex")]
+    files: dict[str, bytes] = {}
+    for name, table in tables.items():
+        files |= table.files(out / f"{name}.tex")
+    for name, figure in figures.items():
+        files |= figure_files(out / f"{name}.pdf", figure.figure, figure.caption, figure.numbers)
     floats: dict[str, ScoreTable | CurveFigure] = {**tables, **figures}
     all_notes = [note for built in floats.values() for note in built.notes]
-    appendix = write_appendix(out / "appendix.tex", comparison, study, all_notes)
+    appendix = appendix_path(out)
+    files[appendix.name] = appendix_text(appendix, comparison, study, all_notes).encode()
     notes += [warning for built in floats.values() for warning in built.warnings]
     notes += _advise_on_names(comparison)
     if appendix.name != "appendix.tex":
         notes.append(f"your own appendix.tex is kept, and the study's is {appendix}")
+    notes += [*renew_files(out, files, _WRITER, _OPTIONAL_FILES), *_describe_other_files(out)]
     text = "\n\n".join(table.as_text().to_string(index=False) for table in tables.values())
-    return [*written, *drawn, appendix], [text, *(f"note: {note}" for note in dict.fromkeys(notes))]
+    return [out / name for name in files], [text, *(f"note: {note}" for note in dict.fromkeys(notes))]
+
+
+def _describe_other_files(out: Path) -> list[str]:
+    names = ", ".join(files_of_other_writers(out, _WRITER))
+    return [f"files of another call, such as paper.table, are not renewed in {out}: {names}"] if names else []
 
 
 def _advise_on_names(comparison: Comparison) -> list[str]:

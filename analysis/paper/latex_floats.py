@@ -1,26 +1,52 @@
-"""Write a table or a figure as a LaTeX float with its caption and label."""
+"""The files of a table or a figure: a LaTeX float with its caption and label, and what stands beside it."""
 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from structlearn.analysis.paper.private_paths import hide_folders
-from structlearn.analysis.table_writers import escape_tex
+from structlearn.analysis.report_options import OptionError
+from structlearn.analysis.style import render_figure
+from structlearn.analysis.table_writers import csv_text, escape_tex
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
+    import pandas as pd
+    from matplotlib.figure import Figure
+
+WIDE_INCHES: Final = 5
+"""A wider figure spans both columns of a page, and has its panels side by side."""
+
+
+def figure_files(file: Path, figure: Figure, caption: str, numbers: pd.DataFrame | None) -> dict[str, bytes]:
+    """Return the float, the PDF `file` and the numbers of a figure, by their names. Raises OptionError."""
+    included = f"{file.parent.name}/{file.name}" if file.is_absolute() else file.as_posix()
+    if re.search(r'[%#{}\\^"]', included) or not included.isprintable():
+        raise OptionError(f'--out: LaTeX cannot include {included!r}; give a path without % # {{ }} \\ ^ and "')
+    body = [rf"\includegraphics[width=\linewidth]{{{included}}}"]
+    text = float_text(file, "figure", body, caption, wide=figure.get_figwidth() > WIDE_INCHES)
+    files = {f"{file.stem}.tex": text.encode(), file.name: render_figure(figure, "pdf")}
+    if numbers is not None:
+        files[f"{file.stem}.csv"] = csv_text(numbers).encode()
+    return files
+
 
 def write_float(file: Path, kind: Literal["table", "figure"], body: Sequence[str], caption: str, *, wide: bool) -> None:
-    """Write a float, whose label is made of its folder and its name. A `wide` one spans both columns of a page."""
+    """Write a float."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_bytes(float_text(file, kind, body, caption, wide=wide).encode())
+
+
+def float_text(file: Path, kind: Literal["table", "figure"], body: Sequence[str], caption: str, *, wide: bool) -> str:
+    """Return a float, whose label is made of its folder and its name. A `wide` one spans both columns of a page."""
     environment = f"{kind}*" if wide else kind
     described = [rf"\caption{{{escape_tex(caption)}}}", rf"\label{{{kind[:3]}:{label_name(file)}}}"]
     content = [*described, r"\smallskip", *body] if kind == "table" else [*body, *described]
     lines = [rf"\begin{{{environment}}}[tbp]", r"\centering", *content, rf"\end{{{environment}}}"]
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text("\n".join(lines) + "\n", encoding="utf-8", newline="\n")
+    return "\n".join(lines) + "\n"
 
 
 def label_name(file: Path) -> str:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import pandas as pd
 
-from structlearn.analysis.paper.latex_floats import write_float
+from structlearn.analysis.paper.latex_floats import float_text
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, texts_for
 from structlearn.analysis.table_writers import TextTable, csv_text, escape_tex, tex_row
 
@@ -98,7 +98,14 @@ class ScoreTable:
         return TextTable(cells, dict(zip(cells.columns, numeric, strict=True)), bold)
 
     def write(self, file: Path) -> list[Path]:
-        """Write the float and, beside it, the numbers as CSV; return both paths."""
+        """Write the `files`, and return their paths."""
+        file.parent.mkdir(parents=True, exist_ok=True)
+        for name, content in self.files(file).items():
+            file.with_name(name).write_bytes(content)
+        return [file, file.with_suffix(".csv")]
+
+    def files(self, file: Path) -> dict[str, bytes]:
+        """Return the float `file` and the numbers as CSV, by their names."""
         alignments = "".join(column.alignment for column in self.columns[1:])
         body = [r"\small", r"\setlength{\tabcolsep}{4pt}", rf"\begin{{tabular}}{{l{alignments}}}"]
         body += [r"\toprule", *self._block_headings()]
@@ -106,9 +113,8 @@ class ScoreTable:
         for row in range(len(self.columns[0].cells)):
             body.append(tex_row([_tex_cell(column, row) for column in self.columns]))
         body += [r"\bottomrule", r"\end{tabular}"]
-        write_float(file, "table", body, self.caption, wide=self._width() > _COLUMN_CHARS)
-        file.with_suffix(".csv").write_text(csv_text(self.numbers), encoding="utf-8", newline="\n")
-        return [file, file.with_suffix(".csv")]
+        text = float_text(file, "table", body, self.caption, wide=self._width() > _COLUMN_CHARS)
+        return {file.name: text.encode(), f"{file.stem}.csv": csv_text(self.numbers).encode()}
 
     def _width(self) -> int:
         width = 0

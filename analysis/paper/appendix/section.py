@@ -38,13 +38,16 @@ _WORD_CHARS: Final = 32  # that fit into a column; a longer word may break
 _LINE_CHARS: Final = 2000  # TeX's buffer for a line is limited
 
 
-def write_appendix(file: Path, comparison: Comparison, study: TunedMethods | None, notes: Sequence[Note]) -> Path:
-    """Write the appendix as a section, with those `notes` of the tables and figures that belong there.
-
-    Return its path. That is another one if `file` is the author's own, as an `appendix.tex` may well be.
-    """
+def appendix_path(folder: Path) -> Path:
+    """Return where the appendix goes. A paper may well have an `appendix.tex` of its own, which keeps its name."""
+    file = folder / "appendix.tex"
     if file.is_file() and not file.read_bytes().startswith(_FIRST_LINE.encode()):
-        file = file.with_stem(f"{file.stem}_generated")
+        return folder / "appendix_generated.tex"
+    return file
+
+
+def appendix_text(file: Path, comparison: Comparison, study: TunedMethods | None, notes: Sequence[Note]) -> str:
+    """Return the appendix as a section, with those `notes` of the tables and figures that belong there."""
     fixed = find_fixed_values(comparison)
     remarks = [*texts_for(Place.APPENDIX, notes), *_describe_unshown(comparison), *_describe_messages(comparison.runs)]
     if grouping.is_paused_at_rung(comparison.records.runs).any():
@@ -66,8 +69,7 @@ def write_appendix(file: Path, comparison: Comparison, study: TunedMethods | Non
             if heading:
                 lines.append(rf"\smallskip\textbf{{{_to_tex(heading)}}}\par\nopagebreak")
             lines += [rf"{_to_tex(text)}\par\smallskip" for text in paragraphs if text]
-    file.write_text("\n".join([_FIRST_LINE, *lines, r"\endgroup"]) + "\n", encoding="utf-8", newline="\n")
-    return file
+    return "\n".join([_FIRST_LINE, *lines, r"\endgroup"]) + "\n"
 
 
 def _to_tex(text: str) -> str:

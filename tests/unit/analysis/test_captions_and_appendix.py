@@ -13,7 +13,7 @@ import pytest
 from structlearn.analysis import load, paper
 from structlearn.analysis.compare.device_kinds import device_kinds
 from structlearn.analysis.paper.all_files import write_paper
-from structlearn.analysis.paper.appendix.section import write_appendix
+from structlearn.analysis.paper.appendix.section import appendix_text
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, texts_for
 from structlearn.analysis.paper.private_paths import hide_folders, without_folders
@@ -92,7 +92,7 @@ def written(records, tmp_path_factory) -> tuple[Path, str]:
 def appendix(records, folder, **selection) -> str:
     comparison = load_comparison(records, **selection)
     study = arrange_methods(records, comparison.options)
-    return write_appendix(folder / "appendix.tex", comparison, study, comparison.notes).read_text()
+    return appendix_text(folder / "appendix.tex", comparison, study, comparison.notes)
 
 
 def test_every_caption_is_printable_and_advice_goes_to_the_terminal(written) -> None:
@@ -115,7 +115,8 @@ def test_every_caption_is_printable_and_advice_goes_to_the_terminal(written) -> 
 @pytest.mark.needs("pdflatex")
 def test_all_files_and_odd_names_compile_within_two_columns(records, written) -> None:
     out, _ = written
-    appendix(replace(records, runs=records.runs.assign(**{"config.tag": "x" * 200})), out.parent, label=LABELS)
+    tagged = replace(records, runs=records.runs.assign(**{"config.tag": "x" * 200}))
+    (out.parent / "appendix.tex").write_text(appendix(tagged, out.parent, label=LABELS), encoding="utf-8")
     inputs = "".join(rf"\input{{paper/{file.stem}}}" for file in out.glob("*.tex"))
     names = escape_tex("x₀₉₊₋ₐₜᵢⱼᵦ 10⁻⁴ Wᵀ ℓ∞ ∇ϵϕ " + " ".join("ΑΒΓΔΕΖΗΘΙΚΛΜΝΞΟΠΡΣΤΥΦΧΨΩαβγδεζηθικλμνξοπρςστυφχψω"))
     preamble = r"\documentclass[twocolumn]{article}\usepackage{booktabs,graphicx}"
@@ -195,15 +196,6 @@ def test_a_caption_says_if_its_own_score_was_evaluated_on_training_samples(recor
     comparison = load_comparison(replace(records, evaluations=pd.DataFrame([row])))
     assert "training samples" in build_table(comparison, "test_loss").caption
     assert "training samples" not in build_table(comparison, "test_accuracy").caption
-
-
-def test_an_authors_own_appendix_is_kept(records, tmp_path) -> None:
-    file, comparison = tmp_path / "appendix.tex", load_comparison(records)
-    for _ in range(2):
-        assert write_appendix(file, comparison, None, []) == file
-    file.write_text("Proofs")
-    assert "Hardware" in write_appendix(file, comparison, None, []).read_text()
-    assert file.read_text() == "Proofs"
 
 
 def test_folders_are_hidden_and_other_slashes_stay() -> None:

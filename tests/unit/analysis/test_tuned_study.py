@@ -186,7 +186,7 @@ def test_the_expected_best_is_the_mean_over_all_sequences_of_draws(scores, high)
 
 
 def test_paper_writes_the_choices_hours_and_expected_scores(records, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("structlearn.analysis.paper.curve_figure.render_figure", lambda *_: b"")
+    monkeypatch.setattr("structlearn.analysis.paper.latex_floats.render_figure", lambda *_: b"")
     written, _ = write_paper(load_comparison(records), tmp_path)
     assert {path.stem for path in written} == {
         "table",

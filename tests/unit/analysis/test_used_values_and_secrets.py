@@ -9,7 +9,7 @@ from structlearn.analysis import load
 from structlearn.analysis.exports.csv_files import export_files
 from structlearn.analysis.hidden_secrets import hide_secrets
 from structlearn.analysis.paper import table
-from structlearn.analysis.paper.appendix.section import write_appendix
+from structlearn.analysis.paper.appendix.section import appendix_text
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.report import report
 
@@ -24,7 +24,7 @@ def appendix(write_run, config_of, tmp_path):
             attributes = {"used_values": json.dumps(used), "split_sizes": json.dumps(splits)} if used else {}
             write_run(tmp_path / "runs" / str(number), world=1, config=config_of(**sections), **attributes)
         comparison = load_comparison(tmp_path / "runs")
-        return write_appendix(tmp_path / "appendix.tex", comparison, None, []).read_text().replace("\\_", "_")
+        return appendix_text(tmp_path / "appendix.tex", comparison, None, []).replace("\\_", "_")
 
     return write
 
