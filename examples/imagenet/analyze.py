@@ -14,6 +14,7 @@ from matplotlib.figure import Figure
 from structlearn.analysis import load
 from structlearn.analysis.experiment import publish
 from structlearn.analysis.style import figure_style
+from structlearn.analysis.tables import group_table
 
 METHODS = ["SGD", "Alrao", "ScaLP", "SHADE", "auto + budget"]
 EXCHANGES = {"sync": "all-reduce", "persyn": "local SGD", "async_mean": "asynchronous mean", "gossip": "gossip"}
@@ -82,11 +83,19 @@ def main() -> None:
         method=methods,
         exchange=pd.Categorical(records.runs["config.exchange.name"].map(EXCHANGES), list(EXCHANGES.values())),
     )
+    if "stage" in runs:  # with `tune`, only the final runs are results, and not the trials
+        runs = runs[runs["stage"] == "final"]
     for run in runs[~runs["averaged"]].itertuples():
         print(f"left out: {run.run} ({run.method}, {run.exchange}): {run.failed or run.state}")
     runs = runs[runs["averaged"]]
     if runs.empty:
         raise SystemExit("no run has finished and learned yet")
+    for (method, exchange), rows in runs.groupby(["method", "exchange"], observed=True):
+        if len(group_table(rows)) > 1:
+            raise SystemExit(
+                f"the runs of {method} with {exchange} differ in more than their seed, so their mean is no result; "
+                "give each setting a variant of its own, or use structlearn paper"
+            )
     with figure_style():
         publish({"accuracy": make_table(runs)}, {"curves": make_figure(runs, records.epochs)}, arguments.out)
 
