@@ -1,17 +1,26 @@
-"""How much sooner a method reaches the baseline's final score, seed by seed."""
+"""How much sooner a method reaches the baseline's final score, seed by seed.
+
+Curves are compared by their fits, at a score short of their noise. The first touch of the baseline's best evaluation
+would measure luck: on a plateau, the noisier or more often evaluated method gets there first, whatever its pace.
+"""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
+
+from structlearn.analysis.compare.curve_fit import estimate_noise, fit_rising
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from structlearn.analysis.compare.mean_estimates import BySeed
+
+_NOISE_MARGIN: Final = 3
 
 
 @dataclass(frozen=True)
@@ -22,16 +31,32 @@ class CostCurve:
     scores: np.ndarray
     final: float
 
-    def cost_to(self, target: float) -> float:
-        """Return the cost at which the line through the evaluations first reaches a score; infinite if it never does.
+    @cached_property
+    def margin(self) -> float:
+        """The difference of scores that its noise can explain."""
+        return _NOISE_MARGIN * estimate_noise(self.scores)
 
-        The baseline's final score lies on an evaluation. Taking the next one would round up only the others' costs.
+    @cached_property
+    def fitted(self) -> np.ndarray:
+        """The rising fit of the scores. If they fall for good, it ends at the last one that is near their best."""
+        last = np.flatnonzero(self.scores >= self.scores.max() - self.margin)[-1]
+        return fit_rising(self.scores[: last + 1])
+
+    @property
+    def top(self) -> float:
+        """The score at which the fit ends."""
+        return float(self.fitted[-1])
+
+    def cost_to(self, target: float) -> float:
+        """Return the cost at which the fit first reaches a score; infinite if it never does.
+
+        The baseline's final score may lie on an evaluation. Taking the next one would round up only the others' costs.
         """
-        reached = np.flatnonzero(self.scores >= target - 1e-7 * abs(target))  # scores may have single precision
+        reached = np.flatnonzero(self.fitted >= target - 1e-7 * abs(target))  # scores may have single precision
         if not len(reached):
             return math.inf
         around = slice(max(reached[0] - 1, 0), reached[0] + 1)
-        return float(np.interp(target, self.scores[around], self.costs[around]))
+        return float(np.interp(target, self.fitted[around], self.costs[around]))
 
 
 @dataclass(frozen=True)
@@ -40,31 +65,55 @@ class SeedSpeedup:
 
     Attributes:
         seed: The seed of both.
-        ratio: The baseline's cost over the run's; NaN if the run has failed to learn.
-        arrived: Whether the run has reached the baseline's final score.
+        ratio: The baseline's cost over the run's, at the score `shared`; NaN if the run has failed to learn.
+        arrived: Whether the run has reached the baseline's final score, less the margin.
         unresolved: Whether one of them was there at its first evaluation, and so at an unknown time before it.
+        shared: The score at which the two were compared, which both have reached.
+        target: The same score if the run has arrived, and else the one that it has missed.
+        margin: The larger margin of the two curves.
+        lead: The run's top minus the baseline's.
     """
 
     seed: int
     ratio: float = math.nan
     arrived: bool = False
     unresolved: bool = False
+    shared: float = math.nan
+    target: float = math.nan
+    margin: float = 0.0
+    lead: float = math.nan
+
+    @property
+    def counted_ratio(self) -> float:
+        """The ratio, but at most 1 for a run that has not arrived.
+
+        Of two equal methods with smooth curves, half of the seeds never arrive. Leaving those out would make the
+        method look faster, and a ratio of 0 would halve its speed.
+        """
+        return self.ratio if self.arrived else min(self.ratio, 1)
 
 
 def compare_curves(seed: int, own: CostCurve, baseline: CostCurve) -> SeedSpeedup | None:
-    """Return a run's speed-up; None if a cost is zero.
-
-    A run that never arrives is compared at its own best score, and gets at most 1. Of two equal methods, half of the
-    seeds never arrive. Leaving those out would make the method look faster, and a ratio of 0 would halve its speed.
-    """
-    arrived = math.isfinite(own.cost_to(baseline.final))
-    target = baseline.final if arrived else float(own.scores.max())
-    own_cost, baseline_cost = own.cost_to(target), baseline.cost_to(target)
+    """Return a run's speed-up; None if a cost is zero."""
+    margin = max(own.margin, baseline.margin)
+    required = min(baseline.final, baseline.top - margin)
+    arrived = math.isfinite(own.cost_to(required))
+    # Both curves stop short of their noise, but not before their first evaluations, where the cost is unknown.
+    later_start = float(max(own.fitted[0], baseline.fitted[0]))
+    shared = min(max(min(required, own.top - margin), later_start), baseline.final, baseline.top, own.top)
+    own_cost, baseline_cost = own.cost_to(shared), baseline.cost_to(shared)
     if min(own_cost, baseline_cost) <= 0:
         return None if arrived else SeedSpeedup(seed)
-    ratio = baseline_cost / own_cost
-    unresolved = bool(own_cost == own.costs[0] or baseline_cost == baseline.costs[0])
-    return SeedSpeedup(seed, ratio if arrived else min(ratio, 1), arrived, unresolved)
+    return SeedSpeedup(
+        seed,
+        ratio=baseline_cost / own_cost,
+        arrived=arrived,
+        unresolved=bool(own_cost == own.costs[0] or baseline_cost == baseline.costs[0]),
+        shared=shared,
+        target=shared if arrived else required,
+        margin=margin,
+        lead=own.top - baseline.top,
+    )
 
 
 def log_speedups(pairs: Sequence[SeedSpeedup]) -> BySeed:
@@ -77,5 +126,5 @@ def log_speedups(pairs: Sequence[SeedSpeedup]) -> BySeed:
     slowest = min(1, *(pair.ratio for pair in pairs if not math.isnan(pair.ratio)))
     logs: dict[int, list[float]] = {}
     for pair in pairs:
-        logs.setdefault(pair.seed, []).append(math.log(slowest if math.isnan(pair.ratio) else pair.ratio))
+        logs.setdefault(pair.seed, []).append(math.log(slowest if math.isnan(pair.ratio) else pair.counted_ratio))
     return {seed: sum(values) / len(values) for seed, values in logs.items()}

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import pandas as pd
 
 from structlearn.analysis import grouping
-from structlearn.analysis.compare.counted_evaluations import could_be_result
 from structlearn.analysis.compare.mean_estimates import estimate_mean
-from structlearn.analysis.compare.speedups import CostCurve, SeedSpeedup, compare_curves, log_speedups
+from structlearn.analysis.compare.speedups import log_speedups
 from structlearn.analysis.compare.training_costs import name_cost
-from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS, has_first_training
+from structlearn.analysis.first_training import has_first_training
 from structlearn.analysis.formatting import MISSING, describe_seeds
-from structlearn.analysis.metric_columns import higher_is_better
+from structlearn.analysis.paper.baseline.column_speedups import ColumnSpeedups, compare_column
 from structlearn.analysis.paper.baseline.columns import NothingToCompareError, describe_left_out, name_baseline
 from structlearn.analysis.paper.baseline.interval_table import (
     AGGREGATE,
@@ -25,37 +23,26 @@ from structlearn.analysis.paper.baseline.interval_table import (
     IntervalTable,
     mean_and_limits,
 )
+from structlearn.analysis.paper.baseline.lower_ends import advise_on_cheaper_rows, describe_lower_ends
 from structlearn.analysis.paper.cost_notes import describe_cost
 from structlearn.analysis.paper.notes import Note, Place
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.column_table import COLUMNS
-from structlearn.analysis.run_costs import samples_per_step, spent
+from structlearn.analysis.run_costs import samples_per_step
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from structlearn.analysis.load import Records
     from structlearn.analysis.paper.baseline.columns import BaselineColumn
     from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.run_costs import Table
 
 _METHOD: Final = (
-    "Speed-ups are paired by seed, with costs interpolated between evaluations. A seed that never arrives is compared "
-    "at its own best score, and one that failed counts as the slowest other seed, both with at most 1. No speed-up is "
-    "given unless most seeds arrive."
+    "Speed-ups are paired by seed. Each curve is replaced by its isotonic regression, on which costs are interpolated. "
+    "Two curves are compared at the baseline's final score, but at least three times their noise below the end of "
+    "either fit. A seed that never arrives is compared at its own best score, and one that failed counts as the "
+    "slowest other seed, both with at most 1. No speed-up is given unless most seeds arrive."
 )
-
-
-@dataclass(frozen=True)
-class _ColumnSpeedups:
-    """The curve by which a column is compared, the speed-ups of each row's seeds, and the runs that are in them."""
-
-    column: BaselineColumn
-    score: str
-    pairs: dict[str, list[SeedSpeedup]]
-    counted: set[str]
-    tables: dict[str, Table]
-    """The table that has each run's curve."""
 
 
 def build_speedups(
@@ -63,7 +50,7 @@ def build_speedups(
 ) -> IntervalTable:
     """Compare the validation curves of each column's first score. Raises NothingToCompareError."""
     cost = comparison.options.x or "steps"
-    compared = [_compare_column(comparison, column, scores[column.label][0], cost) for column in columns]
+    compared = [compare_column(comparison, column, scores[column.label][0], cost) for column in columns]
     if not any(len(found.pairs) > 1 for found in compared):
         raise NothingToCompareError(
             f"there is no speed-up in {cost}, because the baseline and another row need curves with {cost} above 0; "
@@ -87,7 +74,8 @@ def build_speedups(
             uses.setdefault(found.tables[run], []).append(run)
     caveats += describe_cost(comparison, cost, uses, with_unknown_devices=True)
     caveats += map(Note.caveat, _describe_work(columns, cost))
-    notes = [*_describe_table(compared, numbers, cost), *caveats]
+    notes = [*_describe_table(compared, numbers, cost), *describe_lower_ends(compared), *caveats]
+    notes += advise_on_cheaper_rows(comparison, compared, cost)
     if numbers["at_first_evaluation"].any():
         notes.append(
             Note.advice("a speed-up with † is rough, as a run was there at its first evaluation; evaluate more often")
@@ -95,70 +83,12 @@ def build_speedups(
     return IntervalTable(shown, numbers, notes)
 
 
-def _compare_column(comparison: Comparison, column: BaselineColumn, shown: str, cost: str) -> _ColumnSpeedups:
-    runs = column.runs[(column.runs["state"] == "done") & column.runs["seed"].notna()]
-    finished = runs[grouping.is_averaged(runs)]
-    baselines = finished[finished["group"] == column.baseline]
-    score = f"valid_{shown.removeprefix('test_')}" if shown.startswith("test") else shown
-    if not _read_curves(comparison.records, baselines, score, cost)[0]:
-        score = comparison.tasks[column.label].chosen_by
-    curves, tables = _read_curves(comparison.records, finished, score, cost)
-    baseline_of = {seed: run for seed, run in zip(baselines["seed"], baselines["run"], strict=True) if run in curves}
-    found = _ColumnSpeedups(column, score, {}, set(), tables)
-    for run, row, seed, has_learned in zip(
-        runs["run"], runs["group"], runs["seed"], grouping.is_averaged(runs), strict=True
-    ):
-        if seed not in baseline_of:
-            continue
-        pair = None
-        if row == column.baseline:
-            pair = SeedSpeedup(seed, 1.0, arrived=True) if run == baseline_of[seed] else None
-        elif not has_learned:  # it has not arrived, whatever it touched on its way
-            pair = SeedSpeedup(seed)
-        elif run in curves:
-            pair = compare_curves(seed, curves[run], curves[baseline_of[seed]])
-        if pair:
-            found.pairs.setdefault(row, []).append(pair)
-            found.counted.add(run)
-    return found
-
-
-def _read_curves(
-    records: Records, runs: pd.DataFrame, score: str, cost: str
-) -> tuple[dict[str, CostCurve], dict[str, Table]]:
-    """Return the curve of each run that has the score and the cost, with any first training, and its table."""
-    if score not in runs:
-        return {}, {}
-    sign, named = 1 if higher_is_better(runs, score) else -1, runs.set_index("run")
-    curves: dict[str, CostCurve] = {}
-    tables: dict[str, Table] = {}
-    frames: dict[Table, pd.DataFrame] = {"steps": records.steps, "epochs": records.epochs}
-    for table, frame in frames.items():  # the epochs replace the steps
-        if score not in frame:
-            continue
-        points = frame[frame["run"].isin(named.index)]
-        values, costs = points[score], spent(records, table, cost)[points.index]
-        if score in {"valid_task_loss", "test_task_loss"}:  # runs without a custom loss have it as their loss
-            values = values.fillna(points[score.replace("task_", "")])
-        values = values.where(could_be_result(records, points))
-        if has_first_training(runs):
-            costs = costs + points["run"].map(named[FIRST_TRAINING_COLUMNS[cost]]).astype("float64")
-        xs, ys = costs.to_numpy(dtype="float64"), sign * values.to_numpy(dtype="float64")
-        finals = (sign * named[score]).to_dict()
-        for run, positions in grouping.positions_by_value(points["run"]).items():
-            known = positions[np.isfinite(xs[positions]) & np.isfinite(ys[positions])]
-            if xs[known].any():
-                # A score that was computed after the training may lie beyond the curve.
-                curves[run] = CostCurve(xs[known], ys[known], float(np.fmin(finals[run], ys[known].max())))
-                tables[run] = table
-    return curves, tables
-
-
-def _summarize_row(row: str, part: Sequence[_ColumnSpeedups]) -> dict[str, Any]:
+def _summarize_row(row: str, part: Sequence[ColumnSpeedups]) -> dict[str, Any]:
     """Return a row's geometric mean over the seeds of one column, or of all."""
     logs = [log_speedups(found.pairs[row]) for found in part]
     speedup, low, high = np.exp(mean_and_limits(estimate_mean(logs))) if all(logs) else [math.nan] * 3
     pairs = [pair for found in part for pair in found.pairs[row]]
+    target = part[0].sign * pd.Series([pair.target for pair in pairs]).mean()
     return {
         "speedup": speedup,
         "low": low,
@@ -168,6 +98,7 @@ def _summarize_row(row: str, part: Sequence[_ColumnSpeedups]) -> dict[str, Any]:
         "at_first_evaluation": sum(pair.unresolved for pair in pairs) if all(logs) else 0,
         "score": part[0].score if len(part) == 1 else "",
         "baseline": name_baseline([found.column for found in part]),
+        "target": target if len(part) == 1 else math.nan,
     }
 
 
@@ -190,7 +121,7 @@ def _format_ratio(ratio: float) -> str:
     return f"{ratio:.2f}" if 0.1 <= ratio < 10 else f"{ratio:.{2 if ratio < 1 else 3}g}"
 
 
-def _describe_table(compared: Sequence[_ColumnSpeedups], numbers: pd.DataFrame, cost: str) -> list[Note]:
+def _describe_table(compared: Sequence[ColumnSpeedups], numbers: pd.DataFrame, cost: str) -> list[Note]:
     baseline = name_baseline([found.column for found in compared])
     names = list(dict.fromkeys(metric_name(found.score) for found in compared))
     if len(names) > 1 and all(name.startswith("validation ") for name in names):
@@ -199,11 +130,13 @@ def _describe_table(compared: Sequence[_ColumnSpeedups], numbers: pd.DataFrame, 
     source = f" ({AGGREGATE_SOURCE})" if len(compared) > 1 else ""
     interval = ", with 95 % intervals" if numbers["low"].notna().any() else ""
     subject = f"Speed-up in {name_cost(cost)} to {baseline}'s final"
+    has_noise = any(pair.margin for found in compared for pairs in found.pairs.values() for pair in pairs)
+    margin = ", less the noise" if has_noise else ""
     sentences = [
         Note(
-            f"{subject} {' or '.join(names)}: geometric means{source} over {seeds}{interval}.",
+            f"{subject} {' or '.join(names)}{margin}: geometric means{source} over {seeds}{interval}.",
             Place.CAPTION,
-            f"{subject} score: geometric means over {seeds}{interval}.",
+            f"{subject} score{margin}: geometric means over {seeds}{interval}.",
         ),
         Note.legend("A point within a schedule is not a finished run."),
     ]

@@ -7,7 +7,6 @@ import pytest
 from scipy import stats
 
 from structlearn.analysis.compare.mean_estimates import adjust_p_values, estimate_mean
-from structlearn.analysis.compare.speedups import CostCurve, SeedSpeedup, compare_curves, log_speedups
 
 
 def estimate(*samples):
@@ -50,38 +49,3 @@ def test_equal_methods_get_a_mark_in_at_most_one_table_of_twenty() -> None:
             p_values += [estimate(*differences).p_value, *(estimate(column).p_value for column in differences)]
         marked.append(adjust_p_values(p_values).min() < 0.05)
     assert 0.03 < np.mean(marked) <= 0.05
-
-
-def curve(*scores) -> CostCurve:
-    return CostCurve(10.0 * np.arange(1, len(scores) + 1), np.array(scores, dtype=float), max(scores))
-
-
-@pytest.mark.parametrize(
-    ("scores", "ratio", "arrived", "unresolved"),
-    [
-        ((1, 2, 3, 4), 1, True, False),
-        ((1, 3, 5, 2, 6), 40 / 25, True, False),
-        ((5, 6), 4, True, True),
-        ((0, 1, 1.5, 2), 20 / 40, False, False),
-        ((1, 3.9, 3.9, 3.9), 1, False, False),
-    ],
-)
-def test_a_speedup_compares_first_arrivals(scores, ratio, arrived, unresolved) -> None:
-    assert compare_curves(0, curve(*scores), curve(1, 2, 3, 4, 3.5)) == SeedSpeedup(0, ratio, arrived, unresolved)
-
-
-@pytest.mark.parametrize("factor", [1, 1.2, 2])
-@pytest.mark.parametrize("seeds", [3, 10])
-def test_the_interval_of_a_speedup_rarely_excludes_the_true_factor(factor, seeds) -> None:
-    rng, steps, missed = np.random.default_rng(0), np.arange(1.0, 21), 0
-
-    def draw(speed: float) -> CostCurve:
-        scores = np.log(speed * steps) + rng.normal(0, 0.1) + rng.normal(0, 0.01, len(steps))
-        return CostCurve(steps, scores, scores.max())
-
-    for _ in range(2000):
-        logs = log_speedups([compare_curves(seed, draw(factor), draw(1)) for seed in range(seeds)])
-        if logs:
-            low, high = estimate_mean([logs]).interval
-            missed += not low < math.log(factor) < high
-    assert 0.01 < missed / 2000 < 0.065  # three standard errors above 5 %

@@ -1,0 +1,68 @@
+"""What the table of speed-ups says of the rows that are sooner than the baseline, but end worse."""
+
+from __future__ import annotations
+
+import shlex
+from decimal import ROUND_FLOOR, Context
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from structlearn.analysis.compare.speedups import SeedSpeedup, log_speedups
+from structlearn.analysis.paper.notes import Note
+from structlearn.analysis.paper.planned_names import cell_name
+from structlearn.analysis.what_ran import list_names
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from structlearn.analysis.paper.baseline.column_speedups import ColumnSpeedups
+    from structlearn.analysis.paper.comparison import Comparison
+
+
+def describe_lower_ends(compared: Sequence[ColumnSpeedups]) -> list[Note]:
+    """Return a note on the rows that are faster, and whose arrival at each seed is owed to the margin."""
+    names = [
+        cell_name(row, found.column.label)
+        for found in compared
+        for row, pairs in found.pairs.items()
+        if sum(log_speedups(pairs).values()) > 0 and all(pair.margin and pair.lead < 0 for pair in pairs)
+    ]
+    if not names:
+        return []
+    text = f"Ending worse than the baseline at each seed: {list_names(names, len(names))}."
+    return [Note.caveat(text, "Some faster rows end worse.")]
+
+
+def advise_on_cheaper_rows(comparison: Comparison, compared: Sequence[ColumnSpeedups], cost: str) -> list[Note]:
+    """Name the options that compare the rows without a number, if these were sooner at their own best scores."""
+    names, goals = [], {}
+    for found in compared:
+        cheaper = [row for row, pairs in found.pairs.items() if not log_speedups(pairs) and _is_mostly_sooner(pairs)]
+        if cheaper:
+            names += [cell_name(row, found.column.label) for row in cheaper]
+            reached = np.nanmin([pair.shared for row in cheaper for pair in found.pairs[row]])
+            goals[found.column.label] = _format_goal(found.score, found.sign, reached)
+    if not names:
+        return []
+    values = []
+    for label, task in comparison.tasks.items():  # `--reach` takes a value for each column
+        sign = 1 if task.high else -1
+        values.append(goals.get(label) or _format_goal(task.chosen_by, sign, (sign * task.runs[task.chosen_by]).min()))
+    options = shlex.join(["--reach", ",".join(values), "--x", cost])
+    return [
+        Note.advice(
+            f"there is no speed-up for {list_names(names)}, which costs less but ends worse than the baseline; to "
+            f"compare them at a score that both reach, repeat this call with {options}"
+        )
+    ]
+
+
+def _is_mostly_sooner(pairs: Sequence[SeedSpeedup]) -> bool:
+    return 2 * sum(pair.ratio > 1 for pair in pairs) > len(pairs)
+
+
+def _format_goal(score: str, sign: int, reached: float) -> str:
+    """Return a value of `--reach` with four digits, which is no better than a point of a curve."""
+    rounded = Context(prec=4, rounding=ROUND_FLOOR).create_decimal(float(reached))
+    return f"{score}={sign * float(rounded):g}"
