@@ -137,8 +137,9 @@ class Records:
         alrao: One row for each run, record and output layer.
         heads_and_units: One row for each run and record: how many output layers, and how many of the units, are lost.
         rates: One row for each run, layer and unit.
-        sources: One row per run: file, size, hash and the versions it was written with. `devices`, `used_values`
-            and `split_sizes` are the record's attributes, as JSON; they are empty for older records.
+        sources: One row per run: file, size, hash and the versions it was written with. `devices`, `used_values`,
+            `split_sizes`, `scored_samples` and `score_code` are the record's attributes, as JSON; they are empty for
+            older records.
         problems: The errors of records that could not be read.
         sparsity: One row for each run, level and layer of a sparse run: the level's first epoch, the layer's weights,
             how many are kept, lie between live units, and are kept by the guard alone, and the factor of rescaling.
@@ -154,7 +155,8 @@ class Records:
             took how many `batches` in a step, and its measured `seconds_per_batch`.
         evaluations: One row for each `score` that `structlearn evaluate` has stored for the model of an `epoch`, with
             its `value`. Those of a run's selected model are also in `runs`, like metrics. If the run has been trained
-            again since, the epoch is 0 and the value NaN.
+            again since, the epoch is 0 and the value NaN. `samples`, `samples_checksum` and `code` (as JSON) say how it
+            was computed; they are 0 and empty for older scores.
         estimates: One row for each run and epoch, with the costs that tables and figures use where `epochs` has none:
             `samples`, `tokens`, `train_seconds` and `network_bytes` of a run that began before version 0.5.0, and
             `bytes_sent`, of which every record has only the total. They are NaN where they are counted or unknown.

@@ -3,12 +3,13 @@
 import json
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from dataclasses import asdict, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim import Optimizer
@@ -52,6 +53,7 @@ from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.image_preprocessing import ImageSteps, load_zca, save_zca
 from structlearn.hpc.data.sample_history import MAX_RECORDED_WINDOWS, SampleHistory
+from structlearn.hpc.data.scored_samples import scored_samples_checksum
 from structlearn.hpc.data.split_overlap import overlap_warnings
 from structlearn.hpc.data.train_test_split import describe_split
 from structlearn.hpc.engine import Engine
@@ -91,11 +93,12 @@ from structlearn.hpc.run_folder import (
 )
 from structlearn.hpc.run_warnings import clear_warnings, save_warnings, show_and_save
 from structlearn.hpc.runtime.console import format_count, message_stream, print_line
-from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.state.components import Components, StopFlag
 from structlearn.hpc.state.training_state import LAZY_PARTS
+from structlearn.hpc.task.metrics.score_code import find_score_code
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
@@ -198,7 +201,8 @@ def _note_code(engine: Engine, *, resumes: bool) -> None:
     if not engine.state.progress.ended_by:
         names = names_in_values(config)
         note_imported_modules(names)
-        begin_run_code(Path(config.run_dir), names, resumes=resumes)
+        scores = find_score_code(config, engine.components.metrics.origins)
+        begin_run_code(Path(config.run_dir), names, resumes=resumes, scores=scores)
     if code := RunCode.read(Path(config.run_dir)):
         engine.components.heartbeat.set_fact("code_checksum", code.checksum)
 
@@ -304,7 +308,11 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
     of_model = built._asdict()
     choices = of_model.pop("choices") | data_choices(config, dataset, loader) | rank_choices(config, comm, device)
     used_values = UsedValues(given, config, choices, lambda record: _current_choices(components, record))
-    splits = _split_sizes_json(split_counts, dataset)
+    checksums = _scored_samples_checksums(config, dataset) if comm.rank == 0 else {}
+    splits = {
+        "split_sizes": _split_sizes_json(split_counts, dataset),
+        "scored_samples": json.dumps(comm.all_gather(checksums, "hear which samples are scored")[0]),
+    }
     of_ranks = _build_rank_components(
         config, given, comm, loader, built.model, built.optimizer, built.data, device, used_values, splits, groups
     )
@@ -363,6 +371,25 @@ def _split_sizes_json(counts: dict[str, int], scored: DataSet) -> str:
         if len(part) != sizes[name]:
             sizes[f"{name}_scored"] = len(part)
     return json.dumps(sizes)
+
+
+def _scored_samples_checksums(config: Config, scored: DataSet) -> dict[str, str]:
+    """Return the attribute `scored_samples`, given the data after `evaluation.samples`."""
+    assert scored.split is not None
+    checksums = {}
+    for (name, part), positions in zip(scored.parts().items(), scored.split.indices, strict=True):
+        if name == "train" or not len(part):
+            continue
+        history = None
+        if not part.in_memory:
+            with suppress(RunError):  # a resumed run can do without a damaged file
+                history = data_inheritance.load_history(Path(config.run_dir))
+            if history is None:
+                continue
+        checksums[str(name)] = scored_samples_checksum(
+            name, part, np.asarray(positions), config.data, scored.details, history
+        )
+    return checksums
 
 
 def _load_data_and_weights(
@@ -443,7 +470,7 @@ def _build_rank_components(
     about: dict[str, Any],
     device: torch.device,
     used_values: UsedValues,
-    split_sizes: str,
+    splits: dict[str, str],
     groups: ShardGroups | None = None,
 ) -> dict[str, Any]:
     """Build the components that depend on the set of ranks. Collective. ``given`` may have ``exchange.name: auto``."""
@@ -459,7 +486,7 @@ def _build_rank_components(
             "config": config_to_yaml(with_original_paths(given)),
             "added_keys": json.dumps(added_key_defaults(given), separators=(",", ":")),
             "versions": _versions_json(comm.vendor, comm.transport, device),
-            "split_sizes": split_sizes,
+            **splits,
             **custom_method_attributes(given),
         }
 

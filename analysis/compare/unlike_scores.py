@@ -1,18 +1,162 @@
-"""Finds the reasons why the scores of one column cannot be compared."""
+"""Find out whether the scores of one column were computed by different code, or on different samples.
 
-import pandas as pd
+The training and `structlearn evaluate` record both facts. A score that lacks them, as those of scripts and of version
+0.4.0 do, is compared with no other.
+"""
 
-from structlearn.analysis.load import Records
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from structlearn.analysis import grouping
+from structlearn.analysis.records.record_schema import SCORE_CODE, SCORED_SAMPLES, SELECTED_EPOCH, SPLIT_SIZES
+from structlearn.analysis.what_ran import list_names
+from structlearn.arguments.code_versions import list_files
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    import pandas as pd
+
+    from structlearn.analysis.load import Records
+
+_SPLIT_NAMES: Final = {"valid": "validation", "test": "test"}
+_SAMPLE_KEYS: Final = ("data.name", "data.root", "data.test", "data.length", "data.options", "evaluation.samples")
+"""The keys that a sentence names if the rows differ in them. Whether the samples differ is up to the checksums."""
 
 
-def describe_unlike_scores(
-    records: Records, runs: pd.DataFrame, score: str
-) -> list[tuple[str, str]]:
-    """Returns a whole and a brief sentence for each reason why scores differ in kind.
+class _Origin(NamedTuple):
+    """How one run's score was computed. What is not known is 0 or empty."""
+
+    row: str
+    seed: str
+    is_evaluated: bool
+    samples: int
+    checksum: str
+    code: dict[str, Any]
+
+
+def describe_unlike_scores(records: Records, runs: pd.DataFrame, score: str) -> list[tuple[str, str]]:
+    """Return a whole and a brief sentence for each reason why the values of a score cannot be compared.
 
     Args:
         records: The records that contain the runs.
         runs: The finished runs of one column, whose `group` names their row.
         score: The column of `runs` that is shown.
     """
-    return []
+    if score not in runs:
+        return []
+    runs = runs[runs[score].notna()]
+    origins = _read_origins(records, runs, score)
+    return [*_describe_code(origins, score), *_describe_samples(origins, runs, score)]
+
+
+def _read_origins(records: Records, runs: pd.DataFrame, score: str) -> list[_Origin]:
+    split, _, metric = score.partition("_")
+    stored = records.evaluations[records.evaluations["score"] == score].to_dict("records")
+    evaluated = {(entry["run"], entry["epoch"], entry["value"]): entry for entry in stored}
+    sources = records.sources.set_index("run")[[SPLIT_SIZES, SCORED_SAMPLES, SCORE_CODE]]
+    origins = []
+    columns = (runs[name] for name in ("run", "group", "seed", SELECTED_EPOCH, score))
+    for run, row, seed, epoch, value in zip(*columns, strict=True):
+        entry = evaluated.get((run, epoch, value))
+        if entry:
+            samples, checksum, code = entry["samples"], entry["samples_checksum"], json.loads(entry["code"] or "{}")
+        else:
+            sizes, checksums, codes = (json.loads(text or "{}") for text in sources.loc[run])
+            checksum, code = checksums.get(split, ""), codes.get(metric, {})
+            samples = sizes.get(f"{split}_scored", sizes.get(split)) or 0
+        origins.append(_Origin(str(row), str(seed), bool(entry), samples, checksum, code))
+    return origins
+
+
+def _describe_code(origins: Sequence[_Origin], score: str) -> list[tuple[str, str]]:
+    """Compare the function's name and the files' contents, so that code may move to another folder or module."""
+    versions: dict[tuple[str, frozenset[str]], list[_Origin]] = {}
+    for origin in origins:
+        if origin.code:
+            checksums = frozenset(checksum for _, checksum in origin.code["files"])
+            versions.setdefault((origin.code["name"].partition(":")[2], checksums), []).append(origin)
+    if len(versions) < 2:
+        return []
+    codes = [version[0].code for version in versions.values()]
+    shared = frozenset.intersection(*(checksums for _, checksums in versions))
+    edited = {file for code in codes for file, checksum in code["files"] if checksum not in shared}
+    paths = [code["name"] for code in codes]
+    what = f"different versions of {list_files(edited)}"
+    if len(set(paths)) > 1:
+        what = f"different code ({list_names(paths)})"
+    first, *others = (list_names([origin.row for origin in version]) for version in versions.values())
+    whose = "".join(f"; another for {rows}" for rows in others)
+    return [(f"{score} was computed by {what}: one for {first}{whose}.", f"The code of {score} differs between runs.")]
+
+
+def _describe_samples(origins: Sequence[_Origin], runs: pd.DataFrame, score: str) -> list[tuple[str, str]]:
+    rows: dict[str, list[_Origin]] = {}
+    for origin in origins:
+        rows.setdefault(origin.row, []).append(origin)
+    alike: list[list[str]] = []
+    for row, own in rows.items():
+        if not any(origin.checksum for origin in own):
+            continue
+        for group in alike:
+            if not any(_rows_differ(own, rows[other]) for other in group):
+                group.append(row)
+                break
+        else:
+            alike.append([row])
+    if len(alike) < 2:
+        return []
+    groups = [[origin for row in group for origin in rows[row] if origin.checksum] for group in alike]
+    split = score.partition("_")[0]
+    subject = f"{_SPLIT_NAMES.get(split, split)} samples"
+    of_score = f" for {score}" if any(origin.is_evaluated for origin in origins) else ""
+    counts = "; ".join(f"{_count_samples(group)} for {list_names([each.row for each in group])}" for group in groups)
+    whole = f"The rows were scored on different {subject}{of_score}: {counts}."
+    if causes := _find_causes(groups, runs, split):
+        whole += f" They differ in {', and in '.join(causes)}."
+    return [(whole, f"Rows were scored on different {subject}.")]
+
+
+def _rows_differ(ours: Sequence[_Origin], theirs: Sequence[_Origin]) -> bool:
+    """Return whether two rows have different samples at a shared seed or, if they share no seed, at all seeds."""
+    pairs = [(one, other) for one in ours for other in theirs]
+    paired = [(one, other) for one, other in pairs if one.seed == other.seed]
+    if paired:  # a seed may draw the split, which is then the same in both rows
+        return any(_samples_differ(*pair) for pair in paired)
+    return all(_samples_differ(*pair) for pair in pairs)
+
+
+def _samples_differ(one: _Origin, other: _Origin) -> bool:
+    """Return whether two runs are known to have different samples."""
+    if not one.checksum or not other.checksum:
+        return False
+    is_same_kind = one.checksum.partition(":")[0] == other.checksum.partition(":")[0]
+    return one.samples != other.samples or (is_same_kind and one.checksum != other.checksum)
+
+
+def _count_samples(origins: Sequence[_Origin]) -> str:
+    fewest, most = min(origin.samples for origin in origins), max(origin.samples for origin in origins)
+    return f"{most:,}" if fewest == most else f"{fewest:,} to {most:,}"
+
+
+def _find_causes(groups: Sequence[Sequence[_Origin]], runs: pd.DataFrame, split: str) -> list[str]:
+    """Return what differs between the groups of rows, of the things that choose a split's samples."""
+    keys = (*_SAMPLE_KEYS, "data.validation") if split == "valid" else _SAMPLE_KEYS
+    sources = {frozenset(origin.is_evaluated for origin in group) for group in groups}
+    if sources == {frozenset([True])}:  # `evaluate` scores all samples
+        keys = tuple(key for key in keys if key != "evaluation.samples")
+    prefixes = tuple(f"config.{key}." for key in keys)
+    compared = runs[runs["group"].isin([origin.row for group in groups for origin in group])]
+    differing = [
+        str(column).removeprefix("config.").replace(".options.", ".")
+        for column in runs.columns
+        if f"{column}.".startswith(prefixes) and grouping.differs(compared[column])
+    ]
+    causes = [list_names(differing)] if differing else []
+    if len(sources) > 1:
+        causes.append("whether the training or evaluate has scored them")
+    if not set.intersection(*({origin.seed for origin in group} for group in groups)):
+        causes.append("their seeds")
+    return causes

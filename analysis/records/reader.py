@@ -31,6 +31,8 @@ from structlearn.analysis.records.record_schema import (
     REQUIRED_ATTRIBUTES,
     REQUIRED_GROUPS,
     SCHEMA_VERSIONS,
+    SCORE_CODE,
+    SCORED_SAMPLES,
     SERIES,
     STATES,
     STRENGTH_COLUMNS,
@@ -130,6 +132,7 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
     series = _parse_series(file, attributes[SERIES])
     _check_custom_methods(file, attributes[CUSTOM_METHODS])
     _check_devices(file, attributes[DEVICES])
+    _check_score_origins(file, attributes)
     groups = _read_groups(file, record, metrics, series)
     logged, logged_last = _read_logged(file, record, attributes[LOGGED], groups) if attributes[LOGGED] else (None, {})
     return RunRecord(
@@ -260,6 +263,21 @@ def _check_devices(file: Path, text: str) -> None:
         if isinstance(kinds, list) and all(isinstance(kind, str) for kind in kinds):
             return
     raise _corrupt_record_error(file, f"attribute {DEVICES}: {text[:100]!r}", "a JSON list of texts")
+
+
+def _check_score_origins(file: Path, attributes: dict[str, Any]) -> None:
+    checks = ((SCORED_SAMPLES, lambda value: isinstance(value, str)), (SCORE_CODE, is_score_code))
+    for name, is_valid in checks:
+        if not all(map(is_valid, _parse_mapping(file, name, attributes[name] or "{}").values())):
+            raise _corrupt_record_error(file, f"attribute {name}: {attributes[name][:100]!r}", "JSON with checksums")
+
+
+def is_score_code(code: Any) -> bool:
+    """Return whether a value has the form of an entry of the attribute `score_code`."""
+    match code:
+        case {"name": str(), "files": list(files)}:
+            return all(isinstance(file, list) and list(map(type, file)) == [str, str] for file in files)
+    return False
 
 
 def _read_groups(

@@ -83,7 +83,11 @@ USED_VALUES: Final = "used_values"
 """The attribute with the values that the run has used where its file left the choice open, as JSON."""
 SPLIT_SIZES: Final = "split_sizes"
 """The attribute with the number of samples in each split, as JSON."""
-SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES)
+SCORED_SAMPLES: Final = "scored_samples"
+"""The attribute with `KIND:CHECKSUM` of the scored samples of `valid` and `test`, as JSON."""
+SCORE_CODE: Final = "score_code"
+"""The attribute with the user's code behind each score, as JSON: its `name`, and `files` with their checksums."""
+SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES, SCORED_SAMPLES, SCORE_CODE)
 """They are also columns of `Records.sources`."""
 SCRIPT_SECONDS: Final = "seconds"
 """The attribute with the time of a script's whole command, which may end long after its last row; else 0."""

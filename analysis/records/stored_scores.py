@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
+from structlearn.analysis.records.reader import is_score_code
 from structlearn.analysis.records.record_schema import METRICS, SCORES_FILE
 
 if TYPE_CHECKING:
@@ -24,6 +25,9 @@ EVALUATION_DTYPES: Final = {
     "value": "float64",
     "definition": "object",
     "trained_on": "int64",
+    "samples": "int64",
+    "samples_checksum": "object",
+    "code": "object",
 }
 _SCORE_NAME: Final = re.compile(r"(valid|test)_(?!epoch$)\w+")
 
@@ -58,6 +62,8 @@ def _parse_entry(entry: dict[str, Any], models: set[tuple[int, float]]) -> dict[
     """Return a row of the group. A score from another training keeps only its name, so that it can be missed."""
     if not _SCORE_NAME.fullmatch(entry["name"]) or entry["mode"] not in {"min", "max", ""}:
         raise ValueError(entry["name"])
+    if entry.get("code") and not is_score_code(entry["code"]):
+        raise ValueError(entry["code"])
     is_current = (entry["epoch"], entry["seconds"]) in models
     return {
         "epoch": entry["epoch"] if is_current else 0,
@@ -66,6 +72,9 @@ def _parse_entry(entry: dict[str, Any], models: set[tuple[int, float]]) -> dict[
         "mode": entry["mode"],
         "definition": str(entry["definition"]),
         "trained_on": int(entry["trained_on"]),
+        "samples": int(entry.get("samples", 0)),
+        "samples_checksum": str(entry.get("samples_checksum", "")),
+        "code": json.dumps(entry["code"]) if entry.get("code") else "",
     }
 
 

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -52,11 +52,8 @@ def note_imported_modules(names: Iterable[str]) -> None:
 
 
 @contextmanager
-def using_trained_code(run_dir: Path, import_first: Callable[[], None] | None = None) -> Iterator[None]:
-    """Use the copy with which a run has trained if its files have changed since, and say which code is used.
-
-    Before the copy takes over, `import_first` may load objects from the files as they are now.
-    """
+def using_trained_code(run_dir: Path) -> Iterator[None]:
+    """Use the copy with which a run has trained if its files have changed since, and say which code is used."""
     store, code = CodeStore(run_dir.resolve().parent), RunCode.read(run_dir) or RunCode("", {})
     snapshot, edited = _find_edited_files(store, code)
     changed = f"the code of {list_files(edited)} has changed since the training"
@@ -64,8 +61,6 @@ def using_trained_code(run_dir: Path, import_first: Callable[[], None] | None = 
     has_copies = snapshot.root == str(Path.cwd()) and all(store.copy_of(snapshot, file) for file in edited)
     if edited and has_copies and os.environ.get(CURRENT_CODE_VARIABLE) != "1":
         print_notice(f"{changed}, so its copy is used; set {CURRENT_CODE_VARIABLE}=1 for the files as they are now")
-        if import_first:
-            import_first()
         copied = [snapshot.directory / file for file in snapshot.copies]
         _forget_modules(copied)
         try:

@@ -41,6 +41,7 @@ class RunCode:
         earlier: `files` before that attempt.
         edits: the hashes of the files that differed from the snapshot when that attempt began.
         messages: what that attempt has warned of and noted so far.
+        scores: the record's attribute `score_code`, as of that attempt.
     """
 
     root: str
@@ -53,6 +54,7 @@ class RunCode:
     earlier: dict[str, list[str]] = field(default_factory=dict)
     edits: dict[str, str] = field(default_factory=dict)
     messages: list[str] = field(default_factory=list)
+    scores: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
     def read(cls, run_dir: Path) -> Self | None:
@@ -79,6 +81,7 @@ class RunCode:
             "code_files": json.dumps(self.files, sort_keys=True, separators=(",", ":")),
             "git_commit": self.commit,
             "git_dirty": int(self.dirty),
+            **({"score_code": json.dumps(self.scores, sort_keys=True, separators=(",", ":"))} if self.scores else {}),
         }
 
 
@@ -97,13 +100,16 @@ def submitted_snapshot(run_dir: Path) -> str:
     return str(identifier) if identifier and Path(folder).resolve() == run_dir.resolve() else ""
 
 
-def begin_run_code(run_dir: Path, names: Collection[str], *, resumes: bool) -> None:
+def begin_run_code(
+    run_dir: Path, names: Collection[str], *, resumes: bool, scores: dict[str, Any] | None = None
+) -> None:
     """Store the code with which an attempt begins, and warn if it is not what was submitted.
 
     Args:
         run_dir: the run's folder, which the caller has locked.
         names: what the run names.
         resumes: whether the attempt builds on earlier ones.
+        scores: as in `RunCode`.
     """
     before = RunCode.read(run_dir)
     earlier = before.files if before and resumes else {}
@@ -113,11 +119,12 @@ def begin_run_code(run_dir: Path, names: Collection[str], *, resumes: bool) -> N
     snapshot = store.load(identifier) if identifier else None
     with unobserved:
         if snapshot is None:
-            code = _unobserved_code(names, earlier, identifier)
+            code = replace(_unobserved_code(names, earlier, identifier), scores=scores or {})
             code.write(run_dir)
             _report(run_dir, code.messages, [], known=())
             return
         code = RunCode(str(snapshot.directory), earlier, snapshot.commit, snapshot.dirty, identifier, earlier=earlier)
+        code = replace(code, scores=scores or {})
         if names:
             project = _open_project(run_dir, identifier)
             named = sorted(snapshot.checksums_of(names))

@@ -19,6 +19,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -324,15 +325,20 @@ def _read_published_images(name: str, files: Mapping[str, Path]) -> RawDataset:
 def limit_evaluation_samples(dataset: DataSet, config: DataConfig, max_samples: int | None, seed: int) -> DataSet:
     """Limit the validation and the test part to `max_samples` samples each; None: no limit."""
     notes = list(dataset.notes)
+    positions = list(dataset.split.indices) if dataset.split else []
 
     def limit_part(part: Samples, name: str, key: int) -> Samples:
         if max_samples is None or len(part) <= max_samples:
             return part
         notes.append(f"scores are of {max_samples:,} of the {len(part):,} {name} samples (evaluation.samples)")
-        return draw_subset(part, max_samples, config, dataset.task, make_generator(seed, "subset", key))
+        index = draw_subset(part, max_samples, config, dataset.task, make_generator(seed, "subset", key))
+        if positions:
+            positions[key] = np.asarray(positions[key])[index]
+        return part.select(torch.from_numpy(index))
 
     valid, test = limit_part(dataset.valid, "validation", 1), limit_part(dataset.test, "test", 2)
-    return replace(dataset, valid=valid, test=test, notes=tuple(notes))
+    split = dataset.split._replace(indices=tuple(positions)) if dataset.split else None
+    return replace(dataset, valid=valid, test=test, notes=tuple(notes), split=split)
 
 
 def _input_mean_std(inputs: Rows, config: DataConfig) -> tuple[Tensor, Tensor]:

@@ -79,9 +79,9 @@ def _published_split(source: RawDataset, config: DataConfig, seed: int) -> Parti
     return Partition((train, valid, test), Split(indices, len(positions), seed, seed, inherited=False), ())
 
 
-def draw_subset(part: Samples, count: int, config: DataConfig, task: Task, rng: np.random.Generator) -> Samples:
-    """Draw a subset that is stratified by class. For a text with carried state, draw one contiguous piece."""
-    return part.select(torch.from_numpy(_subset_indices(_strata_of(part, task), count, config, rng)))
+def draw_subset(part: Samples, count: int, config: DataConfig, task: Task, rng: np.random.Generator) -> Indices:
+    """Draw indices that are stratified by class. For a text with carried state, draw one contiguous piece."""
+    return _subset_indices(_strata_of(part, task), count, config, rng)
 
 
 def _subset_indices(strata: Indices, count: int, config: DataConfig, rng: np.random.Generator) -> Indices:

@@ -97,6 +97,18 @@ ATTRIBUTES: Final = {
         "JSON: the samples in `train`, `valid` and `test`; null for a stream. `valid_scored` and `test_scored` are "
         "there if `evaluation.samples` limits them. Scripts and older records lack it.",
     ),
+    "scored_samples": Field(
+        str,
+        "JSON: for `valid` and `test`, `KIND:CHECKSUM` of the samples that are scored. Checksums of one kind are equal "
+        "for the same samples in any order. That of a table covers its file and the row numbers, and all others cover "
+        "the inputs. Scripts and older records lack it.",
+    ),
+    "score_code": Field(
+        str,
+        "Only if your own files compute a metric or the loss. JSON: for each such score, the import path as `name`, "
+        "and under `files` the name and checksum of its module and of your modules that this imports, as of the last "
+        "start. Scripts and older records lack it.",
+    ),
     "code_checksum": Field(str, "12 hexadecimal digits: a hash of `code_files`. Older records lack these four."),
     "code_files": Field(
         str, "JSON: for each file of your own code, its checksums. It has several if the run resumed after an edit."

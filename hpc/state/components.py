@@ -68,8 +68,8 @@ class Components:
     record_file: RecordWriter
     used_values: UsedValues
     """What the run has chosen where its file left that open."""
-    recorded_splits: str
-    """The record's attribute `split_sizes`."""
+    recorded_splits: dict[str, str]
+    """The record's attributes `split_sizes` and `scored_samples`."""
     metrics: MetricSet = field(default_factory=MetricSet)
     rung: int = 0
     """Number of epochs after which this attempt pauses, in a sweep with successive halving; 0: no pause."""

@@ -12,9 +12,11 @@ from structlearn.hpc.config.user_code import load_user_function
 from structlearn.hpc.run_folder import SCORES_FILE
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.task.metrics.score_code import ScoreCode, find_score_code, read_score_code
 from structlearn.hpc.trained.export_model import make_exportable
 from structlearn.hpc.trained.latency import record_latency
-from structlearn.hpc.trained.score_samples import parse_metrics, score_model
+from structlearn.hpc.trained.score_samples import parse_metrics, score_model, score_splits
+from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score
 from structlearn.hpc.trained.stored_scores import name_other_data, store_scores
 from structlearn.hpc.trained.trained_model import TrainedModel
 
@@ -42,6 +44,8 @@ class RunEvaluator:
         self.metrics, self.data, self._size, self._last_epoch = parse_metrics(metrics), data, size, last_epoch
         self._data_name = name_other_data(data, run_dirs)
         self._current_metrics: dict[str, Any] = {}
+        self._current_code: dict[str, ScoreCode] = {}
+        self._import_metrics()
         self._redefined: set[str] = set()
         self._write_errors: list[str] = []
         self.stored: dict[Path, list[str]] = {}
@@ -51,12 +55,13 @@ class RunEvaluator:
         """Whether the scores get other names than those on the runs' own samples."""
         return bool(self._data_name.name)
 
-    def import_metrics(self) -> None:
+    def _import_metrics(self) -> None:
         """Load the custom metrics from the files as they are now. A run's copy of them may lack a newer metric."""
         for metric in self.metrics:
-            if isinstance(metric, CustomMetric) and metric.name not in self._current_metrics:
+            if isinstance(metric, CustomMetric):
                 with suppress(Exception):  # the copy may have it; otherwise scoring reports the error
                     self._current_metrics[metric.name] = load_user_function("metrics", metric)
+                    self._current_code[metric.name] = read_score_code(metric.name)
 
     def evaluate(self, run_dir: Path) -> dict[str, Any]:
         """Return a run's scores and inference time. Raises RunError."""
@@ -66,22 +71,25 @@ class RunEvaluator:
             _check_recorded_loss(model)
         model.add_metrics(self.metrics)
         finished.objects.update(self._current_metrics)
-        scores = score_model(model, self.data)
+        splits = splits_to_score(model, self.data)
+        scores = score_splits(splits)
         if self.metrics or self.has_other_data or self._last_epoch:
-            self._store(model, scores)
+            self._store(model, splits, scores)
         is_final = not finished.is_earlier_size and not self._last_epoch
         latency = record_latency(
             run_dir, lambda: make_exportable(finished, run_dir), again=not self.data, store=is_final
         )
         return {"run_dir": str(run_dir), **scores, "inference": latency}
 
-    def _store(self, model: TrainedModel, scores: dict[str, Any]) -> None:
+    def _store(self, model: TrainedModel, splits: Sequence[ScoredSplit], scores: dict[str, Any]) -> None:
         own = model.finished.config.metrics
         if not self.has_other_data:
             changed = {recorded_name(metric) for metric in self.metrics if metric not in own}
             self._redefined |= changed.intersection(map(recorded_name, own))
+        checksums = {str(split.name): split.checksum() for split in splits}
+        code = find_score_code(model.config, model.metric_origins, self._current_code)
         try:
-            names = store_scores(model, scores, self._data_name)
+            names = store_scores(model, scores, self._data_name, checksums, code)
         except OSError as error:
             self._write_errors.append(f"{model.run_dir / SCORES_FILE} cannot be written ({error.strerror or error})")
             return

@@ -1,6 +1,6 @@
 """Evaluate a run's trained model on the run's held-out samples or on other data (``structlearn evaluate``)."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from os import PathLike
 from typing import Any
 
@@ -74,13 +74,18 @@ def parse_metrics(metrics: Any) -> tuple[MetricConfig, ...]:
 
 def score_model(network: TrainedModel, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return the scores of :func:`evaluate` for a model that is already loaded."""
+    return score_splits(splits_to_score(network, data))
+
+
+def score_splits(splits: Sequence[ScoredSplit]) -> dict[str, Any]:
+    """Return the scores of one model on its splits."""
     found: dict[str, Any] = {}
     task = None
-    for split in splits_to_score(network, data):
+    for split in splits:
         if not split.is_held_out:
             _warn_if_trained_on(split)
         task = task or split.task()
-        found |= split.score(network.model, task)
+        found |= split.score(split.network.model, task)
     return found
 
 

@@ -25,6 +25,7 @@ from structlearn.hpc.data.image_preprocessing import ImageSteps, sample_shape
 from structlearn.hpc.data.input_conversion import input_converter
 from structlearn.hpc.data.reading.lazy_rows import map_rows
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
+from structlearn.hpc.data.scored_samples import scored_samples_checksum
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
 from structlearn.hpc.data.tables.target_classes import spell_as_trained
@@ -82,6 +83,10 @@ class ScoredSplit:
         batches = self.network.batches(self.samples, self.config, self.network.scaler)
         return _renumber_batches(batches, self.classes, self.config, self.network.about["task"])
 
+    def checksum(self) -> str:
+        """Return the checksum of the samples, as the record's attribute `scored_samples` has it."""
+        return scored_samples_checksum(self.name, self.samples, self.positions, self.config, self.network.about)
+
     def task(self) -> Task:
         """Return the run's task, set up for these samples."""
         network = self.network
@@ -96,6 +101,7 @@ class ScoredSplit:
             metrics = build_metrics(network.config, task, network.scaler)
             score = evaluate_model(model, self.batches(), task, SingleProcess(), self.name, metrics)
         network.metric_modes.update(metrics.modes)
+        network.metric_origins.update(metrics.origins)
         numbers = {"samples": len(self.samples), **score.by_name()}
         if network.config.loss is None:  # it is the loss itself
             del numbers["task_loss"]

@@ -16,6 +16,10 @@ Under `scores`, it lists an object for each score of each evaluated model.
 | `data`, `data_keys` | of other data, their name and a checksum of the keys that gave them; else empty |
 | `definition` | a checksum of those keys and of the metric's options |
 | `trained_on` | how many of the scored samples are known to be training samples |
+| `samples`, `samples_checksum` | the number of scored samples, and their checksum as in the record's `scored_samples` |
+| `code` | as an entry of the record's `score_code`; null unless your own files compute the score |
+
+Scores that version 0.4.0 has stored lack the last three keys.
 """
 
 import json
@@ -34,6 +38,7 @@ from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import RECORD_FILE, SCORES_FILE, SCORES_LOCK
+from structlearn.hpc.task.metrics.score_code import ScoreCode
 from structlearn.hpc.trained.trained_model import TrainedModel
 
 _LOCK_PATIENCE_S: Final = 30.0
@@ -54,6 +59,9 @@ class StoredScore:
     data_keys: str
     definition: str
     trained_on: int
+    samples: int = 0
+    samples_checksum: str = ""
+    code: ScoreCode | None = None
 
 
 class DataName(NamedTuple):
@@ -87,9 +95,18 @@ def name_other_data(keys: Mapping[str, Any], run_dirs: Iterable[Path]) -> DataNa
     return DataName(name, checksum)
 
 
-def store_scores(model: TrainedModel, scores: Mapping[str, Any], data: DataName) -> list[str]:
-    """Store those results of `score_model` that the record lacks, and return their names. Raises OSError."""
-    added = _new_entries(model, scores, data)
+def store_scores(
+    model: TrainedModel,
+    scores: Mapping[str, Any],
+    data: DataName,
+    checksums: Mapping[str, str],
+    code: Mapping[str, ScoreCode],
+) -> list[str]:
+    """Store those results of `score_model` that the record lacks, and return their names. Raises OSError.
+
+    `checksums` has that of each scored split, and `code` is the result of `find_score_code`.
+    """
+    added = _new_entries(model, scores, data, checksums, code)
     if not added:
         return []
     lock = model.run_dir / SCORES_LOCK
@@ -102,7 +119,13 @@ def store_scores(model: TrainedModel, scores: Mapping[str, Any], data: DataName)
     return [score.name for score in added]
 
 
-def _new_entries(model: TrainedModel, scores: Mapping[str, Any], data: DataName) -> list[StoredScore]:
+def _new_entries(
+    model: TrainedModel,
+    scores: Mapping[str, Any],
+    data: DataName,
+    checksums: Mapping[str, str],
+    code: Mapping[str, ScoreCode],
+) -> list[StoredScore]:
     row, entries = model.finished.recorded, list[StoredScore]()
     if not row:
         return entries
@@ -125,6 +148,9 @@ def _new_entries(model: TrainedModel, scores: Mapping[str, Any], data: DataName)
                 data_keys=data.checksum,
                 definition=hash_identity({"metric": sections.get(metric), "data": data.checksum}),
                 trained_on=model.scored_training_samples.get(part, 0),
+                samples=scores[f"{part}_samples"],
+                samples_checksum=checksums[part],
+                code=code.get(metric),
             )
         )
     return entries

@@ -57,6 +57,7 @@ class TrainedModel:
         fingerprint: checksum of the training samples.
         keep_eval: names of the modules that were in evaluation mode throughout training.
         metric_modes: the direction of each metric with which it has been scored; None if that is unknown.
+        metric_origins: the key of the configuration that has computed each of these.
         scored_training_samples: for each scored split of other data, how many of its samples were trained on.
 
     Raises:
@@ -81,6 +82,7 @@ class TrainedModel:
         self.fingerprint, self.keep_eval = finished.fingerprint, finished.keep_eval
         self.run_dir = run_dir
         self.metric_modes: dict[str, str | None] = {}
+        self.metric_origins: dict[str, str] = {}
         self.scored_training_samples: dict[str, int] = {}
 
     def add_metrics(self, metrics: Sequence[MetricConfig]) -> None:

@@ -109,7 +109,7 @@ def evaluate_command(
 
 
 def _evaluate_run(run_dir: Path, evaluator: "RunEvaluator", *, as_json: bool) -> None:
-    with using_trained_code(run_dir, evaluator.import_metrics):
+    with using_trained_code(run_dir):
         found = evaluator.evaluate(run_dir)
     if as_json:
         print_line(json.dumps(found), sys.stdout)
@@ -155,7 +155,7 @@ def _score_runs(
     scored, errors = dict[str, Any](), dict[str, str]()
     refusal = None
     for group in group_by_trained_code(done):
-        with using_trained_code(group[0], evaluator.import_metrics):
+        with using_trained_code(group[0]):
             for run_dir in group:
                 run = done[run_dir]
                 try:

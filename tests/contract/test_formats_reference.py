@@ -108,6 +108,7 @@ def test_a_run_is_described_and_the_code_reads_it(train, cold, environment, tmp_
             "optimizer_account",
             "series",
             "custom_methods",
+            "score_code",
         }
         assert not [column for name in record for column in missing(record[name], f"/{name}")]
     with safe_open(tmp_path / "a.safetensors", "pt") as file:

@@ -52,8 +52,7 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
         new: the data that the weights are now used on.
     """
     if old is not None and (source / SAMPLES_FILE).exists():
-        with _open_npz(source / SAMPLES_FILE) as arrays:
-            return _history_from_arrays(arrays)
+        return load_history(source)
     split = stored_split(about)
     if split is None:
         return None
@@ -85,6 +84,12 @@ def save_inheritance(run_dir: Path, history: SampleHistory | None, inherited: Pr
         run_dir / INHERITED_FILE,
         {"facts": np.frombuffer(json.dumps(facts).encode(), np.uint8)} | _history_to_arrays(inherited.history),
     )
+
+
+def load_history(run_dir: Path) -> SampleHistory | None:
+    """Return the samples that a run has listed, if any. Raises RunError if the file is missing or damaged."""
+    with _open_npz(run_dir / SAMPLES_FILE) as arrays:
+        return _history_from_arrays(arrays)
 
 
 def load_inheritance(run_dir: Path) -> PretrainedData | None:

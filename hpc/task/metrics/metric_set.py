@@ -55,6 +55,7 @@ class MetricSet:
         all_entries: the argument `entries`.
         entries: those of the metrics that take outputs and targets.
         modes: the direction of each metric that has had a value, by name; None if it is unknown.
+        origins: the key of the configuration that has computed each of these, such as `metrics.0` or `task`.
         monitor: the name of the monitored score, without ``valid_``; empty if there is none.
         kept_bytes: what the metrics of all ranks kept of the samples in the last evaluation.
     """
@@ -65,6 +66,7 @@ class MetricSet:
         self.all_entries, self._kind, self._scaler = entries, kind, scaler
         self.entries = [each for each in entries if not each.is_from_loss]
         self.modes: dict[str, Mode | None] = {}
+        self.origins: dict[str, str] = {}
         self.monitor, self.kept_bytes = "", 0
         self.accumulators: list[Accumulator] = []
         self._has_samples, self._error = False, ""
@@ -131,9 +133,10 @@ class MetricSet:
     def _reduce(self, comm: Communicator, label: str) -> list[_Result]:
         """Compute the metrics on the first rank that has samples, from the states of all, and share the results."""
         packed = []
-        for entry, metric in zip(self.entries, self.accumulators, strict=False) if self._has_samples else ():
-            with self._guard(entry):
-                packed.append(pack_state(metric.state()) if comm.size > 1 else b"")
+        if self._has_samples:
+            for entry, metric in zip(self.entries, self.accumulators, strict=False):
+                with self._guard(entry):
+                    packed.append(pack_state(metric.state()) if comm.size > 1 else b"")
         kept = sum(metric.kept_bytes for metric in self.accumulators)
         everyone = self._share(comm, [kept, list(map(len, packed))], label, MetricError)
         self.kept_bytes = sum(kept for kept, _ in everyone)
@@ -184,6 +187,7 @@ class MetricSet:
                 continue
             if name == "accuracy" and math.isnan(score.accuracy):
                 score = score._replace(accuracy=value)
+                self.origins[name] = title.partition(":")[0]
             elif not name or name in values or (name in RESERVED_NAMES and not is_fallback):
                 raise MetricError(
                     f"{title} gives a metric named {given!r}, but that name is {'taken' if name else 'empty'}; rename "
@@ -191,6 +195,7 @@ class MetricSet:
                 )
             elif not is_fallback:
                 values[name] = value
+                self.origins[name] = title.partition(":")[0]
                 self.modes.setdefault(name, mode or mode_by_name(name))
         return score._replace(metrics=values)
 
@@ -219,7 +224,10 @@ def build_metrics(config: Config, task: Task, scaler: TargetScaler | None = None
     entries += task_entries(getattr(user, "metrics", None), task.device)
     if isinstance(task, SupervisedTask) and task.kind == "regression":
         entries += [default_regression_entry(name, task) for name in DEFAULT_REGRESSION_METRICS]
-    return MetricSet(entries, task.kind, scaler)
+    metrics = MetricSet(entries, task.kind, scaler)
+    if isinstance(task, CustomTask):
+        metrics.origins.update(dict.fromkeys(task.metric_keys, "task"))
+    return metrics
 
 
 def too_large_message(size: float) -> str:
