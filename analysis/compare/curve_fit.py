@@ -11,12 +11,21 @@ _LARGEST_FALL: Final = 4  # in typical changes between two evaluations
 
 
 def estimate_noise(scores: np.ndarray) -> float:
-    """Return the root mean square of the falls in a curve's second half, where a rise counts as 0.
+    """Return the noise in a curve's second half, or that around its best evaluation if that is larger.
+
+    A run that overfits has its best score early, and a decaying rate makes its end much quieter than that.
+    """
+    best = int(scores.argmax())
+    return max(_noise_of_falls(scores[(len(scores) - 1) // 2 :]), _noise_of_falls(scores[best // 2 : 2 * best + 2]))
+
+
+def _noise_of_falls(scores: np.ndarray) -> float:
+    """Return the root mean square of the falls between neighboring evaluations, where a rise counts as 0.
 
     On a plateau with independent noise, that is its standard deviation. The steady fall of a curve that overfits is
     no noise, and a single collapse counts only as a large ordinary fall.
     """
-    changes = np.diff(scores[(len(scores) - 1) // 2 :])
+    changes = np.diff(scores)
     if not (changes < 0).any():
         return 0.0
     changes = changes - min(np.median(changes), 0)

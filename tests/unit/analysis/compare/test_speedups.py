@@ -52,6 +52,12 @@ def test_curves_that_never_fall_are_compared_at_their_first_arrivals(scores, rat
     assert (pair.counted_ratio, pair.arrived, pair.unresolved, pair.target) == (ratio, arrived, unresolved, 4)
 
 
+def test_a_lucky_peak_before_a_quiet_end_is_not_the_top() -> None:
+    steps, rng = np.arange(1, 201), np.random.default_rng(0)
+    scores = -(np.log(steps / 40) ** 2) + rng.normal(0, 0.1, 200) * (steps < 100)
+    assert curve(*scores).top < 0.05 < 0.1 < scores.max()
+
+
 def test_the_target_is_no_better_than_the_baselines_selected_model() -> None:
     pair = compare_curves(0, curve(1, 3, 5), curve(1, 2, 3, 4, final=3))
     assert (pair.target, pair.ratio) == (3, 1.5)
