@@ -105,7 +105,7 @@ class JoinedRows:
 
     @property
     def warnings(self) -> list[str]:
-        """Those of `WARNINGS` that apply."""
+        """The entries of `WARNINGS` that apply."""
         found = set(self._run.warnings)
         if not self._run.rows and self._run.interruption.starts > 1:
             found.add(TIME_OVERSTATED)

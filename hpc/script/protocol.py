@@ -131,7 +131,7 @@ class ScriptLog:
     def __init__(self, run_dir: Path) -> None:
         self._path, self._size = run_dir / METRICS_LOG, 0
         self._segments = [Segment(0)]
-        """Those that `_closed` does not have. The last one may still grow."""
+        """The segments that `_closed` does not have. The last one may still grow."""
         self._closed = JoinedRows()
         self._joined: JoinedRows | None = None
         self._told = self._exited = ""

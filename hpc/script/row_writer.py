@@ -68,7 +68,7 @@ class RowWriter:
         """The names in the last epoch; None once the script has numbered an epoch itself."""
         self._from_zero: bool | None = None
         self._earlier_epochs = 0
-        """Those of other attempts and stages, if the script does not number its epochs."""
+        """The epochs of other attempts and stages, if the script does not number its epochs."""
 
     def epochs_of_run(self, rung: int) -> int:
         """Return `epoch`, with those of earlier attempts and stages if the script does not number its epochs.

@@ -16,8 +16,8 @@ in a URL: `val/acc` is `/epochs/val%2Facc`. `/steps` also has `seconds`.
 | `ended_by` | `exit` if the script is done |
 | `failed` | `diverged` if it is done, and its last monitor or a last loss is not finite |
 
-A script's `seconds` count from the start of its command, so they include one start-up. After a requeue they go on as if
-it had not been interrupted: from the time of the checkpoint of `job.load`, or from that of a row that is logged again.
+A script's `seconds` count from the start of its command, so they include one start-up. After a requeue they continue
+from the time of the checkpoint of `job.load`, or from that of a row that is logged again.
 Otherwise the run's mean pace stands in for the time until the next row, within what the attempts have taken. If the
 rows show no pace, the attempts count in full, and the run has a warning. In older records they count from `job()`.
 

@@ -42,7 +42,7 @@ class LoggedRow(NamedTuple):
 
     @property
     def position(self) -> int:
-        """Its epoch, or else its step."""
+        """The epoch, or else the step."""
         return self.epoch if self.epoch is not None else self.step or 0
 
     def at(self, seconds: float) -> "LoggedRow":
