@@ -35,6 +35,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "small_methods",
         "smoothness",
         "sparse_start",
+        "speedups",
         "tangent_kernel",
         "search_or_shrink",
     ],
