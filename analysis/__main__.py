@@ -23,6 +23,8 @@ _REPEATABLE_FLAGS = {
     "--figure": ("NAME", f"draw only these: {', '.join(FIGURE_NAMES)}"),
     "--panel": ("NAME", f"panels of the learning curves: {', '.join(PANEL_NAMES)}"),
     "--reach": ("VALUE", "show the time to this score; also NAME=VALUE, or one for each data set"),
+    "--rows": ("KEY", "compare the best setting of each value; default: all settings"),
+    "--score": ("NAME", "the scores of the results and the differences; default: the test score"),
     "--export": ("FORMAT", "also write the runs for tensorboard or wandb, or as csv"),
 }
 
@@ -42,6 +44,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for flag, (metavar, text) in _REPEATABLE_FLAGS.items():
         repeated.add_argument(flag, action="append", default=[], metavar=metavar, help=text)
     parser.add_argument("--x", metavar="COST", help=f"draw curves against one of {', '.join(axis_costs())}")
+    parser.add_argument("--columns", metavar="KEY", help="compare the runs of each value on their own, as a task")
+    parser.add_argument("--answer", choices=["best", "last"], help="show this epoch of each run")
     parser.add_argument("--width", type=float, metavar="CM", help="the width of figures; 8.5 for a column")
     parser.add_argument("--options", type=Path, metavar="FILE", help="a YAML file with any of these options")
     given = vars(parser.parse_args(arguments))

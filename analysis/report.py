@@ -29,6 +29,7 @@ from structlearn.analysis.html_report.provenance import (
     write_provenance,
 )
 from structlearn.analysis.load import load
+from structlearn.analysis.other_answer import select_answer
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import LOGGED, RecordError
 from structlearn.analysis.report_options import read_options
@@ -81,6 +82,10 @@ def report(
     metric: str = "",
     x: str = "",
     reach: str | float | Sequence[str | float] = (),
+    rows: OptionValues = (),
+    columns: str = "",
+    score: OptionValues = (),
+    answer: str = "",
     options: Path | str | None = None,
 ) -> Path:
     """Write `index.html`, and beside it the tables, the figures and their provenance.
@@ -107,6 +112,10 @@ def report(
             `network_bytes`, `seconds` or `bytes_sent`.
         reach: A score to which the time is shown: a value of the one that ranks the settings, or `NAME=VALUE`. Give
             one, or one for each data set.
+        rows: The keys whose values are compared, as in `paper.table`. Each row is its best setting by validation.
+        columns: A key whose values are tasks, such as a script's environment. Each task is compared on its own.
+        score: The scores of the results and of the differences, as in `paper.table`.
+        answer: Shows the `last` or the `best` epoch of each run, in place of its selected one.
         options: A YAML file with any of the keywords above. Arguments take precedence.
 
     Returns:
@@ -120,7 +129,8 @@ def report(
     """
     chosen = read_options(
         options, strict=strict, with_failed=with_failed, only=only, label=label, order=order, baseline=baseline,
-        figure=figure, panel=panel, width=width, export=export, metric=metric, x=x, reach=reach,
+        figure=figure, panel=panel, width=width, export=export, metric=metric, x=x, reach=reach, rows=rows,
+        columns=columns, score=score, answer=answer,
     )  # fmt: skip
     return write_report(source, out, chosen)["report"][0]
 
@@ -139,18 +149,23 @@ def write_report(
         exports.check_export_kind(kind)
     loaded = hide_secrets(load(source, strict=options.strict))
     loaded = replace(loaded, problems=[_relative_to_source(problem, source) for problem in loaded.problems])
-    study = ReportData(*arrange_records(loaded, options), options)
+    loaded, advice = select_answer(loaded, options.answer)
+    study = ReportData(*arrange_records(loaded, options), options, loaded)
     compare, listed = _compares_runs(loaded, study), _with_trials(loaded, study)
     ready, study_notes = build_study_sections(loaded, study)
+    study_notes += advice
+    doubts = study.name_doubts(*map(study.claim_best, study.tasks)) if compare and study.results else ""
     found = build_sections(study, ready, compare=compare)
     out = expand_path(out)
     page, before = out / "index.html", ReportFolder.read(out)
-    context = template_context(study.records, study.names, listed, compare=compare) | {"study_notes": study_notes}
+    context = template_context(study.records, study.names, listed, compare=compare, doubts=doubts)
+    study_notes = [note for note in study_notes if note not in context["summary"]]
+    context["study_notes"] = study_notes
     try:
         out.mkdir(parents=True, exist_ok=True)
         exported = [exports.write(select_records(loaded, options.only), kind, out) for kind in options.export]
         if compare:
-            _write_settings(study, out)
+            _write_settings(study, out, doubts)
         _write_tables(study, listed, out, only_scripts=context["only_scripts"])
         write_provenance(listed, out / PROVENANCE_FILE)
         shown = [_write_section(section, study.names, out, name) for name, section in found.items()]
@@ -196,10 +211,11 @@ def _relative_to_source(problem: RecordError, source: Path | str | Sequence[Path
     return RecordError(problem.path.relative_to(first), problem.got, problem.allowed, problem.advice)
 
 
-def _write_settings(study: ReportData, out: Path) -> None:
+def _write_settings(study: ReportData, out: Path, doubts: str) -> None:
     records, runs = study.records, study.records.runs
     bold, note = best_rows_and_note(runs, study.tasks)
-    note = " ".join([note, *describe_irregular_runs(records, runs), *describe_evaluated_scores(records, runs)])
+    sentences = [note, doubts, *describe_irregular_runs(records, runs), *describe_evaluated_scores(records, runs)]
+    note = " ".join(filter(None, sentences))
     if study.options.only:
         note += f" Only runs with {' and '.join(study.options.only)}."
     write_table(tables.settings_table(runs), out, "settings", names=study.names, bold=bold, note=note)

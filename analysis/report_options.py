@@ -29,6 +29,7 @@ PANEL_NAMES: Final = ("train_loss", "valid_loss", "test_loss", "valid_accuracy",
 _MAX_FILE_BYTES: Final = 64_000
 _MAX_YAML_DEPTH: Final = 5
 _WIDTH_RANGE_CM: Final = (8, 30)
+_SINGLE_WORDS: Final = {"metric": "valid_f1", "columns": "model", "answer": "last"}  # each with an example
 _BOOLEAN_WORDS: Final = {"true": True, "yes": True, "false": False, "no": False}
 
 
@@ -53,6 +54,10 @@ class ReportOptions:
     metric: str = ""
     x: str = ""
     reach: Sequence[str] = ()
+    rows: Sequence[str] = ()
+    columns: str = ""
+    score: Sequence[str] = ()
+    answer: str = ""
 
 
 def read_options(file: Path | str | None = None, **given: Any) -> ReportOptions:
@@ -82,15 +87,22 @@ def unknown_value_error(what: str, got: str, allowed: Iterable[str], others: Ite
     return OptionError(f"{what}: got {got[:100]!r}; allowed: {listed}" + (f"; did you mean {near[0]}?" if near else ""))
 
 
+def split_words(given: str | Sequence[str], *, distinct: bool = True) -> list[str]:
+    """Return the items of an option that may be repeated, or list them with commas."""
+    text = given if isinstance(given, str) else ",".join(given)
+    words = [word.strip() for word in text.split(",") if word.strip()]
+    return list(dict.fromkeys(words)) if distinct else words
+
+
 def _validate_option(name: str, value: Any, prefix: str = "") -> Any:
     """Validate an option, and return its value as `ReportOptions` stores it. In errors, a flag has the `prefix`."""
     if name not in (names := [each.name for each in fields(ReportOptions)]):
         raise unknown_value_error("no such option", name, names)
     if name == "width":
         return _parse_width(value, prefix)
-    if name == "metric":
+    if name in _SINGLE_WORDS:
         if not isinstance(value, str):
-            raise OptionError(f"{prefix}metric: got {value}; give one name, such as valid_f1")
+            raise OptionError(f"{prefix}{name}: got {value}; give one name, such as {_SINGLE_WORDS[name]}")
         return value.strip()
     if name == "x":
         value = "bytes_sent" if value == "bytes" else value
@@ -106,6 +118,8 @@ def _validate_option(name: str, value: Any, prefix: str = "") -> Any:
 
 def _parse_words(name: str, value: Any, prefix: str) -> list[str]:
     """Return the values of an option that may be repeated."""
+    if name == "rows":
+        return split_words(_as_arguments(value))
     allowed = {"figure": FIGURE_NAMES, "panel": PANEL_NAMES, "export": tuple(KINDS)}.get(name)
     if allowed is None:
         return _as_arguments(value)

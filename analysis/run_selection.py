@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from dataclasses import replace
 from itertools import compress
@@ -151,7 +152,19 @@ def arrange_runs(
         ranking = tables.rank_settings(tables.group_table(runs))
         rows["best"] = np.argsort(ranking)[pd.factorize(runs["group"])[0]]
     runs = runs.loc[rows.sort_values(list(positions), kind="stable").index].reset_index(drop=True)
-    return runs, names
+    if options.columns:
+        names = replace(names, column_key=reveal_key(runs, options.columns, "--columns", all_runs))
+    compared = [*options.rows, *(re.split("[!=<>]", condition)[0].strip() for condition in options.baseline)]
+    return runs, replace(names, compared_keys=frozenset(f"config.{key}" for key in compared))
+
+
+def reveal_key(runs: pd.DataFrame, key: str, flag: str, loaded: pd.DataFrame) -> str:
+    """Return the column that an option names, and put back into it the values that tuning has chosen."""
+    column = resolve_column(runs[grouping.setting_columns(runs)], key, flag)
+    if runs[column].isin([grouping.TUNED]).any():
+        chosen = name_adamw(loaded)[column].mask(grouping.is_trial(loaded), grouping.TUNED)
+        runs[column] = chosen.set_axis(loaded["run"].tolist()).loc[runs["run"]].to_numpy()
+    return column
 
 
 def _rank_by(runs: pd.DataFrame, metric: str) -> pd.DataFrame:

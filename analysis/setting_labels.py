@@ -41,12 +41,16 @@ class SettingLabels:
         headings: The user's label for a column.
         texts: The user's label for a value, by column and `value_text`.
         evaluated: The columns that `structlearn evaluate` has named.
+        column_key: The column of `--columns`. Each of its values is a task of its own.
+        compared_keys: The columns that `--rows` and `--baseline` name. The user compares their values.
     """
 
     keys: Sequence[str] = ()
     headings: Mapping[str, str] = field(default_factory=dict)
     texts: Mapping[tuple[str, str], str] = field(default_factory=dict)
     evaluated: frozenset[str] = frozenset()
+    column_key: str = ""
+    compared_keys: frozenset[str] = frozenset()
 
     def key(self, name: str) -> str:
         """Return the label of a column: the last part of its key, or the whole key if that would be ambiguous."""

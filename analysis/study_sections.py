@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis import grouping
 from structlearn.analysis.html_report.figure_sections import Section
-from structlearn.analysis.paper.comparison import compare_records
-from structlearn.analysis.paper.notes import Place, full_caption, texts_for
-from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.metric_columns import metric_columns
+from structlearn.analysis.paper.claims import Claim, describe_doubts
+from structlearn.analysis.paper.notes import Note, Place, full_caption, texts_for
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_figures import build_tuning_figures
-from structlearn.analysis.paper.tuning_notes import describe_tuning, select_cells
+from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.what_ran import describe_custom_methods
 
@@ -29,20 +29,25 @@ _TITLES: Final = {
 
 def build_study_sections(loaded: Records, data: ReportData) -> tuple[dict[str, list[Section]], list[str]]:
     """Return the sections by their kind, and notes for the top of the page. Raises OptionError."""
-    options, runs, sections = data.options, data.records.runs, {}
-    cells = select_cells(loaded, options.only, data.names)
-    notes = texts_for(Place.TERMINAL, describe_tuning(loaded, cells, data.names))
-    if loaded.study.cells or loaded.study.published or options.reach or options.x:
-        finished = runs[grouping.is_averaged(runs) & ~grouping.is_trial(runs)]
-        if any(finished[task.tested].notna().any() for task in data.tasks):
-            comparison = compare_records(loaded, data.records, data.names, options)
-            table = build_table(comparison, ())
-            sections["results"] = [_table_section("Results", table, *describe_custom_methods(comparison.runs))]
+    options, comparison, sections = data.options, data.comparison, {}
+    scores = [Claim(task.label, score) for task in data.tasks for score in (task.tested, *metric_columns(task.runs))]
+    notes = [*describe_tuning(loaded, comparison.cells, data.names), *describe_doubts(comparison, scores)]
+    has_finals = not grouping.is_trial(comparison.runs).all()
+    is_shaped = any([options.reach, options.x, options.rows, options.columns, options.score])
+    if loaded.study.cells or loaded.study.published or is_shaped:
+        if has_finals and data.results:
+            sections["results"] = [_table_section("Results", data.results, *describe_custom_methods(comparison.runs))]
             shared = set(comparison.notes)  # the page says these in its own words
-            notes += texts_for(Place.TERMINAL, [note for note in table.notes if note not in shared])
+            notes += [note for note in data.results.notes if note not in shared]
         elif loaded.study.published or options.reach:
             absent = "Published values" if loaded.study.published else "The times to a score"
-            notes.append(f"{absent} are not shown, because no final run has finished with a score.")
+            notes.append(Note.advice(f"{absent} are not shown, because no final run has finished with a score."))
+    tables = data.against_baseline.tables if options.baseline and has_finals else {}
+    if "differences" in tables and len(data.tasks) > 1:
+        sections["all_tasks"] = [_table_section("Differences on all tasks", tables["differences"])]
+    if "speedup" in tables:
+        sections["speedup"] = [_table_section("Speed-ups", tables["speedup"])]
+        notes += [note for note in tables["speedup"].notes if note not in comparison.notes]
     study = arrange_methods(loaded, options)
     if study:
         sections["tuning"] = [_table_section("Tuning", build_tuning_table(study, options.x))]
@@ -53,7 +58,7 @@ def build_study_sections(loaded: Records, data: ReportData) -> tuple[dict[str, l
                 sections[kind].append(
                     Section(_TITLES[kind], full_caption(part.notes), partial(part.draw, width), part.numbers)
                 )
-    return sections, notes
+    return sections, texts_for(Place.TERMINAL, notes)
 
 
 def _table_section(title: str, table: ScoreTable, *details: str) -> Section:

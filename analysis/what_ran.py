@@ -39,7 +39,7 @@ _SQUARED_ERROR: Final = "the mean squared error (MSE)"
 def name_adamw(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the runs with `adamw` as the name of Adam with decoupled decay, which records store as `adam`."""
     is_decoupled = _column(runs, "config.optimizer.decoupled").isin([True])
-    is_adamw = _column(runs, OPTIMIZER_COLUMN).isin(["adam"]) & is_decoupled & ~_is_script(runs)
+    is_adamw = _column(runs, OPTIMIZER_COLUMN).isin(["adam"]) & is_decoupled & ~is_script(runs)
     if not is_adamw.any():
         return runs
     return runs.assign(**{OPTIMIZER_COLUMN: runs[OPTIMIZER_COLUMN].mask(is_adamw, "adamw")})
@@ -48,7 +48,7 @@ def name_adamw(runs: pd.DataFrame) -> pd.DataFrame:
 def loss_headings(runs: pd.DataFrame) -> dict[str, str]:
     """Return headings for the columns of losses that are mean squared errors in all runs that have a loss."""
     scored = _with_loss(runs)
-    if scored.empty or _is_script(runs).any():
+    if scored.empty or is_script(runs).any():
         return {}
     if (_loss_names(scored) == _SQUARED_ERROR).all():
         losses = ["loss", "task_loss"]
@@ -75,7 +75,7 @@ def _loss_names(runs: pd.DataFrame) -> pd.Series[str]:
     has_own_task = _column(runs, "config.task.name").notna()
     names = pd.Series("", index=runs.index, dtype=object)
     names = names.mask(_is_regression(runs) & ~has_own_task, _SQUARED_ERROR).mask(custom.notna(), custom)
-    return names.mask(_is_script(runs), "").astype(str)
+    return names.mask(is_script(runs), "").astype(str)
 
 
 def _is_regression(runs: pd.DataFrame) -> pd.Series[bool]:
@@ -89,7 +89,7 @@ def _with_loss(runs: pd.DataFrame) -> pd.DataFrame:
     return runs[runs["valid_loss"].notna() | runs["test_loss"].notna()]
 
 
-def _is_script(runs: pd.DataFrame) -> pd.Series[bool]:
+def is_script(runs: pd.DataFrame) -> pd.Series[bool]:
     """Return a mask of the runs of scripts, whose keys may mean anything."""
     logged = _column(runs, LOGGED)
     return (logged.notna() & (logged != "")) | _column(runs, "config.command").notna()

@@ -18,22 +18,39 @@ from structlearn.analysis.metric_columns import (
     metric_columns,
     monitored,
 )
+from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import TUNED_KEYS
+from structlearn.analysis.run_selection import label_runs
+from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
 
 USER_FILE_DATASETS: Final = ("images", "tabular", "text", "tokens")  # of others, the root is only where a copy lies
-_SCRIPT_DATA_COLUMNS: Final = ("config.data", "config.dataset", "config.dataset.name")
+SCRIPT_TASK_COLUMNS: Final = tuple(
+    f"config.{key}" for key in ("data", "dataset", "dataset.name", "task", "task.name", "env", "env_id", "environment")
+)
+"""The keys of a script that are taken for its task. Any other one needs `--columns`."""
+_ALL_RUNS: Final = "all runs"
 _DATA_COLUMNS: Final = tuple(f"config.data.{key}" for key in ("name", "root", "task", "target", "options"))
 
 
 @dataclass(frozen=True)
 class ComparableRuns:
-    """A task: the runs on one dataset, from `group_runs`, and its name."""
+    """A task: the runs on one dataset, and with one value of `--columns`.
+
+    Attributes:
+        name: Its name in a title of the report.
+        runs: Its runs, from `group_runs`.
+        data: The name of its dataset.
+        label: The heading of its column in a paper; empty for the only one.
+    """
 
     name: str
     runs: pd.DataFrame
+    data: str = ""
+    label: str = ""
 
     @cached_property
     def settings(self) -> pd.DataFrame:
@@ -85,8 +102,31 @@ class ComparableRuns:
         return "loss" if name == "task_loss" else name
 
 
+def describe_unranked(task: ComparableRuns) -> str:
+    """Return a sentence with the finished settings that lack the score which ranks the others; else nothing."""
+    if not task.unranked or task.ranked.empty:
+        return ""
+    return f"Not ranked, for lack of a {metric_name(task.chosen_by)}: {list_names(task.unranked)}."
+
+
 def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:
-    """Split runs from `group_runs` by dataset; regressions also by loss, unless all have a mean squared error."""
+    """Split runs from `group_runs` by their dataset, and by their value of `--columns`."""
+    values = pd.Series(label_runs(runs, names, [names.column_key]) if names.column_key else "", index=runs.index)
+    parts = [
+        (data, str(value), members)
+        for data, of_data in _split_by_data(runs, names)
+        for value, members in of_data.groupby(values[of_data.index], sort=False)
+    ]
+    needs_data = len(parts) > values.nunique()
+    tasks = []
+    for data, value, members in parts:
+        name = data if value in {"", data} else f"{data}, {value}".removeprefix(f"{_ALL_RUNS}, ")
+        tasks.append(ComparableRuns(name, members, data, name if needs_data else value))
+    return tasks
+
+
+def _split_by_data(runs: pd.DataFrame, names: SettingLabels) -> list[tuple[str, pd.DataFrame]]:
+    """Return the name and the runs of each dataset. Regressions with unlike losses need a mean squared error."""
     data = runs[
         [*(name for name in runs.columns if name.startswith(_DATA_COLUMNS)), *grouping.loss_columns(runs)]
     ].copy()
@@ -118,18 +158,30 @@ def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRu
         [names.key(name) for name in whole.columns if grouping.varies_within(whole[mask], name, [])] for mask in masks
     ]
     return [
-        ComparableRuns(title + "".join(f" ({key} varies)" for key in keys), runs[mask])
+        (title + "".join(f" ({key} varies)" for key in keys), runs[mask])
         for title, keys, mask in zip(titles, mixed, masks, strict=True)
     ]
 
 
-def _split_scripts(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:
-    """Split the runs of a tuned script by the usual key of a dataset. Other scripts stay one task, as released."""
-    key = next((key for key in _SCRIPT_DATA_COLUMNS if key in runs and grouping.differs(runs[key])), None)
-    if key is None or TUNED_KEYS not in runs:
-        return [ComparableRuns("all runs", runs)]
-    titles = runs[key].map(lambda value: names.phrase(key, value))
-    return [ComparableRuns(title, runs[titles == title]) for title in titles.unique()]
+def _split_scripts(runs: pd.DataFrame, names: SettingLabels) -> list[tuple[str, pd.DataFrame]]:
+    """Split the runs of a script by the usual keys of a task, unless these are what is compared."""
+    keys = [key for key in SCRIPT_TASK_COLUMNS if key not in names.compared_keys and _names_task(runs, key)]
+    if not keys:
+        return [(_ALL_RUNS, runs)]
+    titles = pd.Series(label_runs(runs, names, keys), index=runs.index)
+    return [(title, runs[titles == title]) for title in titles.unique()]
+
+
+def _names_task(runs: pd.DataFrame, key: str) -> bool:
+    """Return whether a script's key has several values, within which there is something to compare."""
+    if key not in runs or not grouping.differs(runs[key]):
+        return False
+    if TUNED_KEYS in runs and key.startswith("config.data"):
+        return True
+    settings = runs.groupby(runs[key].map(repr))["group"].nunique()
+    if VARIANT in runs:  # a key that follows from the variant may be a part of the method
+        return grouping.varies_within(runs, key, [VARIANT]) or bool(settings.min() > 1)
+    return bool(settings.max() > 1)
 
 
 def _file_name(root: object) -> str:

@@ -62,6 +62,11 @@ def estimate_mean(samples: Sequence[BySeed]) -> MeanEstimate:
     return MeanEstimate(mean, math.hypot(*deviations.values()) / len(samples), seeds)
 
 
+def mean_and_limits(estimate: MeanEstimate) -> list[float]:
+    """Return a mean and the ends of its interval, which are NaN if the seeds show no spread."""
+    return [estimate.mean, *(estimate.interval if estimate.has_spread else (math.nan, math.nan))]
+
+
 def adjust_p_values(p_values: Sequence[float]) -> np.ndarray:
     """Return the p-values of Holm 1979, which hold for any dependence. NaN stays, and counts as a comparison."""
     values = np.array(p_values, dtype="float64")

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis import formatting
-from structlearn.analysis.compare.mean_estimates import ERROR_RATE, BySeed, estimate_mean
+from structlearn.analysis.compare.mean_estimates import ERROR_RATE, BySeed, estimate_mean, mean_and_limits
 from structlearn.analysis.grouping import is_averaged, is_excluded
 from structlearn.analysis.metric_columns import ACCURACIES, higher_is_better
 from structlearn.analysis.plots.drawing import grow_figure, metric_name
@@ -53,6 +53,13 @@ class PairedScores:
         sign = 1 if high else -1
         return {seed: sign * math.log(own / baseline) for seed, (own, baseline) in self.scores.items()}
 
+    def summarize(self, *, high: bool) -> dict[str, float | bool]:
+        """Return the mean difference with its interval and its test."""
+        estimate = estimate_mean([self.differences])
+        limits = dict(zip(("difference", "low", "high"), mean_and_limits(estimate), strict=True))
+        failed = self.leader_failed(is_better=(estimate.mean > 0) == high)
+        return {**limits, "seeds": estimate.seeds, "leader_failed": failed, "p": estimate.p_value}
+
     def leader_failed(self, *, is_better: bool) -> bool:
         """Return whether the one that is ahead leads only at the seeds that it has survived."""
         return self.setting_failed if is_better else self.baseline_failed
@@ -82,7 +89,7 @@ def paired_differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.Da
     """Return one row per setting that shares a seed with the baseline: its mean difference from the baseline.
 
     Only finished runs with a finite score count. Runs with the same setting and seed are averaged into one sample.
-    A single pair has no interval. Intervals are not corrected for multiple comparisons.
+    A single pair has no interval. Each verdict holds for its own row, unlike those of `paper` and `report`.
 
     The interval assumes normal differences. It covers the truth less often if a few seeds are far worse than the rest.
 
@@ -91,15 +98,22 @@ def paired_differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.Da
         baseline: A value of the column `group`.
         measure: The column to compare.
     """
-    rows, high = [], higher_is_better(runs, measure)
-    for group, pairs in pair_scores(runs, baseline, measure).items():
-        found = estimate_mean([pairs.differences])
-        side = "better" if (found.mean > 0) == high else "worse"
-        if pairs.leader_failed(is_better=side == "better"):
-            side = "unclear"
-        verdict = side if found.p_value < ERROR_RATE else "unclear" if found.seeds > 1 else "one seed"
-        rows.append((group, baseline, measure, found.seeds, found.mean, *found.interval, verdict))
-    return pd.DataFrame(rows, columns=_COLUMNS)
+    high, pairs = higher_is_better(runs, measure), pair_scores(runs, baseline, measure)
+    if not pairs:
+        return pd.DataFrame(columns=_COLUMNS)
+    cells = pd.DataFrame([found.summarize(high=high) for found in pairs.values()])
+    cells["significant"] = (cells["p"] < ERROR_RATE) & ~cells["leader_failed"]
+    return add_verdicts(cells.assign(group=list(pairs), baseline=baseline, measure=measure), high=high)[_COLUMNS]
+
+
+def add_verdicts(cells: pd.DataFrame, *, high: bool) -> pd.DataFrame:
+    """Return summarized pairs with the columns of `paired_differences` first. Only a `significant` one is clear."""
+    sides = np.where((cells["difference"] > 0) == high, "better", "worse")
+    verdicts = np.where(cells["significant"], sides, np.where(cells["seeds"] > 1, "unclear", "one seed"))
+    same_gaps = cells["difference"].where(cells["seeds"] > 1)
+    table = cells.assign(low=cells["low"].fillna(same_gaps), high=cells["high"].fillna(same_gaps), verdict=verdicts)
+    table = table.rename(columns={"seeds": "pairs"}).reset_index(drop=True)
+    return table[[*_COLUMNS, *table.columns.intersection(["leader_failed", "p", "p_holm"])]]
 
 
 def baseline_candidates(task: ComparableRuns, matching: Collection[str]) -> list[str]:
@@ -132,7 +146,8 @@ def _explain_verdict(row: pd.Series) -> str:
     if math.isclose(row["low"], row["high"], rel_tol=1e-8):
         return "same gap at each seed: no interval"
     if row["low"] > 0 or row["high"] < 0:
-        return "the leader failed at another seed"
+        failed = row.get("leader_failed", True)
+        return "the leader failed at another seed" if failed else "not significant after the correction"
     if row["pairs"] <= _FEW_SEEDS:
         return f"needs more than {row['pairs']} seeds"
     return "not significant"

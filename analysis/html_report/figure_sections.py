@@ -8,16 +8,27 @@ from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis import formatting, grouping
 from structlearn.analysis.compare import noise_scale, paired_differences
-from structlearn.analysis.compare.comparable_runs import ComparableRuns, split_by_task
+from structlearn.analysis.compare.comparable_runs import ComparableRuns, describe_unranked
 from structlearn.analysis.compare.importance import MIN_SPARE_SETTINGS, is_continuous
 from structlearn.analysis.compare.pareto_fronts import front_figure, front_table
 from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.compare.rung_scores import format_rung_table, rung_table
 from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
-from structlearn.analysis.compare.training_costs import against_cost, describe_estimate, describe_unequal_counts
+from structlearn.analysis.compare.training_costs import against_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
-from structlearn.analysis.html_report.page_content import describe_unranked
-from structlearn.analysis.metric_columns import logged_modes, metric_columns, series_columns
+from structlearn.analysis.metric_columns import (
+    ACCURACIES,
+    higher_is_better,
+    logged_modes,
+    metric_columns,
+    series_columns,
+)
+from structlearn.analysis.paper.baseline.difference_table import claim_differences
+from structlearn.analysis.paper.baseline.tables import BaselineTables, compare_with_baseline
+from structlearn.analysis.paper.claims import Claim, claim_curves, describe_doubts, leads_of_best
+from structlearn.analysis.paper.comparison import ROW, Comparison, compare_records
+from structlearn.analysis.paper.notes import Place, texts_for
+from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
 from structlearn.analysis.plots.learning_curves import cost_curves, learning_curves, measured, step_curves
@@ -28,10 +39,8 @@ from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.records.column_table import COLUMNS, model_sizes
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.report_options import FIGURE_NAMES, OptionError, unknown_value_error
-from structlearn.analysis.run_costs import find_estimates, spent
-from structlearn.analysis.run_selection import match_conditions
+from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import PAGE_WIDTH
-from structlearn.analysis.tables import rmse_replaces_loss
 from structlearn.analysis.what_ran import describe_loss
 
 if TYPE_CHECKING:
@@ -41,6 +50,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from structlearn.analysis.load import Records
+    from structlearn.analysis.paper.baseline.columns import BaselineColumn
+    from structlearn.analysis.paper.text_table import ScoreTable
     from structlearn.analysis.report_options import ReportOptions
     from structlearn.analysis.run_costs import Table
     from structlearn.analysis.setting_labels import SettingLabels
@@ -75,16 +86,45 @@ class Section:
 
 @dataclass(frozen=True)
 class ReportData:
-    """The records and labels from `arrange_records`, and the options that produced them."""
+    """The records and labels from `arrange_records`, the options that produced them, and all `loaded` records."""
 
     records: Records
     names: SettingLabels
     options: ReportOptions
+    loaded: Records | None = None
 
     @cached_property
+    def comparison(self) -> Comparison:
+        """The comparison that `paper` makes with the same options."""
+        return compare_records(self.loaded or self.records, self.records, self.names, self.options)
+
+    @cached_property
+    def results(self) -> ScoreTable | None:
+        """Its table of scores; None unless a run has finished with a score."""
+        finished = self.comparison.finished
+        if any(finished[task.tested].notna().any() for task in self.tasks):
+            return build_table(self.comparison, self.options.score)
+        return None
+
+    @cached_property
+    def against_baseline(self) -> BaselineTables:
+        """Its differences and speed-ups."""
+        if self.results is None:
+            return BaselineTables()
+        return compare_with_baseline(self.comparison, self.results, self.options.baseline, or_best=True)
+
+    @property
     def tasks(self) -> list[ComparableRuns]:
-        """The runs of each data set."""
-        return split_by_task(self.records.runs, self.names)
+        """The runs of each column of the comparison."""
+        return list(self.comparison.tasks.values())
+
+    def name_doubts(self, *claims: Claim) -> str:
+        """Return the sentences on the doubts that may favor a leader of some claims."""
+        return " ".join(texts_for(Place.CAPTION, describe_doubts(self.comparison, claims)))
+
+    def claim_best(self, task: ComparableRuns) -> Claim:
+        """Return the claim that a task's first setting by validation is the best."""
+        return Claim(task.label, task.tested, leads=leads_of_best(self.comparison, task.label))
 
     @cached_property
     def searches(self) -> dict[str, SearchResults]:
@@ -141,9 +181,11 @@ def build_sections(
 def _sections_of_kind(study: ReportData, kind: str) -> list[Section]:
     """Return a kind of section for each task. Raises OptionError if `--x` or `--baseline` leaves nothing to show."""
     options, make = study.options, _SECTION_BUILDERS[kind][0]
-    made = [_with_score_notes(section, kind, task) for task in study.tasks for section in make(study, task)]
+    made = [_with_score_notes(study, section, kind, task) for task in study.tasks for section in make(study, task)]
     if kind == "learning_curves" and options.x and made and not any(section.draw for section in made):
         raise OptionError(f"--x {options.x}: nothing to draw; it needs {COLUMNS[options.x].needs}")
+    if kind == "differences":  # each task's first score keeps the number of its task
+        made += [section for task in study.tasks for section in _difference_sections(study, task, slice(1, None))]
     if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
         raise OptionError(
             "--baseline: no other setting has finished with the same seed and data, or it matches several "
@@ -152,12 +194,12 @@ def _sections_of_kind(study: ReportData, kind: str) -> list[Section]:
     return made
 
 
-def _with_score_notes(section: Section, kind: str, task: ComparableRuns) -> Section:
-    """Add to a caption which settings the section leaves out for lack of a score, and what its loss is."""
+def _with_score_notes(study: ReportData, section: Section, kind: str, task: ComparableRuns) -> Section:
+    """Add to a caption which settings it leaves out for lack of a score, the doubts on the best, and its loss."""
     sentences = [section.caption]
     ranks_settings = kind.startswith(("rungs", "effects", "pareto"))
     if ranks_settings:
-        sentences.append(describe_unranked(task))
+        sentences += [describe_unranked(task), study.name_doubts(study.claim_best(task))]
     shows_score = ranks_settings or kind in {"differences", "sparsity"}
     if kind == "learning_curves" or (shows_score and task.score_name == "loss"):
         sentences.append(describe_loss(task.runs))
@@ -177,35 +219,46 @@ def _rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]
         )
 
 
-def _difference_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
-    runs, asked = study.records.runs, study.options.baseline
-    matching = set(runs["group"][match_conditions(runs, asked, "--baseline")])
-    candidates = paired_differences.baseline_candidates(task, matching)
-    if not candidates:
-        if asked:
-            score = f" and a {metric_name(task.chosen_by)}" if matching.intersection(task.unranked) else ""
-            yield Section(f"{task.name}: differences", f"No finished setting has {' and '.join(asked)}{score}.")
+def _difference_sections(study: ReportData, task: ComparableRuns, scores: slice = slice(1)) -> Iterator[Section]:
+    """Yield a task's part of the differences of `paper`, for some of its scores."""
+    found, asked = study.against_baseline, study.options.baseline
+    column = next((column for column in found.baselines if column.label == task.label), None)
+    if column is None and asked and not scores.start:
+        yield Section(f"{task.name}: differences", f"No finished setting has {' and '.join(asked)}.")
+    if column is None or "differences" not in found.tables:
         return
-    baseline = candidates[0]
-    score = "test_rmse" if rmse_replaces_loss(task.runs) else task.tested
-    table = paired_differences.paired_differences(task.runs, baseline, score)
-    if not (table["pairs"] > (0 if asked else 1)).any():
-        return
-    why = f", the best of {len(candidates)} by {metric_name(task.chosen_by)}" if len(candidates) > 1 else ""
-    unit = " in percentage points" * task.in_percent
+    numbers = found.tables["differences"].numbers
+    for score, cells in list(numbers[numbers["column"] == task.label].groupby("score", sort=False))[scores]:
+        if asked or (cells["seeds"] > 1).any():
+            yield _difference_section(study, task, column, str(score), cells)
+
+
+def _difference_section(
+    study: ReportData, task: ComparableRuns, column: BaselineColumn, score: str, cells: pd.DataFrame
+) -> Section:
+    shown = study.comparison.finished.loc[column.runs.index.intersection(study.comparison.finished.index)]
+    setting_of = dict(zip(shown[ROW], shown["group"], strict=True))
+    baseline, high = setting_of[column.baseline], higher_is_better(task.runs, score)
+    named = cells.assign(group=cells["setting"].map(setting_of), baseline=baseline, measure=score)
+    table = paired_differences.add_verdicts(named, high=high)
+    why = f", the best of {column.candidates} by {metric_name(task.chosen_by)}" if column.candidates > 1 else ""
+    unit = " in percentage points" * (score in ACCURACIES)
+    count = len(study.against_baseline.tables["differences"].numbers)
+    correction = f" A verdict holds at 5 % after Holm's correction for {count} comparisons." if count > 1 else ""
     caption = (
-        f"{metric_name(score, capital=True)}{unit}, each setting minus the baseline"
-        f" ({baseline}{why}), paired by seed: mean and Student's 95 % interval, not corrected for the number of"
-        " settings. An interval that includes zero does not mean equal: with few seeds, even a large gap has one."
+        f"{metric_name(score, capital=True)}{unit}, each setting minus the baseline ({baseline}{why}), paired by seed:"
+        f" mean and Student's 95 % interval.{correction} An interval that includes zero does not mean equal: with few"
+        f" seeds, even a large gap has one. {study.name_doubts(claim_differences(column, score, cells))}"
     )
     title = f"{task.name}: difference from {baseline}"
     compared = set(table["group"])
     best = [group for group in (*task.ranked.index, *task.unranked) if group in compared][: paired_differences.MAX_ROWS]
     heading = title + (f"; the {len(best)} best of {len(table)} settings" if len(best) < len(table) else "")
     draw = partial(
-        paired_differences.difference_figure, table[table["group"].isin(best)], heading, study.width, high=task.high
+        paired_differences.difference_figure, table[table["group"].isin(best)], heading, study.width, high=high
     )
-    yield Section(title, caption, draw if len(best) else None, table, paired_differences.format_differences(table))
+    texts = paired_differences.format_differences(table)
+    return Section(title, caption.strip(), draw if len(best) else None, table, texts)
 
 
 def _importance_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
@@ -317,14 +370,15 @@ def _draw_curves(study: ReportData, task: ComparableRuns, *, with_first_training
                     yield Section(title, " ".join(notes))
                     continue
                 runs = runs[runs["run"].isin(points["run"])]
-                notes += [describe_estimate(found, runs) for found in find_estimates(study.records, runs, cost, table)]
-                notes += describe_unequal_counts(runs, cost)
                 draw = partial(cost_curves, points, runs, axis=COLUMNS[cost].axis)
             draw = partial(draw, names=names, panels=panels, ranked=ranked, title=title, width=study.width)
             notes += curve_notes(points, runs, panels)
+            uses = dict.fromkeys(runs["run"], table)
+            claim = claim_curves(study.comparison, task.label, task.chosen_by, cost or table.removesuffix("s"), uses)
+            notes.append(study.name_doubts(claim))
             if not asked and len(panels) < len(known):
                 notes.append(f"--panel also draws {', '.join(name for name in known if name not in panels)}.")
-            yield Section(title, " ".join([curves_caption(task.runs, unit), *notes]), draw)
+            yield Section(title, " ".join(filter(None, [curves_caption(task.runs, unit), *notes])), draw)
 
 
 def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLabels:

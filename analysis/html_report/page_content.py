@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pandas as pd
 
 from structlearn.analysis import formatting, tables
-from structlearn.analysis.compare.comparable_runs import split_by_task
+from structlearn.analysis.compare.comparable_runs import describe_unranked, split_by_task
 from structlearn.analysis.compare.training_costs import describe_estimate
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.grouping import (
@@ -36,7 +36,6 @@ from structlearn.analysis.what_ran import (
     describe_notes,
     describe_shared_exchange,
     describe_warnings,
-    list_names,
     loss_headings,
 )
 
@@ -183,19 +182,13 @@ def best_rows_and_note(runs: pd.DataFrame, found: Sequence[ComparableRuns]) -> t
     return [groups.index(task.ranked.index[0]) for task in contested], " ".join(filter(None, sentences))
 
 
-def describe_unranked(task: ComparableRuns) -> str:
-    """Return a sentence with the finished settings that lack the score which ranks the others; else nothing."""
-    if not task.unranked or task.ranked.empty:
-        return ""
-    return f"Not ranked, for lack of a {metric_name(task.chosen_by)}: {list_names(task.unranked)}."
-
-
 def _settings_tables(
-    runs: pd.DataFrame, found: Sequence[ComparableRuns], names: SettingLabels
+    runs: pd.DataFrame, found: Sequence[ComparableRuns], names: SettingLabels, doubts: str
 ) -> dict[str, PageTable | None]:
     """Return the settings table and, if it is collapsed, a table of the best settings on each dataset."""
     settings = tables.settings_table(runs).set_axis(list(runs["group"].unique()))
     bold, note = best_rows_and_note(runs, found)
+    note = f"{note} {doubts}".strip()
     if _surplus_metrics(runs):
         note += " The table's files have further metrics."
     if len(names.keys) > 1 and _least_width(_drop_wide_columns(settings, runs), names) > _MAX_TABLE_CHARS:
@@ -224,7 +217,12 @@ def _differing_settings(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def template_context(
-    records: Records, names: SettingLabels | None = None, listed: Records | None = None, *, compare: bool = True
+    records: Records,
+    names: SettingLabels | None = None,
+    listed: Records | None = None,
+    *,
+    compare: bool = True,
+    doubts: str = "",
 ) -> dict[str, Any]:
     """Return everything that the template needs, except the sections with figures.
 
@@ -233,12 +231,14 @@ def template_context(
         names: Display labels.
         listed: The runs of the list and the provenance, which include the trials; by default the same.
         compare: Whether to rank the settings. Trials are ranked only on request.
+        doubts: The sentences on what may favor the best settings.
     """
     listed = listed or records
     runs, names = group_runs(records.runs), names or SettingLabels()
     trials = int(is_trial(listed.runs).sum())
     if compare:
-        summary, settings = summary_line(records, names), _settings_tables(runs, split_by_task(runs, names), names)
+        summary = f"{summary_line(records, names)} {doubts}".strip()
+        settings = _settings_tables(runs, split_by_task(runs, names), names, doubts)
     else:
         summary, settings = f"There is no final run yet, only trials: {_count_outcomes(runs)}.", {"settings": None}
     if 0 < trials < len(listed.runs):

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from structlearn.analysis.paper.comparison import Source
+    from structlearn.analysis.paper.text_table import ScoreTable
     from structlearn.analysis.report_options import OptionValues
 
 __all__ = ["curves", "figure", "table"]
@@ -72,20 +73,15 @@ def table(
         RecordError: If there is nothing to read.
         OptionError: If an option asks for what the runs do not have.
     """
-    comparison = load_comparison(source, reach=reach, **selection)
+    comparison = load_comparison(source, reach=reach, baseline=baseline, **selection)
     built = build_table(comparison, score)
     compared = compare_with_baseline(comparison, built, baseline)
     fitted = fit_published_values(built)
     if out is not None:
         file = _output_file(out, ".tex")
-        fitted.write(file)
-        details, caption = (
-            [*texts_for(Place.APPENDIX, built.notes), *describe_custom_methods(comparison.runs)],
-            built.caption,
-        )
-        append_comments(file, [text for text in details if text not in caption])
+        _write_with_comments(fitted, file, *describe_custom_methods(comparison.runs))
         for name, added in compared.tables.items():
-            added.write(file.with_stem(f"{file.stem}_{name}"))
+            _write_with_comments(added, file.with_stem(f"{file.stem}_{name}"))
     _log([*comparison.warnings, *fitted.warnings, *compared.notes])
     return built.as_text().assign(**compared.columns)
 
@@ -133,6 +129,13 @@ def curves(source: Source, *, curve: str = "", zoom: float | None = None, **sele
     frame, notes = curve_frame(comparison, curve, zoom)
     _log([*comparison.warnings, *notes])
     return frame
+
+
+def _write_with_comments(table: ScoreTable, file: Path, *details: str) -> None:
+    """Write a table, and in comments what an appendix would have."""
+    table.write(file)
+    caption = table.caption
+    append_comments(file, [text for text in (*texts_for(Place.APPENDIX, table.notes), *details) if text not in caption])
 
 
 def _output_file(out: Path | str, suffix: str) -> Path:

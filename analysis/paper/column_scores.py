@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Final
 
-from structlearn.analysis.compare.comparable_runs import USER_FILE_DATASETS
-from structlearn.analysis.grouping import column_title, differs, varies_within
+from structlearn.analysis.compare.comparable_runs import SCRIPT_TASK_COLUMNS, USER_FILE_DATASETS
+from structlearn.analysis.grouping import differs
 from structlearn.analysis.paper.comparison import COLUMN
 from structlearn.analysis.report_options import OptionError, unknown_value_error
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from structlearn.analysis.paper.comparison import Comparison
 
-_DATA_COLUMNS: Final = ("config.data.name", "config.data", "config.dataset", "config.dataset.name")
+_DATA_COLUMNS: Final = ("config.data.name", *SCRIPT_TASK_COLUMNS)
 
 
 def assign_scores(comparison: Comparison, words: Sequence[str], flag: str) -> dict[str, list[str]]:
@@ -32,17 +32,10 @@ def assign_scores(comparison: Comparison, words: Sequence[str], flag: str) -> di
         if not columns:
             known = list(dict.fromkeys(name for column in names for name in names[column]))
             error = unknown_value_error(f"{flag}: no such data set or column", data, known)
-            raise OptionError("; ".join([str(error), *advise_on_mixed_data(comparison)]))
+            raise OptionError(f"{error}; if a key of a script names its task, give --columns with that key")
         for column in columns:
             own.setdefault(column, []).append(score)
     return {column: own.get(column, shared) for column in names}
-
-
-def advise_on_mixed_data(comparison: Comparison) -> list[str]:
-    """Return advice if a column seems to have several data sets, since a script's own key makes no columns."""
-    runs = comparison.runs
-    keys = [column_title(key) for key in _DATA_COLUMNS if key in runs and varies_within(runs, key, [COLUMN])]
-    return [f"runs that differ in {key} are compared in one column; --columns {key} separates them" for key in keys]
 
 
 def _names_of(comparison: Comparison, column: str) -> list[str]:
@@ -50,7 +43,7 @@ def _names_of(comparison: Comparison, column: str) -> list[str]:
     runs = comparison.runs[comparison.runs[COLUMN] == column]
     run = runs.iloc[0]
     shared = [run[key] for key in _DATA_COLUMNS if key in runs and not differs(runs[key])]
-    names = [column, comparison.tasks[column].name, *shared]
+    names = [column, comparison.tasks[column].data, *shared]
     if run.get("config.data.name") in USER_FILE_DATASETS:
         file = PurePath(str(run.get("config.data.root") or ""))
         names += [file.name, file.stem]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,7 +15,9 @@ from structlearn.analysis.hidden_secrets import describe_hidden_keys, hide_secre
 from structlearn.analysis.load import Records, load
 from structlearn.analysis.mixed_runs import MIXED_RULES_ADVICE, find_mixed_rules
 from structlearn.analysis.other_answer import select_answer
-from structlearn.analysis.paper.notes import Note, Place, texts_for
+from structlearn.analysis.paper.doubts.of_training import find_mixed_tasks, find_training_doubts
+from structlearn.analysis.paper.doubts.of_tuning import find_tuning_doubts
+from structlearn.analysis.paper.notes import LEFT_OUT, Note, Place, texts_for
 from structlearn.analysis.paper.planned_names import cell_name, name_missing_runs
 from structlearn.analysis.paper.tuning_notes import advise_on_final_runs, describe_tuning, select_cells
 from structlearn.analysis.paper.unit_counts import add_unit_counts
@@ -22,8 +25,9 @@ from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.cost_estimates import METHODS
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.report_options import OptionError, read_options
+from structlearn.analysis.report_options import split_words as split_words  # noqa: PLC0414
 from structlearn.analysis.run_costs import total_spent
-from structlearn.analysis.run_selection import arrange_records, label_runs, resolve_column
+from structlearn.analysis.run_selection import arrange_records, label_runs, resolve_column, reveal_key
 from structlearn.analysis.what_ran import (
     MISSING_RUNS,
     count_with_names,
@@ -33,12 +37,12 @@ from structlearn.analysis.what_ran import (
     find_irregular_runs,
     list_names,
     loss_headings,
-    name_adamw,
 )
 
 if TYPE_CHECKING:
     import pandas as pd
 
+    from structlearn.analysis.paper.doubts.doubt import Doubt
     from structlearn.analysis.records.sweep_files import TunedCell
     from structlearn.analysis.report_options import OptionValues, ReportOptions
     from structlearn.analysis.setting_labels import SettingLabels
@@ -63,9 +67,9 @@ class Comparison:
         notes: How settings were chosen, what is left out, and what the author should know.
         loaded: All records, with the trials.
         options: The options that have selected and labeled the runs.
-        column_key: The key of `--columns`, if any.
         cells: The selected cells of a sweep whose variants have `tune` or build on others.
         rivals: The runs of all settings that fall into a cell with others, with `ROW` and `COLUMN`.
+        doubts: The reasons to doubt a row's lead. `claims.find_doubts` adds those on the scores and costs of a table.
     """
 
     records: Records
@@ -76,9 +80,14 @@ class Comparison:
     notes: list[Note]
     loaded: Records
     options: ReportOptions
-    column_key: str
     cells: list[TunedCell]
     rivals: pd.DataFrame
+    doubts: list[Doubt]
+
+    @property
+    def column_key(self) -> str:
+        """The key of `--columns`, if any."""
+        return self.options.columns
 
     @property
     def warnings(self) -> list[str]:
@@ -90,7 +99,7 @@ class Comparison:
         """The labels of the rows, in order."""
         return list(self.runs[ROW].unique())
 
-    @property
+    @cached_property
     def finished(self) -> pd.DataFrame:
         """The runs that enter means."""
         return self.runs[grouping.is_averaged(self.runs)]
@@ -111,7 +120,7 @@ class Comparison:
 
     def has_import_path(self, key: str) -> bool:
         """Return whether a column has a value such as `nets:build` without a label, which no caption should print."""
-        values = self.runs[key].dropna().unique()
+        values = [value for value in self.runs[key].dropna().unique() if not str(value).startswith("torch.optim:")]
         return any(":" in str(value) and (key, value) not in self.names.texts for value in values)
 
     def _shared_name(self, key: str) -> str:
@@ -137,67 +146,83 @@ def load_comparison(
     x: str = "",
     reach: str | float | Sequence[str | float] = (),
     answer: str = "",
+    baseline: OptionValues = (),
 ) -> Comparison:
     """Load and arrange runs; `paper.table` describes the arguments. Raises RecordError and OptionError."""
     options = read_options(
-        only=only, label=label, order=order, metric=metric, with_failed=with_failed, x=x, reach=reach
-    )
+        only=only, label=label, order=order, metric=metric, with_failed=with_failed, x=x, reach=reach, rows=rows,
+        columns=columns, answer=answer, baseline=baseline,
+    )  # fmt: skip
     given = source if isinstance(source, Records) else load(source)
     hidden = hide_secrets(given)
     loaded, advice = select_answer(hidden, answer)
     advice += describe_hidden_keys(given, hidden)
-    comparison = compare_records(loaded, *arrange_records(loaded, options), options, split_words(rows), columns)
+    records, names = arrange_records(loaded, options)
+    _check_results(loaded, records, names, options)
+    comparison = compare_records(loaded, records, names, options)
     advice += describe_evaluated_scores(loaded, group_by_cell(comparison.runs))
     return replace(comparison, notes=[*comparison.notes, *map(Note.advice, advice)])
 
 
-def compare_records(
-    loaded: Records,
-    records: Records,
-    names: SettingLabels,
-    options: ReportOptions,
-    rows: Sequence[str] = (),
-    columns: str = "",
-) -> Comparison:
-    """Put the result of `arrange_records` into rows and columns. Raises OptionError."""
+def _check_results(loaded: Records, records: Records, names: SettingLabels, options: ReportOptions) -> None:
+    """Raise OptionError unless a selected run is a result."""
     cells = select_cells(loaded, options.only, names)
-    tuning, remedies = describe_tuning(loaded, cells, names), advise_on_final_runs(loaded, cells)
     if grouping.is_trial(records.runs).all():
         remedy = "select final runs with --only" if options.only else "structlearn status says what the sweep waits for"
         problem = (
             f"there is no final run, only trials ({_count_outcomes(records.runs)}), which enter no table; {remedy}, "
             f"and structlearn report shows the trials."
         )
-        raise OptionError(" ".join([problem, *texts_for(Place.TERMINAL, tuning)]))
+        raise OptionError(" ".join([problem, *texts_for(Place.TERMINAL, describe_tuning(loaded, cells, names))]))
     if not grouping.is_averaged(records.runs).any():
         problem = (
             f"no {'final run' if cells else 'run'} has finished and learned ({_count_outcomes(records.runs)}); wait "
             f"for the runs, or give --with-failed for those that are done"
         )
+        remedies = advise_on_final_runs(loaded, cells)
         raise OptionError(". ".join([problem, " ".join(remedies)]) if remedies else problem)
-    runs, tasks = assign_columns(records.runs, names, columns, loaded.runs)
-    for cost in METHODS:  # `cost_notes` says which of these totals are estimates
+
+
+def compare_records(loaded: Records, records: Records, names: SettingLabels, options: ReportOptions) -> Comparison:
+    """Put the result of `arrange_records` into rows and columns. Raises OptionError."""
+    cells = select_cells(loaded, options.only, names)
+    runs, tasks = assign_columns(records.runs, names)
+    for cost in METHODS:  # `claims.py` says which of these totals are estimates
         runs[cost] = runs["run"].map(total_spent(records, cost))
     runs = add_unit_counts(runs, records.structure)
-    for word in rows:
-        _reveal_key(runs, word, "--rows", loaded.runs)
-    row_keys = find_row_keys(runs, names, rows)
+    for word in options.rows:
+        reveal_key(runs, word, "--rows", loaded.runs)
+    row_keys = find_row_keys(runs, names, options.rows)
     runs[ROW] = label_runs(runs, names, row_keys)
     is_contested = runs.groupby([ROW, COLUMN])["group"].transform("nunique") > 1
     shown, notes = _keep_best_settings(runs, is_contested, tasks)
     notes += describe_unaveraged(shown)
-    if count := _count_deselected(loaded.runs[~grouping.is_trial(loaded.runs)], shown):
+    if count := _count_deselected(loaded.runs, shown):
         text = f"Runs of these settings left out by the selection {' and '.join(options.only)}: {count}."
-        notes.append(Note.caveat(text, f"Runs left out by selection: {count}."))
-    notes += [*_describe_irregular(loaded, records, names, shown), *tuning]
+        notes.append(Note.caveat(text, f"Runs left out by selection: {count}.", LEFT_OUT))
+    notes += [*_describe_irregular(loaded, records, names, shown), *describe_tuning(loaded, cells, names)]
     notes += [Note.fact(text, "Some samples were left out.") for text in describe_dropped_samples(shown)]
     notes += [Note.advice(str(problem)) for problem in records.problems]
     if find_mixed_rules(shown):
         notes.append(Note.advice(MIXED_RULES_ADVICE))
     notes += map(Note.advice, [*describe_warnings(shown), *describe_notes(shown)])
-    return Comparison(
-        records, names, shown, tasks, row_keys, notes, loaded, options, columns, cells, runs[is_contested]
-    )
+    doubts = _find_doubts(loaded, names, runs, shown)
+    return Comparison(records, names, shown, tasks, row_keys, notes, loaded, options, cells, runs[is_contested], doubts)
+
+
+def _find_doubts(loaded: Records, names: SettingLabels, runs: pd.DataFrame, shown: pd.DataFrame) -> list[Doubt]:
+    """Return the doubts of all columns. The `runs` include the settings that have lost to the `shown` ones."""
+    doubts, untouched = [], loaded.runs.set_index("run", drop=False)
+    for label, finished in shown[grouping.is_averaged(shown)].groupby(COLUMN, sort=False):
+        column, candidates = str(label), runs[runs[COLUMN] == label]
+        contested = candidates[candidates.groupby(ROW)["group"].transform("nunique") > 1]
+        rivals = {str(row): settings for row, settings in contested.groupby(ROW)}
+        # These have the values that tuning has chosen, such as a batch size.
+        trained = untouched.loc[finished["run"]].assign(group=finished[ROW].to_numpy()).reset_index(drop=True)
+        doubts += find_mixed_tasks(names, column, candidates[grouping.is_averaged(candidates)])
+        doubts += find_tuning_doubts(loaded.study, column, trained, rivals)
+        doubts += find_training_doubts(loaded, column, trained)
+    return doubts
 
 
 def group_by_cell(runs: pd.DataFrame) -> pd.DataFrame:
@@ -217,16 +242,7 @@ def describe_unaveraged(shown: pd.DataFrame) -> list[Note]:
     if len(rows.split()) > _MAX_NAME_WORDS:
         rows = list_names(runs[ROW].tolist())
     brief = f"Runs left out: {_count_outcomes(runs)} ({rows})."
-    return [Note.caveat(" ".join(sentences), brief)]
-
-
-def describe_doubtful_score(loaded: Records, runs: pd.DataFrame, score: str) -> list[Note]:
-    """Return notes if `evaluate` has computed a shown score in different ways, or on training samples."""
-    evaluations = loaded.evaluations[loaded.evaluations["score"] == score]
-    scored = group_by_cell(runs[runs[score].notna()])
-    return [
-        Note.fact(text, None) for text in describe_evaluated_scores(replace(loaded, evaluations=evaluations), scored)
-    ]
+    return [Note.caveat(" ".join(sentences), brief, LEFT_OUT)]
 
 
 def _describe_irregular(loaded: Records, records: Records, names: SettingLabels, shown: pd.DataFrame) -> list[Note]:
@@ -237,47 +253,20 @@ def _describe_irregular(loaded: Records, records: Records, names: SettingLabels,
         brief = f"{text}: {count_with_names(settings)}."
         whole = f"{text}: {count_with_names(settings, len(settings))}."
         if text == MISSING_RUNS:
-            notes.append(Note.fact(whole, f"Missing runs: {count_with_names(settings)}."))
+            notes.append(Note.fact(whole, f"Missing runs: {count_with_names(settings)}.", LEFT_OUT))
         else:
-            notes.append(Note.fact(whole, brief))
+            notes.append(Note.fact(whole, brief, "irregular runs"))
         notes.append(Note.advice(brief))
     return notes
 
 
-def split_words(given: str | Sequence[str], *, distinct: bool = True) -> list[str]:
-    """Return the items of an option that may be repeated, or list them with commas."""
-    text = given if isinstance(given, str) else ",".join(given)
-    words = [word.strip() for word in text.split(",") if word.strip()]
-    return list(dict.fromkeys(words)) if distinct else words
-
-
-def _reveal_key(runs: pd.DataFrame, key: str, flag: str, loaded: pd.DataFrame) -> str:
-    """Return the column that an option names, and put back into it the values that tuning has chosen."""
-    column = resolve_column(runs[grouping.setting_columns(runs)], key, flag)
-    if runs[column].isin([grouping.TUNED]).any():
-        chosen = name_adamw(loaded)[column].mask(grouping.is_trial(loaded), grouping.TUNED)
-        runs[column] = chosen.set_axis(loaded["run"].tolist()).loc[runs["run"]].to_numpy()
-    return column
-
-
-def assign_columns(
-    runs: pd.DataFrame, names: SettingLabels, key: str, loaded: pd.DataFrame
-) -> tuple[pd.DataFrame, dict[str, ComparableRuns]]:
-    """Give each data set and each value of `key` a column, so that the scores in a column can be compared."""
-    tasks = split_by_task(runs, names)
+def assign_columns(runs: pd.DataFrame, names: SettingLabels) -> tuple[pd.DataFrame, dict[str, ComparableRuns]]:
+    """Return the runs with their `COLUMN`, and the task of each column."""
+    tasks = {task.label: task for task in split_by_task(runs, names)}
     runs = runs.assign(**{COLUMN: ""})
-    if key:
-        column = _reveal_key(runs, key, "--columns", loaded)
-        runs[COLUMN] = label_runs(runs, names, [column])
-    mixes_tasks = sum(runs.loc[task.runs.index, COLUMN].nunique() for task in tasks) > runs[COLUMN].nunique()
-    task_of: dict[str, ComparableRuns] = {}
-    for task in tasks:
-        labels = runs.loc[task.runs.index, COLUMN].tolist()
-        if mixes_tasks:
-            labels = [f"{task.name}, {label}" if label else task.name for label in labels]
-            runs.loc[task.runs.index, COLUMN] = labels
-        task_of |= dict.fromkeys(labels, task)
-    return runs, task_of
+    for label, task in tasks.items():
+        runs.loc[task.runs.index, COLUMN] = label
+    return runs, tasks
 
 
 def find_row_keys(runs: pd.DataFrame, names: SettingLabels, given: Sequence[str]) -> list[str]:
@@ -327,12 +316,11 @@ def _keep_best_settings(
         for measure, chosen in choices.items()
     ]
     if any(measure.startswith("test") for measure in choices):
-        notes.append(
-            Note.caveat("A choice by the test, for lack of a validation score, makes the test scores too good.")
-        )
+        text = "A choice by the test, for lack of a validation score, makes the test scores too good."
+        notes.append(Note.caveat(text, keyword="chosen by test"))
     if omissions:
         brief = f"Runs of other settings left out: {count_with_names(omitted_rows)}."
-        notes.append(Note.caveat(" ".join(omissions), brief))
+        notes.append(Note.caveat(" ".join(omissions), brief, LEFT_OUT))
     positions = {row: position for position, row in enumerate(runs[ROW].unique())}
     shown = runs[runs["group"].isin(kept)].sort_values(ROW, key=lambda rows: rows.map(positions), kind="stable")
     return shown, notes
@@ -346,6 +334,7 @@ def _name_selection_score(task: ComparableRuns) -> str:
 
 def _count_deselected(loaded: pd.DataFrame, shown: pd.DataFrame) -> int:
     """Return the number of runs that have a setting which is shown, but are not shown themselves."""
+    loaded = loaded[grouping.is_trial(loaded) == grouping.is_trial(shown).all()]
     identities = grouping.row_identities(loaded, grouping.setting_columns(loaded))
     setting_of = dict(zip(loaded["run"], identities, strict=True))
     settings = {setting_of[run] for run in shown["run"]}

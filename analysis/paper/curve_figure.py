@@ -11,9 +11,9 @@ import pandas as pd
 from structlearn.analysis.compare.training_costs import against_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
 from structlearn.analysis.formatting import describe_spread
+from structlearn.analysis.paper.claims import claim_curves, describe_doubts
 from structlearn.analysis.paper.column_scores import assign_scores
-from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell, split_words
-from structlearn.analysis.paper.cost_notes import describe_cost
+from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first, write_float
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, essential, texts_for
 from structlearn.analysis.plots import drawing
@@ -28,7 +28,7 @@ from structlearn.analysis.plots.mean_curves import (
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import format_spent_axis
 from structlearn.analysis.records.column_table import COLUMNS, axis_costs
-from structlearn.analysis.report_options import OptionError, read_options, unknown_value_error
+from structlearn.analysis.report_options import OptionError, read_options, split_words, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import figure_style, render_figure
 from structlearn.analysis.table_writers import csv_text
@@ -150,7 +150,7 @@ def build_figure(comparison: Comparison, score: str, width_cm: float | None, zoo
         figure, cells = make_panels(width, len(panels))
         for axes, panel in zip(cells, panels, strict=True):
             _draw_panel(axes, panel, styles)
-        if len({(comparison.tasks[panel.label].name, panel.score, panel.is_logarithmic) for panel in panels}) == 1:
+        if len({(comparison.tasks[panel.label].data, panel.score, panel.is_logarithmic) for panel in panels}) == 1:
             _use_one_scale(cells)
         drawing.draw_legend(figure, None, LegendStyles(styles, list(styles.items())), cells)
     scores = " and ".join(dict.fromkeys(drawing.metric_name(panel.score) for panel in panels))
@@ -221,15 +221,11 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
         raise unknown_value_error("--curve", score, known or ["none, as the runs have no curves"])
     if not panels:
         raise NoCurveError("there is no figure, because no finished run has logged values with an epoch or a step")
-    return panels, list(dict.fromkeys([*notes, *_describe_axis(comparison, panels)]))
-
-
-def _describe_axis(comparison: Comparison, panels: Sequence[_Panel]) -> list[Note]:
-    """Return the notes on the cost against which some panels are drawn, if there is one."""
-    uses: dict[Table | None, list[str]] = {}
-    for panel in panels:
-        uses.setdefault(panel.table, []).extend(panel.runs["run"])
-    return describe_cost(comparison, comparison.options.x, uses) if comparison.options.x else []
+    claims = [
+        claim_curves(comparison, panel.label, panel.score, panel.unit, dict.fromkeys(panel.runs["run"], panel.table))
+        for panel in panels
+    ]
+    return panels, list(dict.fromkeys([*notes, *describe_doubts(comparison, claims)]))
 
 
 def _assign_curves(comparison: Comparison, given: str) -> dict[str, list[str]]:

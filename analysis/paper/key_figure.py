@@ -11,10 +11,11 @@ from matplotlib.ticker import NullLocator
 
 from structlearn.analysis import grouping
 from structlearn.analysis.formatting import describe_spread
+from structlearn.analysis.paper.claims import claim_value, describe_doubts, leads_of_best
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
-from structlearn.analysis.paper.cost_notes import describe_goal_costs, describe_totals
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
 from structlearn.analysis.paper.notes import Note, essential
+from structlearn.analysis.paper.time_to_score import claim_goal, parse_goals
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.report_options import OptionError
@@ -68,7 +69,10 @@ def build_key_figure(comparison: Comparison, means: pd.DataFrame, key: str, widt
     notes = list(map(Note.legend, sentences))
     if numbers["score"].isin(list(drawing.LOSS_TITLES)).any():
         notes.append(Note.fact(describe_loss(group_by_cell(comparison.finished))))
-    notes += [*describe_totals(comparison, numbers["score"]), *describe_goal_costs(comparison)]
+    leads = {label: leads_of_best(comparison, label) for label in comparison.tasks}
+    claims = [claim_value(comparison, str(label), str(score), leads[str(label)]) for (label, score), _ in panels]
+    claims += [claim_goal(comparison, label, goal, leads[label]) for label, goal in parse_goals(comparison).items()]
+    notes += describe_doubts(comparison, claims)
     return CurveFigure(figure, [*notes, *essential(comparison.notes)], numbers)
 
 

@@ -20,21 +20,21 @@ from structlearn.analysis.first_training import (
     total_column,
 )
 from structlearn.analysis.metric_columns import find_column, logged_modes, metric_columns, metric_modes
+from structlearn.analysis.paper.claims import Lead, claim_value, describe_doubts, leads_of
 from structlearn.analysis.paper.column_scores import assign_scores
-from structlearn.analysis.paper.comparison import COLUMN, ROW, describe_doubtful_score, group_by_cell, split_words
-from structlearn.analysis.paper.cost_notes import describe_goal_costs, describe_totals
+from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.number_cells import MAX_DECIMALS, format_means
 from structlearn.analysis.paper.planned_names import cell_name
 from structlearn.analysis.paper.published_values import PlacedValues, place_published, source_marks
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
-from structlearn.analysis.paper.time_to_score import Goal, goal_cost, parse_goals, spent_until
+from structlearn.analysis.paper.time_to_score import Goal, claim_goal, goal_cost, parse_goals, spent_until
 from structlearn.analysis.paper.unit_counts import UNIT_COUNTS, expand_widths
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.column_table import COLUMNS, Column, Role, names_of
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
-from structlearn.analysis.report_options import OptionError, unknown_value_error
+from structlearn.analysis.report_options import OptionError, split_words, unknown_value_error
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.seed_statistics import summarize_by_setting
 from structlearn.analysis.what_ran import OPTIMIZER_COLUMN, count_with_names, describe_loss, list_names, loss_headings
@@ -67,7 +67,7 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
     notes = [Note.caveat(text, "") for text in unshown]
     placed = [values for values in placed if values.published.scores.keys() & scores_of[values.column]]
     rows, marks = _table_rows(comparison, placed), source_marks(placed)
-    columns, numbers, gaps = [], [], []
+    columns, numbers, gaps, claims = [], [], [], []
     for block, block_scores in scores_of.items():
         runs = comparison.finished[comparison.finished[COLUMN] == block]
         for score in block_scores:
@@ -82,6 +82,7 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
             is_count = _is_scaled(find_column(runs, score))
             cells, bold = format_means(summary, factor, score_direction(runs, score), is_count=is_count)
             columns.append(TableColumn(block, capitalize_first(heading), cells, bold, is_score=True))
+            claims.append(claim_value(comparison, block, score, _bold_leads(comparison, block, rows, bold)))
             if beside:
                 published = _published_numbers(beside, score)
                 name = "Published" if score == block_scores[0] else f"Publ. {heading}"
@@ -90,27 +91,37 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
                 summary = summary.merge(published, on="setting", how="left")
             numbers.append(summary)
             gaps += _describe_gaps(runs, block, score)
-            gaps += describe_doubtful_score(comparison.loaded, comparison.finished, score)
         if goals:
             column, summary, unreached = _goal_column(comparison, block, goals[block], rows)
             columns.append(column)
             numbers.append(summary)
             notes += unreached
+            claims.append(
+                claim_goal(comparison, block, goals[block], _bold_leads(comparison, block, rows, column.bold))
+            )
         if has_first_training(comparison.finished):
             for column, summary in _total_columns(comparison, block, block_scores, goals, rows):
                 columns.append(column)
                 numbers.append(summary)
-    title = "Results"
-    if len(comparison.tasks) > 1 and len({column.heading for column in columns}) == 1:
-        title = columns[0].heading  # said once in the caption, not above each column
-        columns = [replace(column, block="", heading=column.block) for column in columns]
+    title, columns = _share_heading(comparison, columns)
     sentences = _describe_means(comparison, title, columns, placed)
     long = pd.concat(numbers, ignore_index=True).rename(columns={"count": "seeds"})
     sentences += _describe_columns(comparison, list(long["score"].unique()), marks, goals)
     sentences += [Note.fact(describe_compared_scores(comparison.runs), None), *_describe_what_ran(comparison)]
-    sentences += [*comparison.notes, *gaps]
+    sentences += [*describe_doubts(comparison, claims), *comparison.notes, *gaps]
     long = long[list(dict.fromkeys(["setting", "column", "score", "mean", "std", "seeds", *long.columns]))]
     return ScoreTable([*_label_columns(comparison, rows), *columns], long, [*sentences, *notes])
+
+
+def _bold_leads(comparison: Comparison, block: str, rows: Sequence[str], bold: Sequence[int]) -> list[Lead]:
+    return leads_of(comparison, block, [rows[position] for position in bold])
+
+
+def _share_heading(comparison: Comparison, columns: list[TableColumn]) -> tuple[str, list[TableColumn]]:
+    """Return the caption's title and the columns. A heading that all data sets share is said once, as the title."""
+    if len(comparison.tasks) > 1 and len({column.heading for column in columns}) == 1:
+        return columns[0].heading, [replace(column, block="", heading=column.block) for column in columns]
+    return "Results", columns
 
 
 def _describe_means(
@@ -139,7 +150,6 @@ def _describe_columns(
         reached = " or ".join(dict.fromkeys(map(str, goals.values())))
         text = f"The cost to {reached} is that until the first evaluation which is at least as good."
         sentences.append(Note.fact(text, f"The goal is {reached}."))
-    sentences += [*describe_goal_costs(comparison), *describe_totals(comparison, scores)]
     runs = comparison.finished
     if any(score in _LOSSES for score in scores):
         sentences.append(Note.fact(describe_loss(group_by_cell(runs))))
@@ -298,7 +308,7 @@ def _check_scores(comparison: Comparison, scores: list[str]) -> list[str]:
 def _default_scores(comparison: Comparison, block: str, placed: Sequence[PlacedValues]) -> list[str]:
     task = comparison.tasks[block]
     scores = [task.tested]
-    if task.score_name == "loss" and "test_rmse" in metric_columns(task.runs):
+    if task.score_name == "loss" and "test_rmse" in metric_columns(task.runs) and not comparison.options.metric:
         scores = ["test_rmse"]
     if len(comparison.tasks) == 1 and grouping.differs(comparison.finished["parameters"]):
         scores.append("parameters")
@@ -377,30 +387,33 @@ def _has_rank_column(comparison: Comparison) -> bool:
 
 
 def _describe_what_ran(comparison: Comparison) -> list[Note]:
-    """Return sentences with the optimizers, ranks and exchanges that the table's labels do not show."""
+    """Return a note on the optimizers, and one on ranks and exchanges. Half of either would mislead."""
     runs, sentences = comparison.runs, []
-    if OPTIMIZER_COLUMN in runs and OPTIMIZER_COLUMN not in comparison.row_keys:
-        optimizers = runs[OPTIMIZER_COLUMN].map(lambda name: comparison.names.value(OPTIMIZER_COLUMN, name))
-        optimizers = optimizers.mask(runs[OPTIMIZER_COLUMN].isna())
-        if grouping.differs(optimizers):
-            optimizers = optimizers.mask(
-                (optimizers == runs[ROW]) | (optimizers == runs.get(VARIANT, runs[ROW]).astype(str))
-            )
-        if optimizers.notna().any():
-            kind = Note.detail if comparison.has_import_path(OPTIMIZER_COLUMN) else Note.fact
-            sentences.append(kind(f"Optimizer: {_describe_values(runs, optimizers)}."))
-    for key in filter(_GROUP_OPTIMIZER.fullmatch, map(str, runs.columns)):
-        if runs[key].notna().any():
-            optimizers = runs[key].map(partial(comparison.names.value, key)).mask(runs[key].isna())
-            kind = Note.detail if comparison.has_import_path(key) else Note.fact
-            sentences.append(kind(f"Optimizer of some parameters: {_describe_values(runs, optimizers)}."))
     if runs["world_size"].max() > 1 and not _has_rank_column(comparison):
-        sentences.append(Note.fact(f"Ranks: {_describe_values(runs, runs['world_size'].astype(str))}."))
+        sentences.append(f"Ranks: {_describe_values(runs, runs['world_size'].astype(str))}.")
     if COMMUNICATION in runs:
         exchanges = runs[COMMUNICATION].mask((runs[COMMUNICATION] == NO_EXCHANGE) & (runs["world_size"] == 1))
         if exchanges.notna().any():
-            sentences.append(Note.fact(f"Communication: {_describe_values(runs, exchanges)}."))
-    return sentences
+            sentences.append(f"Communication: {_describe_values(runs, exchanges)}.")
+    return [_describe_optimizers(comparison), Note.fact(" ".join(sentences))]
+
+
+def _describe_optimizers(comparison: Comparison) -> Note:
+    """Name the optimizers that the labels do not show. A caption has none if a custom one has no label."""
+    runs, sentences, is_private = comparison.runs, [], False
+    keys = list(filter(_GROUP_OPTIMIZER.fullmatch, map(str, runs.columns)))
+    if OPTIMIZER_COLUMN in runs and OPTIMIZER_COLUMN not in comparison.row_keys:
+        keys.insert(0, OPTIMIZER_COLUMN)
+    for key in keys:
+        names = pd.Series([comparison.names.value(key, name) for name in runs[key]], index=runs.index)
+        names = names.str.removeprefix("torch.optim:").mask(runs[key].isna())
+        if key == OPTIMIZER_COLUMN and grouping.differs(names):
+            names = names.mask((names == runs[ROW]) | (names == runs.get(VARIANT, runs[ROW]).astype(str)))
+        if names.notna().any():
+            subject = "Optimizer" if key == OPTIMIZER_COLUMN else "Optimizer of some parameters"
+            sentences.append(f"{subject}: {_describe_values(runs, names)}.")
+            is_private |= comparison.has_import_path(key)
+    return Note.detail(" ".join(sentences)) if is_private else Note.fact(" ".join(sentences))
 
 
 def _describe_values(runs: pd.DataFrame, values: pd.Series[str]) -> str:

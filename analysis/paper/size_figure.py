@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING
 
 import pandas as pd
 
+from structlearn.analysis.compare.comparable_runs import describe_unranked
 from structlearn.analysis.compare.pareto_fronts import draw_settings, front_table, with_own_fronts
 from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.formatting import column_format, describe_spread
 from structlearn.analysis.grouping import differs
-from structlearn.analysis.html_report.page_content import describe_unranked
+from structlearn.analysis.paper.claims import Claim, describe_doubts, leads_of_best
 from structlearn.analysis.paper.comparison import COLUMN, group_by_cell
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
 from structlearn.analysis.paper.latex_floats import capitalize_first
@@ -69,4 +70,6 @@ def build_size_figure(comparison: Comparison, size: str, width_cm: float | None)
     if unsized:
         notes.append(Note.caveat(f"Runs without {heading} are left out ({list_names(unsized)})."))
     notes += [Note.fact(describe_unranked(task), None) for task in tasks]
+    claims = [Claim(task.label, task.tested, leads=leads_of_best(comparison, task.label)) for task in tasks]
+    notes += describe_doubts(comparison, claims)
     return CurveFigure(figure, [*notes, *essential(comparison.notes)], numbers)

@@ -8,17 +8,21 @@ from typing import TYPE_CHECKING
 
 from structlearn.analysis.compare.counted_evaluations import could_be_result
 from structlearn.analysis.metric_columns import ACCURACIES
-from structlearn.analysis.paper.comparison import COLUMN, split_words
+from structlearn.analysis.paper.claims import Claim
+from structlearn.analysis.paper.comparison import COLUMN
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.learning_curves import measured
 from structlearn.analysis.records.column_table import COLUMNS
-from structlearn.analysis.report_options import OptionError, unknown_value_error
+from structlearn.analysis.report_options import OptionError, split_words, unknown_value_error
 from structlearn.analysis.run_costs import spent
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     import pandas as pd
 
     from structlearn.analysis.load import Records
+    from structlearn.analysis.paper.claims import Lead
     from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.run_costs import Table
 
@@ -68,6 +72,13 @@ def parse_goals(comparison: Comparison) -> dict[str, Goal]:
 def goal_cost(comparison: Comparison) -> str:
     """Return the cost that `--reach` counts."""
     return comparison.options.x or "seconds"
+
+
+def claim_goal(comparison: Comparison, column: str, goal: Goal, leads: Sequence[Lead]) -> Claim:
+    """Return the claim of a column's cost to its goal."""
+    runs = comparison.finished.loc[comparison.finished[COLUMN] == column, "run"]
+    tables = dict.fromkeys(runs, table_of_goal(comparison.records, goal))
+    return Claim(column, goal.score, goal_cost(comparison), leads, tables)
 
 
 def table_of_goal(records: Records, goal: Goal) -> Table:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 import pandas as pd
@@ -73,6 +73,7 @@ class TunedMethods:
 
 def arrange_methods(loaded: Records, options: ReportOptions, columns: str = "") -> TunedMethods | None:
     """Return the selected methods, also those without a final run; None if none is tuned. Raises OptionError."""
+    options = replace(options, columns=columns or options.columns)
     cells = select_cells(loaded, options.only, parse_labels(name_adamw(loaded.runs), options.label))
     if not cells:
         return None
@@ -87,7 +88,7 @@ def arrange_methods(loaded: Records, options: ReportOptions, columns: str = "") 
         return None
     runs[_CELL] = runs[_CELL].fillna(-1).astype(int)
     runs, names = arrange_runs(grouping.hide_tuned_values(runs).assign(**{STAGE: FINAL}), loaded.runs, options)
-    runs, _ = assign_columns(runs, names, columns, loaded.runs)
+    runs, _ = assign_columns(runs, names)
     runs[ROW] = _label_rows(runs, names, cells)
     objectives = {cell.objective: logged_column(runs.columns, cell.objective) for cell in cells}
     finished = runs[grouping.is_averaged(runs)].groupby([ROW, COLUMN])

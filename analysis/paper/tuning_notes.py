@@ -1,4 +1,4 @@
-"""What a reader must know about a study's tuning: its proxy, edges, open cells, and runs that are left out."""
+"""What a reader must know about a study's tuning: its proxy, open cells, and runs that are left out."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis.grouping import SEED_COLUMN, has_diverged, is_trial, value_text
 from structlearn.analysis.mixed_runs import find_mixed_cells
-from structlearn.analysis.paper.notes import Note, Place
+from structlearn.analysis.paper.notes import LEFT_OUT, Note, Place
 from structlearn.analysis.paper.planned_names import name_cells
 from structlearn.analysis.paper.private_paths import without_folders
 from structlearn.analysis.records.config_columns import column_of_key, flatten_config
@@ -51,12 +51,6 @@ def describe_tuning(loaded: Records, cells: Sequence[TunedCell], names: SettingL
     notes = [*_describe_proxies(loaded, cells, names), *_describe_open_cells(cells, names)]
     for text, labels in find_mixed_cells(loaded.runs, cells).items():
         notes.append(Note.caveat(_list_cells(text, labels), f"{text}: {list_names(labels)}."))
-    ends = {
-        "Winners at the edge of their range": [cell.label for cell in cells if cell.value_edges],
-        "Searches that ended at their limit of trials": [cell.label for cell in cells if cell.ended_at_limit],
-        "Searches in which no trial beat chance": [cell.label for cell in cells if cell.is_at_chance],
-    }
-    notes += [Note.fact(_list_cells(text, labels)) for text, labels in ends.items() if labels]
     losses = {
         # A caption that has no room for these seeds still counts them among the runs that are left out.
         "Final runs that diverged with the chosen values": [
@@ -70,7 +64,7 @@ def describe_tuning(loaded: Records, cells: Sequence[TunedCell], names: SettingL
     if loaded.study.replaced:
         count = len(loaded.study.replaced)
         text = f"Runs left out because the study has replaced them: {count}."
-        notes.append(Note.caveat(text, f"Replaced runs left out: {count}."))
+        notes.append(Note.caveat(text, f"Replaced runs left out: {count}.", LEFT_OUT))
     if loaded.study.unreadable:
         files = ", ".join(loaded.study.unreadable)
         notes.append(Note.fact("Unreadable tuning results or published values are left out.", None))
@@ -146,7 +140,7 @@ def _describe_proxies(loaded: Records, cells: Sequence[TunedCell], names: Settin
         if len(proxy) > _MAX_PROXY_KEYS:
             notes += [Note.legend(brief), Note(text, Place.APPENDIX | Place.TERMINAL)]
         elif proxy:
-            notes.append(Note.caveat(text, brief))
+            notes.append(Note.caveat(text, brief, "a proxy"))
     return notes
 
 

@@ -13,8 +13,9 @@ from structlearn.analysis.compare.training_costs import name_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.grouping import is_number, is_trial
+from structlearn.analysis.paper.claims import note_doubts
 from structlearn.analysis.paper.comparison import ROW
-from structlearn.analysis.paper.cost_notes import note_estimate
+from structlearn.analysis.paper.doubts.of_measures import doubt_estimate
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.paper.number_cells import number_style
@@ -102,7 +103,7 @@ def _sum_over_trials(study: TunedMethods, cost: str) -> tuple[pd.DataFrame, list
             sums.loc[position, cost] = sum(cost_of[run] for run in method.cell.trial_runs if run in begun)
     if _trials_start_from_models(study):
         sums[total_column(cost)] = sums[cost] + _first_training_costs(study, cost_of)
-    notes = [note_estimate(estimate, trials) for estimate in find_estimates(study.loaded, trials, cost)]
+    notes = note_doubts([doubt_estimate(estimate, trials) for estimate in find_estimates(study.loaded, trials, cost)])
     if sums.isna().to_numpy().any():
         notes.append(Note.caveat(f"The {name_cost(cost)} of some trials are unknown."))
     return sums, notes

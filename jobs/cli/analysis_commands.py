@@ -73,6 +73,19 @@ _Cost = Annotated[
 _Reach = Annotated[
     _Strings, _repeatable_option("VALUE", "Show the time to this score; also NAME=VALUE, or one for each data set.")
 ]
+_Rows = Annotated[_Strings, _repeatable_option("KEY", "A row for each value; default: for each setting.")]
+_Columns = Annotated[
+    str | None, typer.Option(metavar="KEY", help="Compare within each value, such as a script's task; a column each.")
+]
+_Score = Annotated[
+    _Strings,
+    _repeatable_option(
+        "NAME", "The table's scores, such as flops or train_seconds; default: the test score and any differing size."
+    ),
+]
+_Answer = Annotated[
+    Literal["best", "last"] | None, typer.Option(help="Show this epoch of each run; default: its selected one.")
+]
 _FIGURES = (
     "tuned_values, expected_best, differences, effects, pareto_size, pareto_flops, pareto_time, pareto_batch, "
     "sparsity, learning_curves, layer_widths, smoothness, time_profile"
@@ -101,6 +114,10 @@ def report(
     reach: _Reach = None,
     width: Annotated[float | None, typer.Option(metavar="CM", help="The width of figures; 8.5 for a column.")] = None,
     options: Annotated[Path | None, typer.Option(metavar="FILE", help="A YAML file with any of these options.")] = None,
+    rows: _Rows = None,
+    columns: _Columns = None,
+    score: _Score = None,
+    answer: _Answer = None,
 ) -> None:
     """Create tables, figures and an HTML page from the records of runs."""
     try:
@@ -114,7 +131,8 @@ def report(
     try:
         report_options = read_options(
             options, strict=strict, with_failed=with_failed, only=only, label=label, order=order, baseline=baseline,
-            figure=figure, panel=panel, width=width, export=export, metric=metric, x=x, reach=reach,
+            figure=figure, panel=panel, width=width, export=export, metric=metric, x=x, reach=reach, rows=rows,
+            columns=columns, score=score, answer=answer,
         )  # fmt: skip
         # Standard output has only paths, which scripts read.
         written = write_report(source, out, report_options, lambda line: print_line(line, sys.stderr))
@@ -131,15 +149,9 @@ def paper(
     source: _Sources,
     *,
     out: Annotated[Path, typer.Option(help="Folder for the tables and figures.")] = Path("paper"),
-    rows: Annotated[_Strings, _repeatable_option("KEY", "A row for each value; default: for each setting.")] = None,
-    columns: Annotated[str | None, typer.Option(metavar="KEY", help="A column and a panel for each value.")] = None,
-    score: Annotated[
-        _Strings,
-        _repeatable_option(
-            "NAME",
-            "The table's scores, such as flops or train_seconds; default: the test score and any differing size.",
-        ),
-    ] = None,
+    rows: _Rows = None,
+    columns: _Columns = None,
+    score: _Score = None,
     curve: Annotated[
         str | None, typer.Option(metavar="NAME", help="The figure's score; default: the one that ranks settings.")
     ] = None,
@@ -160,9 +172,7 @@ def paper(
     order: _Order = None,
     metric: _Metric = None,
     with_failed: _WithFailed = False,
-    answer: Annotated[
-        Literal["best", "last"] | None, typer.Option(help="Show this epoch of each run; default: its selected one.")
-    ] = None,
+    answer: _Answer = None,
 ) -> None:
     """Write tables and figures for a LaTeX paper from the records of runs."""
     try:
@@ -178,6 +188,7 @@ def paper(
         comparison = load_comparison(
             source, rows=rows or (), columns=columns or "", only=only or (), label=label or (), order=order or (),
             metric=metric or "", with_failed=with_failed, x=x or "", reach=reach or (), answer=answer or "",
+            baseline=baseline or (),
         )  # fmt: skip
         written, lines = write_paper(
             comparison, out, scores=score or (), curve=curve or "", width_cm=width, against=against or "", zoom=zoom,

@@ -10,7 +10,7 @@ import pandas as pd
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.paired_differences import baseline_candidates
 from structlearn.analysis.paper.comparison import COLUMN, ROW
-from structlearn.analysis.paper.notes import Note, Place
+from structlearn.analysis.paper.notes import LEFT_OUT, Note, Place
 from structlearn.analysis.paper.planned_names import cell_name
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.report_options import OptionError
@@ -18,7 +18,7 @@ from structlearn.analysis.run_selection import match_conditions
 from structlearn.analysis.what_ran import count_with_names, list_names
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from structlearn.analysis.paper.comparison import Comparison
 
@@ -43,6 +43,10 @@ class BaselineColumn:
     baseline: str
     candidates: int
 
+    def leads(self, gains: Mapping[str, float]) -> list[tuple[str, str]]:
+        """Return the leader and the other one for each row that is ahead of the baseline, or behind it."""
+        return [(row, self.baseline) if gain > 0 else (self.baseline, row) for row, gain in gains.items() if gain]
+
 
 def find_baselines(comparison: Comparison, conditions: Sequence[str]) -> list[BaselineColumn]:
     """Return the columns in which a finished row meets the conditions. Raises OptionError."""
@@ -52,7 +56,7 @@ def find_baselines(comparison: Comparison, conditions: Sequence[str]) -> list[Ba
         finished = matching[(matching[COLUMN] == label) & grouping.is_averaged(matching)]
         row_of = dict(zip(finished["group"], finished[ROW], strict=True))
         candidates = baseline_candidates(task, row_of)
-        if row_of and not candidates:
+        if conditions and row_of and not candidates:
             raise OptionError(
                 f"--baseline: matches several rows without a score to choose by ({list_names(list(row_of.values()))}); "
                 f"add a condition"
@@ -118,6 +122,6 @@ def describe_left_out(
         parts = [f"{len(names)} {reason} ({list_names(names, len(names))})" for reason, names in cells.items()]
         text = ", ".join(parts)
         brief = f"Runs left out: {count_with_names(rows)}."
-        sentences.append(Note(f"Runs left out: {text}.", Place.CAPTION, brief))
+        sentences.append(Note(f"Runs left out: {text}.", Place.CAPTION, brief, LEFT_OUT))
         sentences.append(Note(f"Runs left out of the {table}: {text}.", Place.APPENDIX | Place.TERMINAL))
     return sentences

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis.compare.mean_estimates import ERROR_RATE, MeanEstimate, adjust_p_values, estimate_mean
+from structlearn.analysis.compare.mean_estimates import ERROR_RATE, adjust_p_values, estimate_mean, mean_and_limits
 from structlearn.analysis.compare.paired_differences import PairedScores, pair_scores
 from structlearn.analysis.formatting import describe_seeds
 from structlearn.analysis.grouping import is_averaged
@@ -20,8 +21,8 @@ from structlearn.analysis.paper.baseline.interval_table import (
     AGGREGATE_SOURCE,
     IntervalColumn,
     IntervalTable,
-    mean_and_limits,
 )
+from structlearn.analysis.paper.claims import Claim, describe_doubts
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.number_cells import format_differences
@@ -43,7 +44,7 @@ class _ComparedScore:
     name: str
     pairs: dict[str, PairedScores]
 
-    @property
+    @cached_property
     def high(self) -> bool:
         return higher_is_better(self.column.runs, self.name)
 
@@ -80,18 +81,21 @@ def build_differences(
     counted = set.union(*map(_counted_runs, first))
     left_out = describe_left_out(comparison, columns, counted, table="differences", needed="a score")
     caption = _describe_table(f"{title} from {name_baseline(columns)}", numbers, has_gains=bool(gains))
-    notes = [*map(Note.legend, caption), *left_out, *map(Note.advice, [*advice, *_advise(numbers)])]
-    return IntervalTable(shown, numbers, notes)
+    claims = [claim_differences(score.column, score.name, numbers) for score in compared]
+    notes = [*map(Note.legend, caption), *describe_doubts(comparison, claims), *left_out]
+    return IntervalTable(shown, numbers, [*notes, *map(Note.advice, [*advice, *_advise(numbers)])])
+
+
+def claim_differences(column: BaselineColumn, score: str, numbers: pd.DataFrame) -> Claim:
+    """Return the claim of the table's numbers for one score. A difference shows a leader, also without a star."""
+    cells = numbers[(numbers["column"] == column.label) & (numbers["score"] == score)]
+    gains = cells["difference"] if higher_is_better(column.runs, score) else -cells["difference"]
+    return Claim(column.label, score, leads=column.leads(dict(zip(cells["setting"], gains, strict=True))))
 
 
 def _difference_cells(score: _ComparedScore) -> list[dict[str, object]]:
-    cells = []
-    for row, pairs in score.pairs.items():
-        estimate = estimate_mean([pairs.differences])
-        failed = pairs.leader_failed(is_better=(estimate.mean > 0) == score.high)
-        place = {"setting": row, "column": score.column.label, "score": score.name, "baseline": score.column.baseline}
-        cells.append(place | _numbers(estimate, mean_and_limits(estimate), leader_failed=failed))
-    return cells
+    place = {"column": score.column.label, "score": score.name, "baseline": score.column.baseline}
+    return [{"setting": row, **place, **pairs.summarize(high=score.high)} for row, pairs in score.pairs.items()]
 
 
 def _gain_cells(scores: Sequence[_ComparedScore], rows: list[str]) -> tuple[list[dict[str, object]], list[str]]:
@@ -110,17 +114,13 @@ def _gain_cells(scores: Sequence[_ComparedScore], rows: list[str]) -> tuple[list
         estimate = estimate_mean(logs)
         failed = any(score.pairs[row].leader_failed(is_better=estimate.mean > 0) for score in against)
         place = {"setting": row, "column": AGGREGATE, "score": "gain", "baseline": baseline}
-        cells.append(place | _numbers(estimate, np.expm1(mean_and_limits(estimate)).tolist(), leader_failed=failed))
+        limits = dict(zip(("difference", "low", "high"), np.expm1(mean_and_limits(estimate)).tolist(), strict=True))
+        cells.append({**place, **limits, "seeds": estimate.seeds, "leader_failed": failed, "p": estimate.p_value})
     if not lacking:
         return cells, []
     return cells, [
         f"a geometric mean needs positive scores in every column, so there is none for {list_names(lacking)}"
     ]
-
-
-def _numbers(estimate: MeanEstimate, values: Sequence[float], *, leader_failed: bool) -> dict[str, object]:
-    limits = dict(zip(("difference", "low", "high"), values, strict=True))
-    return {**limits, "seeds": estimate.seeds, "leader_failed": leader_failed, "p": estimate.p_value}
 
 
 def _counted_runs(score: _ComparedScore) -> set[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -12,7 +11,6 @@ from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
 if TYPE_CHECKING:
     import pandas as pd
 
-    from structlearn.analysis.compare.mean_estimates import MeanEstimate
     from structlearn.analysis.paper.notes import Note
 
 AGGREGATE: Final = "Geometric mean"
@@ -60,8 +58,3 @@ class IntervalTable:
         for position, column in enumerate(self.columns, 1):
             shown.append(TableColumn(column.block, column.heading, [line[position] for line in lines]))
         return ScoreTable(shown, self.numbers, self.notes)
-
-
-def mean_and_limits(estimate: MeanEstimate) -> list[float]:
-    """Return a mean and the ends of its interval, which are NaN if the seeds show no spread."""
-    return [estimate.mean, *(estimate.interval if estimate.has_spread else (math.nan, math.nan))]

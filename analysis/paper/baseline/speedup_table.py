@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis import grouping
-from structlearn.analysis.compare.mean_estimates import estimate_mean
+from structlearn.analysis.compare.mean_estimates import estimate_mean, mean_and_limits
 from structlearn.analysis.compare.speedups import log_speedups
 from structlearn.analysis.compare.training_costs import name_cost
 from structlearn.analysis.first_training import has_first_training
@@ -21,21 +20,18 @@ from structlearn.analysis.paper.baseline.interval_table import (
     AGGREGATE_SOURCE,
     IntervalColumn,
     IntervalTable,
-    mean_and_limits,
 )
 from structlearn.analysis.paper.baseline.lower_ends import advise_on_cheaper_rows, describe_lower_ends
-from structlearn.analysis.paper.cost_notes import describe_cost
+from structlearn.analysis.paper.claims import Claim, describe_doubts
 from structlearn.analysis.paper.notes import Note, Place
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.column_table import COLUMNS
-from structlearn.analysis.run_costs import samples_per_step
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from structlearn.analysis.paper.baseline.columns import BaselineColumn
     from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.run_costs import Table
 
 _METHOD: Final = (
     "Speed-ups are paired by seed. Each curve is replaced by its isotonic regression, on which costs are interpolated. "
@@ -67,13 +63,9 @@ def build_speedups(
         cells += own
     numbers = pd.DataFrame(cells)
     counted = set.union(*(found.counted for found in compared))
-    caveats = describe_left_out(comparison, columns, counted, table="speed-ups", needed=name_cost(cost))
-    uses: dict[Table | None, list[str]] = {}
-    for found in compared:
-        for run in found.counted & found.tables.keys():
-            uses.setdefault(found.tables[run], []).append(run)
-    caveats += describe_cost(comparison, cost, uses, with_unknown_devices=True)
-    caveats += map(Note.caveat, _describe_work(columns, cost))
+    claims = [_claim_speedups(found, numbers, cost) for found in compared]
+    caveats = describe_doubts(comparison, claims, with_unknown_devices=True)
+    caveats += describe_left_out(comparison, columns, counted, table="speed-ups", needed=name_cost(cost))
     notes = [*_describe_table(compared, numbers, cost), *describe_lower_ends(compared), *caveats]
     notes += advise_on_cheaper_rows(comparison, compared, cost)
     if numbers["at_first_evaluation"].any():
@@ -81,6 +73,14 @@ def build_speedups(
             Note.advice("a speed-up with † is rough, as a run was there at its first evaluation; evaluate more often")
         )
     return IntervalTable(shown, numbers, notes)
+
+
+def _claim_speedups(found: ColumnSpeedups, numbers: pd.DataFrame, cost: str) -> Claim:
+    """Return the claim of one column. The baseline leads a row that has not arrived, and so has no number."""
+    cells = numbers[numbers["column"] == found.column.label]
+    leads = found.column.leads(dict(zip(cells["setting"], cells["speedup"].fillna(0) - 1, strict=True)))
+    tables = {run: table for run, table in found.tables.items() if run in found.counted}
+    return Claim(found.column.label, found.score, cost, leads, tables)
 
 
 def _summarize_row(row: str, part: Sequence[ColumnSpeedups]) -> dict[str, Any]:
@@ -138,24 +138,13 @@ def _describe_table(compared: Sequence[ColumnSpeedups], numbers: pd.DataFrame, c
             Place.CAPTION,
             f"{subject} score{margin}: geometric means over {seeds}{interval}.",
         ),
-        Note.legend("A point within a schedule is not a finished run."),
+        Note.fact("A point within a schedule is not a finished run.", None, "mid-schedule points"),
     ]
     if numbers["never"].between(1, numbers["runs"] - 1).any():
-        sentences.append(Note.legend("Parentheses: runs that arrived; others count at most 1."))
+        text = "Parentheses: runs that arrived; others count at most 1."
+        sentences.append(Note(text, Place.CAPTION, "Parentheses: runs that arrived."))
     if numbers["at_first_evaluation"].any():
         sentences.append(Note.legend("†: reached by the first evaluation."))
+    if any(has_first_training(found.column.runs) for found in compared):
+        sentences.append(Note.fact("Costs include training the initial model.", None, "first training counted"))
     return [*sentences, Note.detail(_METHOD)]
-
-
-def _describe_work(columns: Sequence[BaselineColumn], cost: str) -> list[str]:
-    """Return sentences on what the costs include, and on why the work behind them may not be alike."""
-    sentences = []
-    for column in columns:
-        runs = column.runs[grouping.is_averaged(column.runs)]
-        if has_first_training(runs):
-            sentences.append("Costs include training the initial model.")
-        if COLUMNS[cost].is_timed and grouping.differs(runs["world_size"]):
-            sentences.append("The numbers of ranks differ.")
-        if cost == "steps" and grouping.differs(samples_per_step(runs).dropna()):
-            sentences.append("Batch sizes differ.")
-    return list(dict.fromkeys(sentences))

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.baseline.columns import NothingToCompareError, find_baselines
 from structlearn.analysis.paper.baseline.difference_table import build_differences
 from structlearn.analysis.paper.baseline.speedup_table import build_speedups
-from structlearn.analysis.paper.column_scores import advise_on_mixed_data
 from structlearn.analysis.paper.comparison import describe_unaveraged
 from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.paper.score_table import score_direction
@@ -26,22 +25,37 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class BaselineTables:
-    """The tables by the names of their files, their columns for the rows of the scores, and notes for the author."""
+    """What is compared with a baseline.
 
-    tables: dict[str, ScoreTable]
-    columns: dict[str, list[str]]
-    notes: list[str]
+    Attributes:
+        tables: The tables by the names of their files.
+        columns: Their columns for the rows of the scores.
+        notes: Notes for the author.
+        baselines: The baseline of each column that has one.
+    """
+
+    tables: dict[str, ScoreTable] = field(default_factory=dict)
+    columns: dict[str, list[str]] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    baselines: list[BaselineColumn] = field(default_factory=list)
 
 
-def compare_with_baseline(comparison: Comparison, scores: ScoreTable, baseline: OptionValues) -> BaselineTables:
-    """Return the differences and the speed-ups; nothing without a baseline. Raises OptionError."""
-    conditions, found = read_options(baseline=baseline).baseline, BaselineTables({}, {}, [])
-    if not conditions:
+def compare_with_baseline(
+    comparison: Comparison, scores: ScoreTable, baseline: OptionValues, *, or_best: bool = False
+) -> BaselineTables:
+    """Return the differences and the speed-ups. Raises OptionError.
+
+    Without a baseline, return nothing, or with `or_best` the differences from the row that is best by validation.
+    """
+    conditions, found = read_options(baseline=baseline).baseline, BaselineTables()
+    if not conditions and not or_best:
         return found
+    builders = {"differences": build_differences, "speedup": build_speedups}
+    if not conditions:
+        del builders["speedup"]
     labels, rows = scores.columns[0], comparison.rows
     trained = set(rows)
     untrained = [row for row in labels.cells if row not in trained]
-    found.notes.extend(advise_on_mixed_data(comparison))
     unaveraged = describe_unaveraged(comparison.runs)  # these tables count such runs in their own ways
     shared = [note for note in essential(comparison.notes) if note not in unaveraged]
     shared.append(Note.fact(describe_compared_scores(comparison.runs)))
@@ -49,8 +63,9 @@ def compare_with_baseline(comparison: Comparison, scores: ScoreTable, baseline: 
         shared.append(Note.legend(f"Without runs: {list_names(untrained)}."))
     try:
         columns = find_baselines(comparison, conditions)
+        found.baselines.extend(columns)
         names = {column.label: _compared_scores(comparison, column, scores) for column in columns}
-        for name, build in (("differences", build_differences), ("speedup", build_speedups)):
+        for name, build in builders.items():
             table = build(comparison, columns, names)
             table = replace(table, notes=[*table.notes, *shared])
             found.tables[name] = table.lay_out(labels.heading, rows)

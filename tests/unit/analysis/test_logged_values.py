@@ -247,7 +247,7 @@ def test_a_script_has_a_speedup_in_steps_only_if_it_logs_them(tmp_path, unit, ca
     assert ("--x" in caplog.text) == (unit == "epoch")
 
 
-def test_a_script_without_seeds_is_compared_on_each_of_its_data_sets_by_its_own_score(tmp_path, caplog):
+def test_a_script_without_seeds_is_compared_on_each_of_its_data_sets_by_its_own_score(tmp_path):
     for data in "ab":
         for speed in (1, 2):
             rows = [{"step": step, "val_loss": 9 - speed * step, "val_acc": speed * step / 10} for step in range(5)]
@@ -256,7 +256,4 @@ def test_a_script_without_seeds_is_compared_on_each_of_its_data_sets_by_its_own_
     table = paper.table(records, columns="dataset", score="a=val_acc,b=val_loss", baseline="speed=1")
     assert list(map(float, table.iloc[1, 1:3])) == [0.8, 1]
     assert table.filter(like="speedup").iloc[1].tolist() == ["2.00"] * 3
-    with pytest.raises(OptionError, match="--columns dataset"):
-        paper.table(records, score="a=val_acc")
-    paper.table(records, baseline="speed=1")
-    assert "--columns dataset" in caplog.text
+    assert paper.table(records, score="a=val_acc,b=val_loss", baseline="speed=1").equals(table)

@@ -1,0 +1,212 @@
+"""The doubts of a comparison, the captions that name them, and the same comparison in `paper` and `report`."""
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+import yaml
+from script_attempts import attempt, make_run
+
+import structlearn
+from structlearn.analysis import load
+from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
+from structlearn.analysis.paper.baseline.tables import compare_with_baseline
+from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.paper.doubts.doubt import Kind
+from structlearn.analysis.paper.notes import Note, Place, compose_caption, texts_for
+from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.records.sweep_files import Study, Trial, TunedCell
+from structlearn.analysis.report import report
+from structlearn.analysis.report_options import read_options
+from structlearn.analysis.run_selection import arrange_records
+from structlearn.hpc.script.protocol import ScriptLog
+from structlearn.hpc.script.script_record import ScriptRecord
+
+EDGE = "lr=1 is the largest value that was tried"
+
+
+@pytest.fixture(scope="module")
+def records(tmp_path_factory, write_run, config_of, columns_of):
+    """New learns twice as fast as Old, and ends higher."""
+    folder = tmp_path_factory.mktemp("doubts")
+    for speed, variant in enumerate(("Old", "New"), 1):
+        for seed in range(3):
+            columns = columns_of(5, seed, 0.4, 1)
+            curve = 0.3 + 0.05 * speed * (1 + 0.01 * seed) * np.arange(1, 6)
+            columns["epochs"] |= {"valid_accuracy": curve, "test_accuracy": curve}
+            file = write_run(folder / f"{variant}-{seed}", world=1, config=config_of(seed=seed), columns=columns)
+            file.with_name("variant.json").write_text(json.dumps({"name": variant, "position": speed}))
+    return load(folder)
+
+
+def change(records, variant, values):
+    runs = records.runs.copy()
+    for name, value in values.items():
+        runs[name] = runs.get(name, pd.Series(np.nan, runs.index, object)).mask(runs["variant"] == variant, value)
+    return replace(records, runs=runs)
+
+
+def with_batch(records, variant, batch):
+    """Count the samples of a variant. The others have estimates of 32 in a step."""
+    epochs = records.epochs
+    return replace(
+        records, epochs=epochs.assign(samples=batch * epochs["step"].where(epochs["run"].str[:3] == variant))
+    )
+
+
+def cell(variant, trials, **fields) -> TunedCell:
+    tried = [Trial({"lr": number}, [], "done", 0.5) for number in range(trials)]
+    space, winner = ({"lr": list(range(trials))}, tried[0]) if trials else ({}, None)
+    final = [f"{variant}-{seed}" for seed in range(3)]
+    return replace(TunedCell(variant, variant, {}, space, "", True, tried, winner, True, final, []), **fields)
+
+
+def tuned(records, *cells):
+    return replace(records, study=Study(list(cells)))
+
+
+def tables(records, baseline="variant=Old", **options):
+    comparison = load_comparison(records, baseline=baseline, **options)
+    table = build_table(comparison, ())
+    return {"table": table, **compare_with_baseline(comparison, table, baseline).tables}
+
+
+def naming(found, word) -> list[str]:
+    return [name for name, table in found.items() if word in table.caption.lower()]
+
+
+def script(folder, config, scores, *, variant="", batch=0):
+    run_dir = folder / "-".join(map(str, [variant, *config.values()]))
+    make_run(run_dir, yaml.safe_dump({"command": "python train.py", "run_dir": str(run_dir), **config}))
+    rows = [{"step": step, "val_acc": score} for step, score in enumerate(scores, 1)]
+    rows = [row | {"samples": batch * row["step"]} if batch else row for row in rows]
+    attempt(run_dir, lambda: [structlearn.job().log(row) for row in rows], 0)
+    ScriptRecord(ScriptLog(run_dir), "val_acc", "max", 0, "").write(
+        run_dir, run_id=run_dir.name, world_size=1, state="done", ended_by=""
+    )
+    if variant:
+        (run_dir / "variant.json").write_text(json.dumps({"name": variant, "position": int(variant == "New")}))
+
+
+@pytest.mark.parametrize(("at_edge", "baseline"), [("Old", "Old"), ("Old", "New"), ("New", "Old")])
+def test_captions_name_an_edge_only_if_it_favors_the_leader(records, at_edge, baseline) -> None:
+    cells = [cell(variant, 3, edges=[EDGE] * (variant == at_edge)) for variant in ("Old", "New")]
+    found = tables(tuned(records, *cells), f"variant={baseline}")
+    assert naming(found, "edge") == (list(found) if at_edge == "Old" else [])
+    for place in (Place.APPENDIX, Place.TERMINAL):
+        assert any("edge of their range" in text for text in texts_for(place, found["table"].notes))
+
+
+@pytest.mark.parametrize(
+    ("cells", "favored"),
+    [
+        ([cell("New", 2)], {"New"}),
+        ([cell("Old", 4), cell("New", 11)], set()),
+        ([cell("Old", 12), cell("New", 4)], {"Old"}),
+        ([cell("Old", 4), cell("New", 8, extends="Old", inherited={"momentum": 0})], {"New"}),
+        ([cell("New", 4), cell("Old", 0, extends="New", inherited={"lr": 1})], {"New"}),
+    ],
+)
+def test_unequal_tuning_counts_inherited_trials(records, cells, favored) -> None:
+    doubts = load_comparison(tuned(records, *cells)).doubts
+    assert {row for doubt in doubts if doubt.kind is Kind.TUNING for row in doubt.favored} == favored
+
+
+@pytest.mark.parametrize(("rates", "kinds"), [((2, 1, 3), {Kind.TUNING}), ((3, 1, 2), {Kind.TUNING, Kind.EDGE})])
+def test_the_best_of_several_settings_is_a_search(records, rates, kinds) -> None:
+    runs = records.runs.assign(**{"config.optimizer.lr": [1, 1, 1, *reversed(rates)]}).astype(
+        {"config.optimizer.lr": object}
+    )
+    assert {doubt.kind for doubt in load_comparison(replace(records, runs=runs), rows="variant").doubts} == kinds
+
+
+@pytest.mark.parametrize(
+    ("values", "word"),
+    [
+        ({"config.optimizer.closure": True}, "passes"),
+        ({"config.regularizers.0.name": "distill"}, "teacher"),
+        ({"config.model.weights": "model.pt"}, "trained weights"),
+    ],
+)
+def test_help_for_the_leader_is_named_and_help_for_the_loser_is_not(records, values, word) -> None:
+    assert naming(tables(change(records, "New", values)), word) == ["table", "differences", "speedup"]
+    assert not naming(tables(change(records, "Old", values)), word)
+
+
+def test_a_teacher_that_a_run_has_chosen_is_named(records) -> None:
+    used = np.where(records.sources["run"].str.startswith("New"), json.dumps({"pruning.distill": {"value": True}}), "")
+    assert len(naming(tables(replace(records, sources=records.sources.assign(used_values=used))), "teacher")) == 3
+
+
+def test_larger_batches_favor_a_speedup_in_steps_and_a_score_after_as_many_steps(records) -> None:
+    larger = with_batch(records, "New", 128)
+    assert naming(tables(larger), "batch sizes") == ["table", "differences", "speedup"]
+    assert naming(tables(change(larger, "New", {"steps": 50}), x="steps"), "batch sizes") == ["speedup"]
+    assert "speedup" not in naming(tables(larger, x="samples"), "batch sizes")
+    assert not naming(tables(with_batch(records, "Old", 128)), "batch sizes")
+
+
+@pytest.mark.parametrize(
+    ("keys", "logged", "is_named"),
+    [({"batch_size": 2}, 0, True), ({"batch_size": 2, "grad_accum": 0.5}, 0, False), ({}, 2, True)],
+)
+def test_the_work_of_a_script_is_logged_or_in_its_keys(tmp_path, keys, logged, is_named) -> None:
+    script(tmp_path, dict.fromkeys(keys, 1), [0.1, 0.2], variant="Old", batch=bool(logged))
+    script(tmp_path, keys, [0.2, 0.4], variant="New", batch=logged)
+    assert ("speedup" in naming(tables(load(tmp_path)), "batch")) == is_named
+
+
+def test_many_doubts_are_all_named_within_sixty_words(records) -> None:
+    values = {
+        "config.optimizer.closure": True,
+        "config.regularizers.0.name": "distill",
+        "config.model.weights": "model.pt",
+    }
+    records = with_batch(records, "New", 128)
+    changed = tuned(change(records, "New", values), cell("Old", 2, edges=[EDGE], proxy={"steps": 9}), cell("New", 12))
+    for table in tables(changed, label="variant:New=Our new method with a rather long name").values():
+        assert len(table.caption.split()) <= 60
+        for word in ("edge", "tun", "batch", "passes", "teacher", "proxy"):
+            assert word in table.caption.lower()
+
+
+def test_caveats_without_a_keyword_are_the_last_to_leave_a_caption() -> None:
+    notes = [Note.caveat("a b c d e f"), Note.caveat("g h i j k", keyword="g")]
+    for words, ending in ((52, "a b c d e f Caveats: g."), (55, "Caveats: g; see the appendix.")):
+        assert compose_caption([Note.legend("word " * words), *notes]) == "word " * words + ending
+
+
+@pytest.mark.parametrize(("name", "is_named"), [("torch.optim:Muon", True), ("mine:Muon", False)])
+def test_a_caption_has_all_optimizers_of_a_row_or_none(records, name, is_named) -> None:
+    caption = build_table(load_comparison(change(records, "New", {"config.optimizer.groups.0.name": name})), ()).caption
+    assert ("SGD" in caption, "Muon (New)" in caption) == (is_named, is_named)
+
+
+def test_the_report_has_the_stars_and_the_doubts_of_paper(records) -> None:
+    # The interval excludes 0, but the test does not survive the correction for two scores.
+    runs = records.runs.assign(test_accuracy=[0.5, 0.5, 0.5, 0.564, 0.6, 0.636], test_loss=[1, 1, 1, 0.9, 1.1, 1])
+    changed = tuned(replace(records, runs=runs), cell("Old", 3, edges=[EDGE]))
+    for score, verdict in (("test_accuracy", "better"), ("test_accuracy,test_loss", "unclear")):
+        options = read_options(baseline="variant=Old", score=score)
+        section = build_sections(ReportData(*arrange_records(changed, options), options, changed))["differences"]
+        assert section.numbers["low"].item() > 0
+        assert section.numbers["verdict"].item() == verdict
+        assert "edge" in section.caption
+
+
+@pytest.mark.parametrize(("key", "columns"), [("task", ""), ("level", "level"), ("level", "")])
+def test_the_tasks_of_a_script_are_kept_apart_or_named(tmp_path, unrendered, key, columns) -> None:
+    for task, start in (("a", 0.1), ("b", 0.5)):
+        for variant, gain in (("Old", 0.1), ("New", 0.2)):
+            script(tmp_path / "runs", {key: task}, [start, start + gain], variant=variant)
+    out, is_mixed = tmp_path / "out", key != "task" and not columns
+    page = report(tmp_path / "runs", out, baseline="variant=Old", columns=columns, figure="differences").read_text()
+    found = tables(load(tmp_path / "runs"), columns=columns)
+    assert ("differ in level" in page) == is_mixed
+    assert naming(found, "compared") == (list(found) if is_mixed else [])
+    differences = pd.concat(map(pd.read_csv, sorted(out.glob("differences*.csv"))))["difference"].tolist()
+    assert differences == pytest.approx([-0.4, -0.3, 0.1] if is_mixed else [0.1, 0.1])
+    assert differences == pytest.approx(found["differences"].numbers["difference"][: len(differences)].tolist())
+    assert pd.read_csv(out / "speedup.csv").shape == found["speedup"].numbers.shape
