@@ -193,6 +193,7 @@ def test_the_appendix_has_a_scripts_command_without_folders_and_secrets(records,
 
 def test_a_caption_says_if_its_own_score_was_evaluated_on_training_samples(records) -> None:
     row = {"run": records.study.cells[0].final[0], "score": "test_loss", "epoch": 10, "definition": "", "trained_on": 5}
+    row["value"] = 0.5
     comparison = load_comparison(replace(records, evaluations=pd.DataFrame([row])))
     assert "training samples" in build_table(comparison, "test_loss").caption
     assert "training samples" not in build_table(comparison, "test_accuracy").caption
