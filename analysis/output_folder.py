@@ -70,6 +70,8 @@ def files_of_other_writers(folder: Path, writer: str) -> list[str]:
 
 def _read_manifest(folder: Path) -> dict[str, dict[str, str]] | None:
     """Return the checksums by writer and name; None if the manifest is missing or damaged."""
+    if not (folder / MANIFEST).is_file():
+        return None
     try:
         manifest = json.loads((folder / MANIFEST).read_bytes())
     except (OSError, ValueError):
@@ -111,7 +113,7 @@ def _checksum(content: bytes) -> str:
 
 def _back_up(file: Path, new: bytes) -> bool:
     """Copy a file unless it is missing or already has its new content; return whether there is a copy."""
-    if not file.exists():
+    if not file.is_file():
         return False
     old = file.read_bytes()
     if _checksum(old) == _checksum(new):
@@ -129,12 +131,16 @@ def _back_up(file: Path, new: bytes) -> bool:
 
 def _replace_files(contents: Mapping[Path, bytes], outdated: list[Path]) -> None:
     """Write all contents before any file changes, so that a full disk or an interrupt leaves the earlier state."""
-    drafts = {file: file.with_name(f".structlearn-{secrets.token_hex(4)}.tmp") for file in contents}
+    drafts: dict[Path, Path] = {}
     try:
-        for file, draft in drafts.items():
-            draft.write_bytes(contents[file])
-            if file.exists():
-                shutil.copymode(file, draft)
+        for file, content in contents.items():
+            if file.exists() and not file.is_file() and not file.is_symlink():
+                file.write_bytes(content)  # a device is never replaced, and a folder raises the usual error
+                continue
+            drafts[file] = file.with_name(f".structlearn-{secrets.token_hex(4)}.tmp")
+            drafts[file].write_bytes(content)
+            if file.is_file():
+                shutil.copymode(file, drafts[file])
         for file in outdated:
             file.unlink()
         for file, draft in drafts.items():

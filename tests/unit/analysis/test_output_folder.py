@@ -2,6 +2,7 @@
 
 import errno
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -92,6 +93,15 @@ def test_linked_tables_stay_links_and_a_linked_manifest_is_not_written_through(o
     assert (tmp_path / "table.tex").read_bytes() == SECOND["table.tex"]
     assert (out / "size.tex").read_bytes() == FIRST["size.tex"]
     assert (tmp_path / MANIFEST).read_bytes() == manifest
+
+
+def test_a_link_to_something_other_than_a_file_is_neither_read_nor_replaced(out, tmp_path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    (out / "table.csv").symlink_to(tmp_path / "pipe")
+    with open(os.open(tmp_path / "pipe", os.O_RDWR | os.O_NONBLOCK), "rb", buffering=0) as pipe:
+        renew(out, {"table.csv": b"numbers"})
+        assert pipe.read(100) == b"numbers"
+    assert (tmp_path / "pipe").is_fifo()
 
 
 def test_a_writer_removes_only_its_own_files(out) -> None:
