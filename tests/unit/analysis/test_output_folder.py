@@ -98,7 +98,7 @@ def test_linked_tables_stay_links_and_a_linked_manifest_is_not_written_through(o
 def test_a_link_to_something_other_than_a_file_is_neither_read_nor_replaced(out, tmp_path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (out / "table.csv").symlink_to(tmp_path / "pipe")
-    with open(os.open(tmp_path / "pipe", os.O_RDWR | os.O_NONBLOCK), "rb", buffering=0) as pipe:
+    with os.fdopen(os.open(tmp_path / "pipe", os.O_RDWR | os.O_NONBLOCK), "rb", buffering=0) as pipe:
         renew(out, {"table.csv": b"numbers"})
         assert pipe.read(100) == b"numbers"
     assert (tmp_path / "pipe").is_fifo()
