@@ -102,7 +102,8 @@ class ReportData:
     def results(self) -> ScoreTable | None:
         """Its table of scores; None unless a run has finished with a score."""
         finished = self.comparison.finished
-        if any(finished[task.tested].notna().any() for task in self.tasks):
+        has_default = any(finished[task.tested].notna().any() for task in self.tasks)
+        if has_default or (self.options.score and len(finished)):
             return build_table(self.comparison, self.options.score)
         return None
 

@@ -73,10 +73,12 @@ def doubt_for(kind: Kind, topic: str, column: str, has_it: pd.Series[bool], meas
 
 def in_column(column: str) -> str:
     """Return the words that name a column after a noun; nothing for the only one."""
-    return f" with {column}" if column else ""
+    return f" in the column {column}" if column else ""
 
 
 def list_amounts(amounts: pd.Series[float]) -> str:
     """List the amount of each row, or else the least and the most."""
-    parts = [f"{amount:,.0f} ({list_names(rows.index.tolist())})" for amount, rows in amounts.groupby(amounts.round())]
-    return ", ".join(parts) if len(parts) <= _MAX_VALUES else f"from {parts[0]} to {parts[-1]}"
+    rows = {amount: found.index.tolist() for amount, found in amounts.groupby(amounts.round())}
+    if len(rows) > _MAX_VALUES:
+        return f"from {amounts.min():,.0f} to {amounts.max():,.0f}"
+    return ", ".join(f"{amount:,.0f} ({list_names(names)})" for amount, names in rows.items())

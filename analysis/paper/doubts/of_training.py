@@ -47,6 +47,8 @@ def find_mixed_tasks(names: SettingLabels, column: str, runs: pd.DataFrame) -> l
         suspects = [key for key in shared if grouping.varies_within(runs, key, [VARIANT])]
     else:  # a single key is the method
         suspects = shared if len(keys) > 1 else []
+    # The drawn numbers of a search are no tasks, since no two settings share one.
+    suspects = [key for key in suspects if grouping.varies_within(runs, "group", [key])]
     suspects = [key for key in keys if key in suspects or key in SCRIPT_TASK_COLUMNS]
     if not suspects:
         return []
