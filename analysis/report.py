@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
+import tempfile
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -30,6 +31,7 @@ from structlearn.analysis.html_report.provenance import (
 )
 from structlearn.analysis.load import load
 from structlearn.analysis.other_answer import select_answer
+from structlearn.analysis.output_folder import renew_files
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import LOGGED, RecordError
 from structlearn.analysis.report_options import read_options
@@ -164,18 +166,22 @@ def write_report(
     try:
         out.mkdir(parents=True, exist_ok=True)
         exported = [exports.write(select_records(loaded, options.only), kind, out) for kind in options.export]
-        if compare:
-            _write_settings(study, out, doubts)
-        _write_tables(study, listed, out, only_scripts=context["only_scripts"])
-        write_provenance(listed, out / PROVENANCE_FILE)
-        shown = [_write_section(section, study.names, out, name) for name, section in found.items()]
-        text = _render_page(**context, sections=shown, only=options.only, loaded=len(loaded.runs))
-        page.write_text(text, encoding="utf-8", newline="\n")
+        with tempfile.TemporaryDirectory() as temporary:
+            draft = Path(temporary)
+            if compare:
+                _write_settings(study, draft, doubts)
+            _write_tables(study, listed, draft, only_scripts=context["only_scripts"])
+            write_provenance(listed, draft / PROVENANCE_FILE)
+            shown = [_write_section(section, study.names, draft, name) for name, section in found.items()]
+            text = _render_page(**context, sections=shown, only=options.only, loaded=len(loaded.runs))
+            (draft / page.name).write_text(text, encoding="utf-8", newline="\n")
+            files = {file.name: file.read_bytes() for file in sorted(draft.iterdir())}
+        folder_notes = renew_files(out, files, "structlearn report")
     except OSError as error:
         raise OutputError(out, error) from error
     figures = [out / f"{name}.png" for name, section in found.items() if section.draw]
     messages = [*_first_messages(context["warnings"], "warning"), *_first_messages(context["notes"], "note")]
-    messages += [f"note: {note}" for note in study_notes]
+    messages += [f"note: {note}" for note in [*study_notes, *folder_notes]]
     for line in filter(None, (context["summary"], *messages, describe_replacement(before, ReportFolder.read(out)))):
         notify("".join(each if each.isprintable() else " " for each in line))
     return {"report": [page], "figure": figures, "export": exported}

@@ -11,6 +11,7 @@ import pandas as pd
 
 from structlearn.analysis import formatting
 from structlearn.analysis.compare.mean_estimates import ERROR_RATE, BySeed, estimate_mean, mean_and_limits
+from structlearn.analysis.digits import format_difference
 from structlearn.analysis.grouping import is_averaged, is_excluded
 from structlearn.analysis.metric_columns import ACCURACIES, higher_is_better
 from structlearn.analysis.plots.drawing import grow_figure, metric_name
@@ -127,16 +128,19 @@ def baseline_candidates(task: ComparableRuns, matching: Collection[str]) -> list
 
 def format_differences(table: pd.DataFrame) -> pd.DataFrame:
     """Format `paired_differences` for display: accuracies in percentage points, and the interval in one cell."""
-    write = "{:+.2%}" if table["measure"].iloc[0] in ACCURACIES else "{:+.3g}"
-
-    def format_difference(value: float) -> str:
-        text = f"{value:+,.0f}" if formatting.is_written_out(value) else write.format(value)
-        return text.rstrip("%").replace("-", "−")
-
-    texts = table[["difference", "low", "high"]].map(format_difference)
+    numbers = table[["difference", "low", "high"]]
+    if table["measure"].iloc[0] in ACCURACIES:
+        rows = [format_difference(row, ".2f") for row in 100 * numbers.to_numpy(dtype="float64")]
+        texts = pd.DataFrame(rows, index=numbers.index, columns=numbers.columns)
+    else:
+        texts = numbers.map(_format_signed)
     interval = (texts["low"] + " to " + texts["high"]).where(table["pairs"] > 1, formatting.MISSING)
     verdicts = [_explain_verdict(row) for _, row in table.iterrows()]
     return table[["group", "pairs"]].assign(paired=texts["difference"], between=interval, verdict=verdicts)
+
+
+def _format_signed(value: float) -> str:
+    return format(value, "+,.0f" if formatting.is_written_out(value) else "+.3g").replace("-", "−")
 
 
 def _explain_verdict(row: pd.Series) -> str:

@@ -14,12 +14,14 @@ Example:
 from __future__ import annotations
 
 import logging
+import re
 from typing import TYPE_CHECKING, Any
 
+from structlearn.analysis.output_folder import renew_files
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.curve_figure import build_figure, curve_frame
-from structlearn.analysis.paper.latex_floats import append_comments
+from structlearn.analysis.paper.latex_floats import comment_lines, figure_files
 from structlearn.analysis.paper.notes import Place, texts_for
 from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
@@ -63,7 +65,8 @@ def table(
             `NAME=VALUE`. Give one, or one for each column.
         baseline: Conditions such as `variant=AdamW`. Adds columns with the differences from that row, and with the
             speed-ups in the cost `x`, by default steps. Beside `NAME.tex`, they are written as `NAME_differences` and
-            `NAME_speedup`, each as `.tex` and `.csv`.
+            `NAME_speedup`, each as `.tex` and `.csv`. A later call without a baseline removes them,
+            unless you have edited them.
         **selection: `rows`, the keys whose values are the rows, by default all that vary; `columns`, a key whose
             values are the columns; and `only`, `label`, `order`, `metric`, `x` and `with_failed` as for `report`. If
             several settings fall into one cell, it shows the best by validation; it is an error if none has a score.
@@ -79,9 +82,11 @@ def table(
     fitted = fit_published_values(built)
     if out is not None:
         file = _output_file(out, ".tex")
-        _write_with_comments(fitted, file, *describe_custom_methods(comparison.runs))
+        files = _files_with_comments(fitted, file, *describe_custom_methods(comparison.runs))
         for name, added in compared.tables.items():
-            _write_with_comments(added, file.with_stem(f"{file.stem}_{name}"))
+            files |= _files_with_comments(added, file.with_stem(f"{file.stem}_{name}"))
+        optional = rf"{re.escape(file.stem)}_(differences|speedup)\.(tex|csv)"
+        _log(renew_files(file.parent, files, f"paper.table {file.name}", optional))
     _log([*comparison.warnings, *fitted.warnings, *compared.notes])
     return built.as_text().assign(**compared.columns)
 
@@ -114,7 +119,9 @@ def figure(
     comparison = load_comparison(source, **selection)
     built = build_figure(comparison, curve, width, zoom)
     if out is not None:
-        built.write(_output_file(out, ".pdf"))
+        file = _output_file(out, ".pdf")
+        files = figure_files(file, built.figure, built.caption, built.numbers)
+        _log(renew_files(file.parent, files, f"paper.figure {file.name}"))
     _log([*comparison.warnings, *built.warnings])
     return built.figure
 
@@ -131,11 +138,12 @@ def curves(source: Source, *, curve: str = "", zoom: float | None = None, **sele
     return frame
 
 
-def _write_with_comments(table: ScoreTable, file: Path, *details: str) -> None:
-    """Write a table, and in comments what an appendix would have."""
-    table.write(file)
-    caption = table.caption
-    append_comments(file, [text for text in (*texts_for(Place.APPENDIX, table.notes), *details) if text not in caption])
+def _files_with_comments(table: ScoreTable, file: Path, *details: str) -> dict[str, bytes]:
+    """Return the files of a table, whose float has in comments what an appendix would have."""
+    files, caption = table.files(file), table.caption
+    sentences = [text for text in (*texts_for(Place.APPENDIX, table.notes), *details) if text not in caption]
+    files[file.name] += comment_lines(sentences).encode()
+    return files
 
 
 def _output_file(out: Path | str, suffix: str) -> Path:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 from structlearn.analysis.output_folder import files_of_other_writers, renew_files
 from structlearn.analysis.paper.appendix.section import appendix_path, appendix_text
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
-from structlearn.analysis.paper.comparison import split_words
 from structlearn.analysis.paper.curve_figure import CurveFigure, NoCurveError, build_figure, figure_inches
 from structlearn.analysis.paper.key_figure import build_key_figure
 from structlearn.analysis.paper.latex_floats import figure_files
@@ -20,6 +19,7 @@ from structlearn.analysis.paper.tuning_figures import build_tuning_figures
 from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.records.column_table import model_sizes
+from structlearn.analysis.report_options import split_words
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -25,7 +25,6 @@ from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.cost_estimates import METHODS
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.report_options import OptionError, read_options
-from structlearn.analysis.report_options import split_words as split_words  # noqa: PLC0414
 from structlearn.analysis.run_costs import total_spent
 from structlearn.analysis.run_selection import arrange_records, label_runs, resolve_column, reveal_key
 from structlearn.analysis.what_ran import (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
@@ -14,7 +13,7 @@ from structlearn.analysis.formatting import describe_spread
 from structlearn.analysis.paper.claims import claim_curves, describe_doubts
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
-from structlearn.analysis.paper.latex_floats import capitalize_first, write_float
+from structlearn.analysis.paper.latex_floats import WIDE_INCHES, capitalize_first
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, essential, texts_for
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.learning_curves import measured
@@ -30,13 +29,11 @@ from structlearn.analysis.plots.pareto import format_spent_axis
 from structlearn.analysis.records.column_table import COLUMNS, axis_costs
 from structlearn.analysis.report_options import OptionError, read_options, split_words, unknown_value_error
 from structlearn.analysis.run_costs import spent
-from structlearn.analysis.style import figure_style, render_figure
-from structlearn.analysis.table_writers import csv_text
+from structlearn.analysis.style import figure_style
 from structlearn.analysis.what_ran import describe_loss
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from pathlib import Path
 
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
@@ -47,8 +44,6 @@ if TYPE_CHECKING:
 
 COLUMN_WIDTH_CM: Final = 8.5
 _MARKERS_PER_LINE: Final = 4
-_WIDE_INCHES: Final = 5
-"""A wider figure spans both columns of a page, and has its panels side by side."""
 
 
 class NoCurveError(OptionError):
@@ -72,20 +67,6 @@ class CurveFigure:
     def warnings(self) -> list[str]:
         """The notes for a terminal."""
         return texts_for(Place.TERMINAL, self.notes)
-
-    def write(self, file: Path) -> list[Path]:
-        """Write the PDF and, beside it, its float and its numbers; return the paths. Raises OptionError."""
-        included = f"{file.parent.name}/{file.name}" if file.is_absolute() else file.as_posix()
-        if re.search(r'[%#{}\\^"]', included) or not included.isprintable():
-            raise OptionError(f'--out: LaTeX cannot include {included!r}; give a path without % # {{ }} \\ ^ and "')
-        body = [rf"\includegraphics[width=\linewidth]{{{included}}}"]
-        wide = self.figure.get_figwidth() > _WIDE_INCHES
-        write_float(file.with_suffix(".tex"), "figure", body, self.caption, wide=wide)
-        file.write_bytes(render_figure(self.figure, "pdf"))
-        if self.numbers is None:
-            return [file.with_suffix(".tex"), file]
-        file.with_suffix(".csv").write_text(csv_text(self.numbers), encoding="utf-8", newline="\n")
-        return [file.with_suffix(".tex"), file, file.with_suffix(".csv")]
 
 
 @dataclass(frozen=True)
@@ -129,7 +110,7 @@ def figure_inches(width_cm: float | None) -> float:
 def make_panels(width: float, count: int) -> tuple[Figure, list[Axes]]:
     """Return a figure with a panel for each column of the table."""
     figure = make_figure(width, 0)
-    grid = add_panel_grid(figure, count, 3 if width > _WIDE_INCHES else 1, 2.0 if count == 1 else 1.6)
+    grid = add_panel_grid(figure, count, 3 if width > WIDE_INCHES else 1, 2.0 if count == 1 else 1.6)
     return figure, [axes for row in grid for axes in row]
 
 

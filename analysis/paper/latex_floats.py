@@ -34,12 +34,6 @@ def figure_files(file: Path, figure: Figure, caption: str, numbers: pd.DataFrame
     return files
 
 
-def write_float(file: Path, kind: Literal["table", "figure"], body: Sequence[str], caption: str, *, wide: bool) -> None:
-    """Write a float."""
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_bytes(float_text(file, kind, body, caption, wide=wide).encode())
-
-
 def float_text(file: Path, kind: Literal["table", "figure"], body: Sequence[str], caption: str, *, wide: bool) -> str:
     """Return a float, whose label is made of its folder and its name. A `wide` one spans both columns of a page."""
     environment = f"{kind}*" if wide else kind
@@ -54,10 +48,9 @@ def label_name(file: Path) -> str:
     return re.sub(r"[^A-Za-z0-9]+", "-", f"{file.parent.name}-{file.stem}").strip("-")
 
 
-def append_comments(file: Path, sentences: Sequence[str]) -> None:
-    """Add sentences that LaTeX does not print, and that the author can copy into the text."""
-    with file.open("a", encoding="utf-8", newline="\n") as stream:
-        stream.writelines(f"% {escape_tex(hide_folders(sentence))}\n" for sentence in sentences)
+def comment_lines(sentences: Sequence[str]) -> str:
+    """Return sentences that LaTeX does not print, and that the author can copy into the text."""
+    return "".join(f"% {escape_tex(hide_folders(sentence))}\n" for sentence in sentences)
 
 
 def capitalize_first(text: str) -> str:

@@ -97,13 +97,6 @@ class ScoreTable:
         bold = {(row, position) for position, column in enumerate(self.columns) for row in column.bold}
         return TextTable(cells, dict(zip(cells.columns, numeric, strict=True)), bold)
 
-    def write(self, file: Path) -> list[Path]:
-        """Write the `files`, and return their paths."""
-        file.parent.mkdir(parents=True, exist_ok=True)
-        for name, content in self.files(file).items():
-            file.with_name(name).write_bytes(content)
-        return [file, file.with_suffix(".csv")]
-
     def files(self, file: Path) -> dict[str, bytes]:
         """Return the float `file` and the numbers as CSV, by their names."""
         alignments = "".join(column.alignment for column in self.columns[1:])

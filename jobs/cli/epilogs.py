@@ -211,19 +211,21 @@ Each data set has its own ranking and figures, and each device its own front of 
 as one data set. An option of custom data separates data sets only if each of its values has several settings.
 
 Files: `index.html` is self-contained. Beside it are tables (csv, md, tex) and figures (png, pdf), at most eight figures
-of a kind. Earlier files are replaced, but never removed. In csv files, text that a spreadsheet would take for a formula
-gets a leading apostrophe. All records are held in memory.
+of a kind. Earlier files are replaced, or named if they are outdated, but never removed. One that you have edited is
+first copied to `replaced/`. In csv files, text that a spreadsheet would take for a formula gets a leading apostrophe.
+All records are held in memory.
 
-A sweep with `tune` or `published` begins with `results`, the table of `paper`; so does a report with `--x` or
-`--reach`. With `tune` there are also `tuning`, `tuned_values` and `expected_best`, which `structlearn paper --help`
-explains. Trials are in these, and in the list of runs, but in no other table or figure. `--only stage=tuning` compares
-the trials instead, and `effects` then shows which tuned key matters.
+A sweep with `tune` or `published` begins with `results`, the table of `paper`; so does a report with `--x`, `--reach`,
+`--rows`, `--columns` or `--score`. With `--baseline` there is `speedup`. With `tune` there are also `tuning`,
+`tuned_values` and `expected_best`. `structlearn paper --help` explains them all. Trials are in the last three, and in
+the list of runs, but in no other table or figure. `--only stage=tuning` compares the trials instead, and `effects` then
+shows which tuned key matters.
 
 `differences` needs two shared seeds, or `--baseline`. It subtracts the baseline's test score seed by seed, with
-Student's 95 % interval. `better` and `worse` mean that the interval excludes zero. Exactly equal differences are
-`unclear`, as is the lead of a setting that alone failed to learn at a seed; only the csv file has that word, and the
-page gives the reason. The interval covers only the variation between seeds, assumes that it is roughly normal, and is
-not corrected for multiple comparisons.
+Student's 95 % interval. `better` and `worse` stand where `paper` has a star: the difference is significant after Holm's
+correction. Exactly equal differences are `unclear`, as is the lead of a setting that alone failed to learn at a seed;
+only the csv file has that word, and the page gives the reason. The interval covers only the variation between seeds,
+assumes that it is roughly normal, and is not corrected for multiple comparisons.
 
 `effects` shows which key matters: the share of the variance of the settings' ranks that a key explains alone (a
 first-order Sobol index). It needs 9 settings, and 2 more for each drawn number. `matters` means that the share exceeds
@@ -254,19 +256,22 @@ but labels add up. `structlearn.analysis.report.report` takes the same keywords.
 
 PAPER: Final = unwrap("""
 Files: `table.tex` and `figure.tex` are floats with captions, to input into a document that loads booktabs and graphicx.
-`figure.pdf` is the drawing, and `table.csv` has the numbers. Earlier files are replaced. LaTeX must run in the current
-folder, or beside the folder of an absolute `--out`. A table or figure that is too wide for a column spans both.
+`figure.pdf` is the drawing, and `table.csv` has the numbers. LaTeX must run in the current folder, or beside the folder
+of an absolute `--out`. A table or figure that is too wide for a column spans both. `structlearn_files.json` lists the
+files. Those that a later call does not renew are removed, or only named if you have edited them. An edited or unknown
+file is copied to `replaced/` before it is replaced.
 
 Cells: the mean ± the sample standard deviation over the finished seeds of one setting. If `--rows` and `--columns`
 leave several settings for a cell, it has the best by validation, which the appendix names. It is an error if none has a
 score to choose by. Each data set has its own columns. The figure has a line for each row, and a panel for each data set
-and each value of `--columns`.
+and each value of `--columns`. A script's key such as `dataset`, `task` or `env` separates data sets; for another key,
+give `--columns`.
 
 Baseline: with `--baseline variant=AdamW`, `differences.tex` has each row's scores minus the baseline's, paired by seed,
 with 95 % intervals. A star is significant after Holm's correction for the whole table. `speedup.tex` has the baseline's
-cost to its own final validation score, over each row's cost to that score. `--x` chooses the cost, by default steps.
-With several columns, the last is their geometric mean. Both have a csv file. If several rows match, the best by
-validation is the baseline of its column.
+cost to its own final validation score, over each row's cost to that score. It compares rising fits of the curves, and
+stops short of their noise. `--x` chooses the cost, by default steps. With several columns, the last is their geometric
+mean. Both have a csv file. If several rows match, the best by validation is the baseline of its column.
 
 Tuning: of a sweep with `tune`, only final runs are in cells and curves. `tuning.tex` has the chosen values, the trials
 that have ended, and their training hours. `tuned_values.tex` draws each trial's validation score against its values.
@@ -276,7 +281,6 @@ failed and cancelled trials are left out. For a climb, it draws the best score s
 Each has a csv file, in which an untuned method has 0 trials. Beside trials on a proxy, untuned methods are left out.
 By default, these figures are 17 cm wide if they have more than two panels. More than 12 panels make several figures.
 If runs start from another variant's models, each cost is shown again as a total that includes that first training.
-A tuned script's grid over `data`, `dataset` or `dataset.name` separates data sets; for another key, give `--columns`.
 
 Size: if variants differ in size, `size.tex` draws the test score against the parameters, or against `flops` or `units`
 if `--score` names those first. A line joins each variant's Pareto front, which validation chooses.
@@ -302,7 +306,7 @@ Nothing is bold if a score's direction is unknown, or if the runs minimize diffe
 Scores: in `--score` and `--curve`, `DATA=NAME` is for one data set, as in `mnist=test_accuracy,text=test_perplexity`.
 DATA is its name, its label or its file's name. The other data sets get the scores without DATA, or else their default.
 
-Captions keep to 60 words, unless naming the runs that are missing, left out or mixed takes more. `appendix.tex` is a
+Captions keep to 60 words, and name the doubts that favor a leader, such as unequal tuning. `appendix.tex` is a
 section with the rest: fixed values, searches, winners, seeds, hardware, versions, compute, omissions and assumptions.
 Advice and the runs' warnings and notes go to standard error. Keys, conditions and the ranking are those of `report`.
 """)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from structlearn.analysis import paper
 from structlearn.analysis.output_folder import MANIFEST, renew_files
 from structlearn.analysis.paper import all_files
 from structlearn.analysis.paper.comparison import load_comparison
@@ -141,6 +142,13 @@ def test_paper_removes_its_outdated_tables_and_names_those_of_python(write_paper
     assert {Path(name).stem for name in contents(tmp_path)} == {"table", "figure", "appendix", "costs"}
     assert "speedup.tex" in terminal
     assert "costs.tex" in terminal
+
+
+def test_a_table_from_python_removes_its_outdated_companions(shared_sweep, tmp_path) -> None:
+    paper.table(shared_sweep, tmp_path / "a+b.tex", baseline="exchange.name=sync")
+    (tmp_path / "a+b_speedup.tex").write_text("mine")
+    paper.table(shared_sweep, tmp_path / "a+b.tex")
+    assert {Path(name).stem for name in contents(tmp_path)} == {"a+b", "a+b_speedup"}
 
 
 def test_an_authors_own_appendix_keeps_its_name(write_paper, tmp_path) -> None:

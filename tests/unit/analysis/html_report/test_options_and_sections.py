@@ -177,8 +177,10 @@ def test_the_command_names_the_best_setting_and_a_report_that_it_replaces(three,
 
     (summary,) = command(three, "pareto_size")
     assert f"Best validation accuracy: 90.00 ± 0.00 % ({FAST}; " in summary
-    assert command(three, "learning_curves") == [summary]
-    _, note = command(three / "0", "learning_curves")
+    again, outdated = command(three, "learning_curves")
+    assert again == summary
+    assert "pareto_size.png" in outdated
+    *_, note = command(three / "0", "learning_curves")
     assert "replaces an earlier report of in;" in note
     assert "differences.csv" in note
     assert "learning_curves" not in note
