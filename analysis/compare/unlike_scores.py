@@ -143,7 +143,7 @@ def _count_samples(origins: Sequence[_Origin]) -> str:
 
 def _find_causes(groups: Sequence[Sequence[_Origin]], runs: pd.DataFrame, split: str) -> list[str]:
     """Return what differs between the groups of rows, of the things that choose a split's samples."""
-    keys = (*_SAMPLE_KEYS, "data.validation") if split == "valid" else _SAMPLE_KEYS
+    keys: tuple[str, ...] = (*_SAMPLE_KEYS, "data.validation") if split == "valid" else _SAMPLE_KEYS
     sources = {frozenset(origin.is_evaluated for origin in group) for group in groups}
     if sources == {frozenset([True])}:  # `evaluate` scores all samples
         keys = tuple(key for key in keys if key != "evaluation.samples")

@@ -96,8 +96,10 @@ def find_doubts(comparison: Comparison, claims: Sequence[Claim], *, with_unknown
         totals = {run: table for tables in uses for run, table in tables.items() if table is None}
         along = {run: table for tables in uses for run, table in tables.items() if table is not None}
         shown = runs[grouping.is_averaged(runs) | runs["run"].isin(along)]
-        for tables in filter(None, (totals, along)):
-            doubts += find_cost_doubts(comparison.records, shown, cost, tables)
+        if totals:
+            doubts += find_cost_doubts(comparison.records, shown, cost, totals)
+        if along:
+            doubts += find_cost_doubts(comparison.records, shown, cost, along)
     if any(COLUMNS[cost].is_timed for cost in costs):
         columns = [of_column for _, of_column in finished.groupby(COLUMN)]
         doubts += find_device_doubts(comparison.records, columns, with_unknown=with_unknown_devices)

@@ -103,5 +103,5 @@ def _compare_trials(column: str, trials: pd.Series[int]) -> list[Doubt]:
     harmed = trials.index[(trials < most) & ((_UNEQUAL_TRIALS * trials <= most) | (trials == 1))]
     if favored.empty:
         return []
-    text = f"Tuning is unequal{in_column(column)}; settings tried: {list_amounts(trials)}."
+    text = f"Tuning is unequal{in_column(column)}; settings tried: {list_amounts(trials.astype(float))}."
     return [Doubt(Kind.TUNING, text, "Tuned less", column, list(harmed), frozenset(favored), frozenset(harmed))]
