@@ -227,7 +227,7 @@ class JoinedRows:
             before, now = old.get(row.series[0], []), new[row.series[0]]
             if not before and index and has_no_progress and rows[0].is_numbered and row.position < last_epoch:
                 return [rest._replace(is_numbered=rest.epoch is None) for rest in rows[index:]]  # the final scores
-            if not before or (row.is_numbered and row.position != before[0].position):
+            if not before or (row.is_numbered and row.place != before[0].place):
                 return rows[index:]
             if len(before) == len(now) == 1:
                 is_known = row.is_numbered or numbers_epochs or before[0].position < last_epoch
@@ -247,8 +247,8 @@ class JoinedRows:
         run = self._run
         old, replaced, stale_from = group_by_series(run.rows), {}, math.inf
         for series in old.keys() & new.keys():
-            first = min(row.position for row in new[series])
-            replaced[series] = [row for row in old[series] if row.position >= first]
+            first = min(new[series], key=attrgetter("position"))
+            replaced[series] = [row for row in old[series] if not row.is_before(first)]
             if replaced[series] and len(old[series]) > 1:
                 stale_from = min(stale_from, replaced[series][0].seconds)
         removed = {row.offset for rows in replaced.values() for row in rows}
@@ -256,7 +256,7 @@ class JoinedRows:
             run.warnings &= {TIME_OVERSTATED}  # the others were about the rows that go, whose time stays
         for series, rows in replaced.items():
             # The first row may be the score of the untrained model, which only a fresh start logs.
-            begins_again = rows and rows[0].position <= _second_position(old[series])
+            begins_again = rows and len({row.place for row in old[series] if row.is_before(rows[0])}) <= 1
             if begins_again and not is_guess and _differ(rows, new[series]):
                 self._warn(ROWS_REPLACED)
         run.rows = [row for row in run.rows if row.offset not in removed]
@@ -341,7 +341,7 @@ def _repeats_an_end(row: LoggedRow, series: Sequence[LoggedRow]) -> bool:
 
 def _differ(old: Sequence[LoggedRow], new: Sequence[LoggedRow]) -> bool:
     """Return whether a series has other values than before, or none at the same epochs or steps."""
-    before, now = ({row.position: row.values for row in rows} for rows in (old, new))
+    before, now = ({row.place: row.values for row in rows} for rows in (old, new))
     shared = before.keys() & now.keys()
     return not shared or any(before[at] and not have_same_values(before[at], now[at]) for at in shared)
 

@@ -15,6 +15,7 @@ Rejected: a clock that starts at `job()`. A script may train before that call, a
 """
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from structlearn.hpc.script.segments import ENDED_SAVED, LoggedRow, Segment
@@ -72,12 +73,21 @@ def estimate_time(
     """
     if not old:
         return None
-    start_up = old[0].seconds  # at most
-    old = list({row.position: row for row in old}.values())  # the pace goes from the end of an epoch to that of another
+    start_up, first = old[0].seconds, new[0]  # the start-up is at most that
+    if first.epoch is not None and _have_rising_steps([*old, *new]):  # these also show how far an epoch has come
+        old, new = ([row._replace(epoch=None) for row in rows] for rows in (old, new))
+    # The pace goes from the end of an epoch to that of another.
+    old, new = (list({row.position: row for row in rows}.values()) for rows in (old, new))
     seconds = sum(rows[-1].seconds - rows[0].seconds for rows in (old, new))
     advance = sum(rows[-1].position - rows[0].position for rows in (old, new))
     if advance <= 0 or seconds < _LEAST_SPAN * start_up:
         return None
     expected = old[-1].seconds + (new[0].position - old[-1].position) * seconds / advance
+    expected -= new[0].seconds - first.seconds
     earliest = interruption.saved_until + elapsed - interruption.starts * start_up
     return min(max(expected, earliest), interruption.ran_until + elapsed)
+
+
+def _have_rising_steps(rows: Sequence[LoggedRow]) -> bool:
+    steps = [row.step for row in rows if row.step is not None]
+    return len(steps) == len(rows) and all(earlier < later for earlier, later in pairwise(steps))

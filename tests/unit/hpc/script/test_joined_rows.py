@@ -363,3 +363,40 @@ def test_a_log_of_0_4_0_with_own_checkpoints_is_corrected_and_continued(run, log
     append_entries(run.folder, [{"event": "start"}, *old_rows(0, 2, 10), {"event": "start"}, *old_rows(2, 4, 10)])
     run.attempt(lambda: run.train(4, 6, log))
     assert run.curve() == list(zip(range(1, 7), [10, 20, 30, 40, 60, 70], SCORES, strict=True))
+
+
+def train_by_steps(run, steps, per_epoch, numbers, noise=0.0):
+    """Log each of some steps, of 24, with its epoch. The attempt is killed unless it reaches the end."""
+    for step in steps:
+        run.work(EPOCH_S)
+        number = {"of the run": step, "of the epoch": step % per_epoch, "none": None}[numbers]
+        structlearn.job().log(epoch=step // per_epoch, step=number, score=1 / (step + 1) + noise)
+    if steps.stop < 24:
+        interrupt("kill")
+
+
+@pytest.mark.parametrize("per_epoch", [6, 24])
+@pytest.mark.parametrize(
+    ("numbers", "killed_at", "resumed_at"),
+    [("of the run", 17, 15), ("of the run", 17, 17), ("of the run", 8, 4), ("of the epoch", 17, 15)],
+)
+def test_a_resume_within_an_epoch_keeps_the_time_of_its_earlier_steps(run, per_epoch, numbers, killed_at, resumed_at):
+    run.attempt(lambda: train_by_steps(run, range(killed_at), per_epoch, numbers, noise=0.01))
+    run.attempt(lambda: train_by_steps(run, range(resumed_at, 24), per_epoch, numbers))
+    ends = range(per_epoch, 25, per_epoch)
+    assert [seconds for _, seconds, _ in run.curve()] == [START_UP_S + EPOCH_S * end for end in ends]
+    assert run.warnings == []
+
+
+@pytest.mark.parametrize("numbers", ["of the run", "of the epoch", "none"])
+def test_an_epoch_with_several_rows_does_not_count_the_second_start_up(run, numbers):
+    run.attempt(lambda: train_by_steps(run, range(12), 6, numbers))
+    run.attempt(lambda: train_by_steps(run, range(12, 24), 6, numbers))
+    assert (run.curve()[-1][1], run.warnings) == (START_UP_S + EPOCH_S * 24, [])
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.01])
+def test_steps_that_begin_again_within_an_epoch_warn_if_their_scores_differ(run, noise):
+    run.attempt(lambda: train_by_steps(run, range(17), 24, "of the run", noise))
+    run.attempt(lambda: train_by_steps(run, range(24), 24, "of the run"))
+    assert (run.curve()[-1][1], run.warnings) == (START_UP_S + EPOCH_S * 24, [ROWS_REPLACED] * bool(noise))
