@@ -11,11 +11,11 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.published_table import MULTIPLIERS, parse_amount, split_amounts
 
 _PARTS: Final = ("test", "valid", "train")
-_COUNTS: Final = ("parameters", "flops")
+_COUNTS: Final = ("parameters", "flops", "network_bytes")
 _METRICS: Final = (*STANDARD_SCORES, *get_args(ClassMetricName), *get_args(RegressionMetricName))
 _FRACTIONS: Final = {"top5_accuracy", *get_args(ClassMetricName)} - {"perplexity", "bits_per_token"}
 KNOWN_SCORES: Final = frozenset(
-    {*_COUNTS, "train_loss", "seconds", "samples_per_second", "inference_ms", "inference_batch_ms"}
+    {*_COUNTS, "train_loss", "seconds", "train_seconds", "samples_per_second", "inference_ms", "inference_batch_ms"}
     | {f"{part}_{name}" for part in ("test", "valid") for name in _METRICS}
 )
 _SYNONYMS: Final = {

@@ -81,6 +81,7 @@ def test_all_forms_store_the_same_values(read: Read, tmp_path: Path, text: str, 
             0,
         ),
         ("test top2;test_mse;notes", "50%;1.234,5;x", {"test_Top2": 0.5, "test_mse": 1234.5}, 1),
+        ("Training seconds;network_bytes (G)", "12.5;1.5", {"train_seconds": 12.5, "network_bytes": 1.5e9}, 0),
         ("test_bleu;test_bleu_std", "27.3;1", {"test_bleu": 27.3}, 2),
     ],
 )
