@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from structlearn.analysis.compare.curve_fit import estimate_noise, fit_rising
+from structlearn.analysis.compare.curve_fit import cut_after_peak, estimate_noise, fit_rising, interpolate_cubic
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -39,15 +39,14 @@ class CostCurve:
     @cached_property
     def fitted(self) -> np.ndarray:
         """The rising fit of the scores. If they fall for good, it ends at the last one that is near their best."""
-        last = np.flatnonzero(self.scores >= self.scores.max() - self.margin)[-1]
-        return fit_rising(self.scores[: last + 1])
+        return fit_rising(cut_after_peak(self.scores, self.margin))
 
     @property
     def top(self) -> float:
         """The score at which the fit ends."""
         return float(self.fitted[-1])
 
-    def cost_to(self, target: float) -> float:
+    def cost_to(self, target: float, *, cubic: bool = False) -> float:
         """Return the cost at which the fit first reaches a score; infinite if it never does.
 
         The baseline's final score may lie on an evaluation. Taking the next one would round up only the others' costs.
@@ -55,6 +54,8 @@ class CostCurve:
         reached = np.flatnonzero(self.fitted >= target - 1e-7 * abs(target))  # scores may have single precision
         if not len(reached):
             return math.inf
+        if cubic and reached[0] > 0:
+            return interpolate_cubic(target, self.fitted, self.costs, int(reached[0]))
         around = slice(max(reached[0] - 1, 0), reached[0] + 1)
         return float(np.interp(target, self.fitted[around], self.costs[around]))
 
@@ -96,12 +97,15 @@ class SeedSpeedup:
 def compare_curves(seed: int, own: CostCurve, baseline: CostCurve) -> SeedSpeedup | None:
     """Return a run's speed-up; None if a cost is zero."""
     margin = max(own.margin, baseline.margin)
-    required = min(baseline.final, baseline.top - margin)
+    # A last model that has overfitted or collapsed may be worse than the first evaluation.
+    final = max(baseline.final, float(baseline.fitted[0]))
+    required = min(final, baseline.top - margin)
     arrived = math.isfinite(own.cost_to(required))
     # Both curves stop short of their noise, but not before their first evaluations, where the cost is unknown.
     later_start = float(max(own.fitted[0], baseline.fitted[0]))
-    shared = min(max(min(required, own.top - margin), later_start), baseline.final, baseline.top, own.top)
-    own_cost, baseline_cost = own.cost_to(shared), baseline.cost_to(shared)
+    shared = min(max(min(required, own.top - margin), later_start), final, baseline.top, own.top)
+    # Curves that never fall keep the straight lines, and so the numbers, of version 0.4.0.
+    own_cost, baseline_cost = own.cost_to(shared, cubic=margin > 0), baseline.cost_to(shared, cubic=margin > 0)
     if min(own_cost, baseline_cost) <= 0:
         return None if arrived else SeedSpeedup(seed)
     return SeedSpeedup(

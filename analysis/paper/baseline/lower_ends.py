@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from structlearn.analysis.compare.speedups import SeedSpeedup, log_speedups
+from structlearn.analysis.paper.comparison import COLUMN
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.planned_names import cell_name
+from structlearn.analysis.report_options import split_words
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
@@ -21,12 +23,12 @@ if TYPE_CHECKING:
 
 
 def describe_lower_ends(compared: Sequence[ColumnSpeedups]) -> list[Note]:
-    """Return a note on the rows that are faster, and whose arrival at each seed is owed to the margin."""
+    """Return a note on the rows that are faster short of the noise, and end worse at each seed."""
     names = [
         cell_name(row, found.column.label)
         for found in compared
         for row, pairs in found.pairs.items()
-        if sum(log_speedups(pairs).values()) > 0 and all(pair.margin and pair.lead < 0 for pair in pairs)
+        if sum(log_speedups(pairs).values()) > 0 and _ends_worse(pairs)
     ]
     if not names:
         return []
@@ -48,14 +50,25 @@ def advise_on_cheaper_rows(comparison: Comparison, compared: Sequence[ColumnSpee
     values = []
     for label, task in comparison.tasks.items():  # `--reach` takes a value for each column
         sign = 1 if task.high else -1
-        values.append(goals.get(label) or _format_goal(task.chosen_by, sign, (sign * task.runs[task.chosen_by]).min()))
+        scores = comparison.finished.loc[comparison.finished[COLUMN] == label, task.chosen_by]
+        worst = (sign * scores).min() if scores.notna().any() else 0
+        values.append(goals.get(label) or _format_goal(task.chosen_by, sign, worst))
+    given = split_words(comparison.options.reach, distinct=False)
+    if given == values:
+        return []
     options = shlex.join(["--reach", ",".join(values), "--x", cost])
+    action = "replace this call's --reach by" if given else "repeat this call with"
     return [
         Note.advice(
             f"there is no speed-up for {list_names(names)}, which costs less but ends worse than the baseline; to "
-            f"compare them at a score that both reach, repeat this call with {options}"
+            f"compare them at a score that both reach, {action} {options}"
         )
     ]
+
+
+def _ends_worse(pairs: Sequence[SeedSpeedup]) -> bool:
+    is_level_somewhere = any(pair.lead >= 0 for pair in pairs)  # a failed seed has no lead, and is worse
+    return any(pair.margin for pair in pairs) and not is_level_somewhere
 
 
 def _is_mostly_sooner(pairs: Sequence[SeedSpeedup]) -> bool:

@@ -2,12 +2,16 @@
 
 import json
 import shlex
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
 import pytest
 
 from structlearn.analysis import load, paper
+from structlearn.analysis.compare.speedups import SeedSpeedup
+from structlearn.analysis.paper.baseline.column_speedups import ColumnSpeedups
+from structlearn.analysis.paper.baseline.lower_ends import describe_lower_ends
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.notes import Place
@@ -36,8 +40,8 @@ def records(tmp_path_factory, write_run, config_of, columns_of):
     return load(folder)
 
 
-def speedups(records, only):
-    comparison = load_comparison(records, only=only)
+def speedups(records, only, **options):
+    comparison = load_comparison(records, only=only, **options)
     return compare_with_baseline(comparison, build_table(comparison, ()), "variant=Base").tables["speedup"]
 
 
@@ -58,6 +62,12 @@ def test_the_advised_call_compares_a_cheaper_row_that_ends_worse(records) -> Non
     numbers = build_table(load_comparison(records, only="variant=Base,Cheap", reach=reach, x=cost), ()).numbers
     costs = numbers[numbers["never"] == 0].pivot_table("mean", "column", "setting")
     assert (costs["Base"] / costs["Cheap"]).tolist() == pytest.approx([10 / 3] * 2)
+    assert not any("--reach" in text for text in speedups(records, "variant=Base,Cheap", reach=reach, x=cost).warnings)
+
+
+def test_a_failed_seed_does_not_hide_that_a_faster_row_ends_worse() -> None:
+    pairs = [SeedSpeedup(seed, 2, arrived=True, margin=0.1, lead=-0.05) for seed in (0, 1)] + [SeedSpeedup(2)]
+    assert describe_lower_ends([ColumnSpeedups(SimpleNamespace(label=""), "", {"Noisy": pairs}, set(), {})])
 
 
 def test_a_faster_row_that_arrives_only_within_its_noise_is_named(records) -> None:

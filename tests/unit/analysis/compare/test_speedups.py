@@ -6,8 +6,8 @@ import math
 import numpy as np
 import pytest
 
-from benchmarks.methods.speedup_rule import CASES, simulate
-from structlearn.analysis.compare.curve_fit import estimate_noise, fit_rising
+from benchmarks.methods.speedup_rule import CASES, Case, simulate
+from structlearn.analysis.compare.curve_fit import estimate_noise, fit_rising, interpolate_cubic
 from structlearn.analysis.compare.mean_estimates import estimate_mean
 from structlearn.analysis.compare.speedups import CostCurve, compare_curves, log_speedups
 
@@ -55,7 +55,40 @@ def test_curves_that_never_fall_are_compared_at_their_first_arrivals(scores, rat
 def test_a_lucky_peak_before_a_quiet_end_is_not_the_top() -> None:
     steps, rng = np.arange(1, 201), np.random.default_rng(0)
     scores = -(np.log(steps / 40) ** 2) + rng.normal(0, 0.1, 200) * (steps < 100)
-    assert curve(*scores).top < 0.05 < 0.1 < scores.max()
+    assert scores.max() > 0.1
+    assert curve(*scores).top < 0.05
+
+
+def test_a_lucky_outlier_does_not_end_a_curve() -> None:
+    scores = np.log(np.arange(1.0, 101)) + np.random.default_rng(0).normal(0, 0.02, 100)
+    scores[30] = 10
+    assert curve(*scores).top == pytest.approx(math.log(100), abs=0.05)
+
+
+def test_a_last_model_below_the_first_evaluation_does_not_reward_frequent_evaluations() -> None:
+    scores = np.minimum(np.arange(1.0, 41), 100 - 3 * np.arange(1.0, 41))
+    pair = compare_curves(0, curve(*scores, every=1, final=-20), curve(*scores[4::5], every=5, final=-20))
+    assert pair.ratio == 1
+
+
+@pytest.mark.parametrize(
+    ("scores", "costs", "end", "cost"),
+    [
+        ((0, 2), (10, 20), 1, 15),
+        ((-2, 0, 2, 4), (0, 10, 20, 30), 2, 15),
+        ((0, 2, 2), (10, 20, 30), 1, 20 - 10 * 0.5**0.5),  # a parabola with its vertex at 20
+        ((0, 0, 2), (0, 10, 20), 2, 10 + 10 * 0.5**0.5),
+        ((0, 0, 2, 2), (10, 10, 20, 20), 2, 15),
+        ((0, 2, 3), (10, 10, 20), 1, 10),
+    ],
+)
+def test_a_cubic_follows_the_bend_of_a_curve_also_where_costs_repeat(scores, costs, end, cost) -> None:
+    assert interpolate_cubic(1, np.array(scores), np.array(costs), end) == pytest.approx(cost, rel=1e-3)
+
+
+def test_a_baseline_with_few_evaluations_is_not_slower() -> None:
+    found = simulate(Case("plateau", 1, evaluations=(50, 5)), seeds=5, tables=60)
+    assert found.median == pytest.approx(1, abs=0.035)
 
 
 def test_the_target_is_no_better_than_the_baselines_selected_model() -> None:
