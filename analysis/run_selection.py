@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
@@ -54,9 +55,10 @@ def select_records(records: Records, conditions: Sequence[str]) -> Records:
 def _keep_runs(records: Records, runs: pd.DataFrame) -> Records:
     """Return the records of some of their runs."""
     absent = [name for name in grouping.setting_columns(runs) if all(map(grouping.is_missing, runs[name]))]
+    runs = runs.drop(columns=absent).copy()  # dropping fragments a frame, of which pandas warns at the next new column
     frames: dict[str, Any] = {
         name: frame[frame["run"].isin(runs["run"])].reset_index(drop=True)
-        for name, frame in (vars(records) | {"runs": runs.drop(columns=absent)}).items()
+        for name, frame in (vars(records) | {"runs": runs}).items()
         if isinstance(frame, pd.DataFrame) and name != "missing"  # no record tells if those meet the conditions
     }
     return replace(records, **frames)
@@ -154,8 +156,11 @@ def arrange_runs(
     runs = runs.loc[rows.sort_values(list(positions), kind="stable").index].reset_index(drop=True)
     if options.columns:
         names = replace(names, column_key=reveal_key(runs, options.columns, "--columns", all_runs))
-    compared = [*options.rows, *(re.split("[!=<>]", condition)[0].strip() for condition in options.baseline)]
-    return runs, replace(names, compared_keys=frozenset(f"config.{key}" for key in compared))
+    compared = set()
+    for word in (*options.rows, *options.baseline):
+        with suppress(OptionError):  # the option's own reader reports it
+            compared.add(resolve_column(runs, re.split("[!=<>]", word)[0].strip(), ""))
+    return runs, replace(names, compared_keys=frozenset(compared))
 
 
 def reveal_key(runs: pd.DataFrame, key: str, flag: str, loaded: pd.DataFrame) -> str:

@@ -178,10 +178,10 @@ def _names_task(runs: pd.DataFrame, key: str) -> bool:
         return False
     if TUNED_KEYS in runs and key.startswith("config.data"):
         return True
-    settings = runs.groupby(runs[key].map(repr))["group"].nunique()
+    by_value = runs.groupby(runs[key].map(repr))
     if VARIANT in runs:  # a key that follows from the variant may be a part of the method
-        return grouping.varies_within(runs, key, [VARIANT]) or bool(settings.min() > 1)
-    return bool(settings.max() > 1)
+        return grouping.varies_within(runs, key, [VARIANT]) or bool(by_value[VARIANT].nunique().min() > 1)
+    return bool(by_value["group"].nunique().max() > 1)
 
 
 def _file_name(root: object) -> str:

@@ -96,16 +96,20 @@ def _describe_samples(origins: Sequence[_Origin], runs: pd.DataFrame, score: str
     rows: dict[str, list[_Origin]] = {}
     for origin in origins:
         rows.setdefault(origin.row, []).append(origin)
-    alike: list[list[str]] = []
+    twins: dict[frozenset[tuple[str, int, str]], list[str]] = {}  # of hundreds of rows, only a few are compared
     for row, own in rows.items():
-        if not any(origin.checksum for origin in own):
-            continue
+        if any(origin.checksum for origin in own):
+            twins.setdefault(frozenset((origin.seed, origin.samples, origin.checksum) for origin in own), []).append(
+                row
+            )
+    alike: list[list[str]] = []
+    for same in twins.values():
         for group in alike:
-            if not any(_rows_differ(own, rows[other]) for other in group):
-                group.append(row)
+            if not any(_rows_differ(rows[same[0]], rows[other]) for other in group):
+                group.extend(same)
                 break
         else:
-            alike.append([row])
+            alike.append(same)
     if len(alike) < 2:
         return []
     groups = [[origin for row in group for origin in rows[row] if origin.checksum] for group in alike]

@@ -25,7 +25,7 @@ from structlearn.analysis.metric_columns import (
 )
 from structlearn.analysis.paper.baseline.difference_table import claim_differences
 from structlearn.analysis.paper.baseline.tables import BaselineTables, compare_with_baseline
-from structlearn.analysis.paper.claims import Claim, claim_curves, describe_doubts, leads_of_best
+from structlearn.analysis.paper.claims import Claim, claim_curves, claim_front, describe_doubts, leads_of_best
 from structlearn.analysis.paper.comparison import ROW, Comparison, compare_records
 from structlearn.analysis.paper.notes import Place, texts_for
 from structlearn.analysis.paper.score_table import build_table
@@ -200,7 +200,9 @@ def _with_score_notes(study: ReportData, section: Section, kind: str, task: Comp
     sentences = [section.caption]
     ranks_settings = kind.startswith(("rungs", "effects", "pareto"))
     if ranks_settings:
-        sentences += [describe_unranked(task), study.name_doubts(study.claim_best(task))]
+        sentences.append(describe_unranked(task))
+    if kind in {"rungs", "effects", "sparsity"}:
+        sentences.append(study.name_doubts(study.claim_best(task)))
     shows_score = ranks_settings or kind in {"differences", "sparsity"}
     if kind == "learning_curves" or (shows_score and task.score_name == "loss"):
         sentences.append(describe_loss(task.runs))
@@ -297,7 +299,8 @@ def _pareto_sections(
     caption = (
         f"The table has the Pareto front of {len(table)} settings: no other is as cheap and has a better"
         f" {metric_name(task.chosen_by)}; {formatting.describe_spread(table['seeds'])}.{note}"
-    )
+        f" {study.name_doubts(claim_front(study.comparison, task, models, table))}"
+    ).strip()
     shown = table[table["front"]].drop(columns="front").sort_values(cost, kind="stable")
     names = _labels_in_color_order(study, task)
     draw = partial(front_figure, task, cost, names, title, axis, study.width, models=models)
@@ -337,7 +340,7 @@ def _latency_sections(study: ReportData, task: ComparableRuns, cost: str) -> Ite
             len(device_runs) < len(runs)
         )
         what, axis = f"time for {samples} on {device}", f"inference time for {samples} (ms)"
-        yield from _pareto_sections(study, ComparableRuns(task.name, device_runs), cost, what, axis, absent)
+        yield from _pareto_sections(study, replace(task, runs=device_runs), cost, what, axis, absent)
 
 
 def _curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:

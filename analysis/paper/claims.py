@@ -16,8 +16,11 @@ from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
+    import pandas as pd
+
+    from structlearn.analysis.compare.comparable_runs import ComparableRuns
     from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.run_costs import Table
 
@@ -68,10 +71,24 @@ def leads_of(comparison: Comparison, column: str, leaders: Iterable[str]) -> lis
     return [(leader, row) for leader in ahead for row in rows if row not in ahead]
 
 
-def leads_of_best(comparison: Comparison, column: str) -> list[Lead]:
-    """Return the leads of the row that is best by validation. A figure has no other leader."""
+def leads_of_best(comparison: Comparison, column: str, among: Collection[str] = ()) -> list[Lead]:
+    """Return the leads of the row that is best by validation, in its column or `among` some of its rows."""
     runs = comparison.finished[comparison.finished[COLUMN] == column]
-    return leads_of(comparison, column, runs.loc[runs["group"].isin(comparison.tasks[column].ranked.index[:1]), ROW])
+    if among:
+        runs = runs[runs[ROW].isin(among)]
+    row_of = dict(zip(runs["group"], runs[ROW], strict=True))
+    ranked = [row_of[setting] for setting in comparison.tasks[column].ranked.index if setting in row_of]
+    return [(best, row) for best in ranked[:1] for row in row_of.values() if row != best]
+
+
+def claim_front(comparison: Comparison, task: ComparableRuns, models: pd.DataFrame, table: pd.DataFrame) -> Claim:
+    """Return the claim of the `front_table` of some `models`: each row on the front is the best at its cost."""
+    on_front = models.loc[models["group"].isin(table.loc[table["front"], "group"]), "run"]
+    leaders = {
+        row for runs in (comparison.runs, comparison.rivals) for row in runs.loc[runs["run"].isin(on_front), ROW]
+    }
+    leads = [lead for leader in leaders for lead in leads_of(comparison, task.label, [leader])]
+    return Claim(task.label, task.tested, leads=leads)
 
 
 def claim_curves(comparison: Comparison, column: str, score: str, unit: str, tables: Mapping[str, Table]) -> Claim:

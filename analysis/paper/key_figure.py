@@ -70,6 +70,8 @@ def build_key_figure(comparison: Comparison, means: pd.DataFrame, key: str, widt
     if numbers["score"].isin(list(drawing.LOSS_TITLES)).any():
         notes.append(Note.fact(describe_loss(group_by_cell(comparison.finished))))
     leads = {label: leads_of_best(comparison, label) for label in comparison.tasks}
+    for (label, _), points in places.groupby(["column", "x"]):  # each value of the key has its own leader
+        leads[str(label)] += leads_of_best(comparison, str(label), points["setting"].tolist())
     claims = [claim_value(comparison, str(label), str(score), leads[str(label)]) for (label, score), _ in panels]
     claims += [claim_goal(comparison, label, goal, leads[label]) for label, goal in parse_goals(comparison).items()]
     notes += describe_doubts(comparison, claims)

@@ -20,7 +20,7 @@ from structlearn.analysis.first_training import (
     total_column,
 )
 from structlearn.analysis.metric_columns import find_column, logged_modes, metric_columns, metric_modes
-from structlearn.analysis.paper.claims import Lead, claim_value, describe_doubts, leads_of
+from structlearn.analysis.paper.claims import Claim, Lead, claim_value, describe_doubts, leads_of
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first
@@ -100,9 +100,10 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
                 claim_goal(comparison, block, goals[block], _bold_leads(comparison, block, rows, column.bold))
             )
         if has_first_training(comparison.finished):
-            for column, summary in _total_columns(comparison, block, block_scores, goals, rows):
+            for column, summary, claim in _total_columns(comparison, block, block_scores, goals, rows):
                 columns.append(column)
                 numbers.append(summary)
+                claims.append(claim)
     title, columns = _share_heading(comparison, columns)
     sentences = _describe_means(comparison, title, columns, placed)
     long = pd.concat(numbers, ignore_index=True).rename(columns={"count": "seeds"})
@@ -230,18 +231,20 @@ def _format_published(published: PublishedRow, score: str, factor: float) -> str
 
 def _total_columns(
     comparison: Comparison, block: str, scores: Sequence[str], goals: dict[str, Goal], rows: list[str]
-) -> Iterator[tuple[TableColumn, pd.DataFrame]]:
-    """Yield each cost of a block once more, including the first training, with its numbers."""
+) -> Iterator[tuple[TableColumn, pd.DataFrame, Claim]]:
+    """Yield each cost of a block once more, including the first training, with its numbers and its claim."""
     runs = comparison.finished[comparison.finished[COLUMN] == block]
     for cost in filter(FIRST_TRAINING_COLUMNS.__contains__, scores):
         totals = comparison.finished[cost] + comparison.finished[FIRST_TRAINING_COLUMNS[cost]]
         summary = _summarize_rows(totals[runs.index], runs, rows).assign(column=block, score=total_column(cost))
         heading, factor = heading_and_factor(comparison, block, cost, totals)
         cells, bold = format_means(summary, factor, score_direction(runs, cost), is_count=_is_scaled(COLUMNS[cost]))
-        yield TableColumn(block, f"Total {heading}", cells, bold, is_score=True), summary
+        claim = claim_value(comparison, block, cost, _bold_leads(comparison, block, rows, bold))
+        yield TableColumn(block, f"Total {heading}", cells, bold, is_score=True), summary, claim
     if goals:
         column, summary, _ = _goal_column(comparison, block, goals[block], rows, is_total=True)
-        yield column, summary
+        leads = _bold_leads(comparison, block, rows, column.bold)
+        yield column, summary, claim_goal(comparison, block, goals[block], leads)
 
 
 def _goal_column(

@@ -11,7 +11,7 @@ from structlearn.analysis.compare.pareto_fronts import draw_settings, front_tabl
 from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.formatting import column_format, describe_spread
 from structlearn.analysis.grouping import differs
-from structlearn.analysis.paper.claims import Claim, describe_doubts, leads_of_best
+from structlearn.analysis.paper.claims import claim_front, describe_doubts
 from structlearn.analysis.paper.comparison import COLUMN, group_by_cell
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
 from structlearn.analysis.paper.latex_floats import capitalize_first
@@ -34,7 +34,7 @@ def build_size_figure(comparison: Comparison, size: str, width_cm: float | None)
         return None
     entries = [comparison.names.value(VARIANT, variant) for variant in runs[VARIANT]]
     styles = line_styles(runs.assign(group=entries))
-    tables = {}
+    tables, claims = {}, []
     for label, task in comparison.tasks.items():
         models = split_by_size(runs[runs[COLUMN] == label], comparison.records)
         table = front_table(task, size, models=models)
@@ -42,6 +42,7 @@ def build_size_figure(comparison: Comparison, size: str, width_cm: float | None)
         variants = [comparison.names.value(VARIANT, variant_of[group]) for group in table["group"]]
         if len(table):
             tables[label] = with_own_fronts(table, variants, task, size).assign(column=label)
+            claims.append(claim_front(comparison, task, models, table))
     if not any(differs(table[size]) for table in tables.values()):
         return None
     numbers = pd.concat(tables.values(), ignore_index=True).rename(columns={"group": "setting", "entry": VARIANT})
@@ -70,6 +71,5 @@ def build_size_figure(comparison: Comparison, size: str, width_cm: float | None)
     if unsized:
         notes.append(Note.caveat(f"Runs without {heading} are left out ({list_names(unsized)})."))
     notes += [Note.fact(describe_unranked(task), None) for task in tasks]
-    claims = [Claim(task.label, task.tested, leads=leads_of_best(comparison, task.label)) for task in tasks]
     notes += describe_doubts(comparison, claims)
     return CurveFigure(figure, [*notes, *essential(comparison.notes)], numbers)

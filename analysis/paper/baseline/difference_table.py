@@ -82,6 +82,10 @@ def build_differences(
     left_out = describe_left_out(comparison, columns, counted, table="differences", needed="a score")
     caption = _describe_table(f"{title} from {name_baseline(columns)}", numbers, has_gains=bool(gains))
     claims = [claim_differences(score.column, score.name, numbers) for score in compared]
+    if gains:  # the leader of the aggregate has profited in every column, also where it is behind
+        overall = numbers.iloc[len(cells) :]
+        gain_of = dict(zip(overall["setting"], overall["difference"], strict=True))
+        claims += [Claim(score.column.label, score.name, leads=score.column.leads(gain_of)) for score in first]
     notes = [*map(Note.legend, caption), *describe_doubts(comparison, claims), *left_out]
     return IntervalTable(shown, numbers, [*notes, *map(Note.advice, [*advice, *_advise(numbers)])])
 

@@ -34,6 +34,12 @@ _WORK_KEY: Final = re.compile(
 )
 """The usual keys of a script whose product is the work in a step."""
 _TEACHER_KEY: Final = re.compile(r"config\.(.*[._-])?(teacher([_-](model|path|name|checkpoint))?|distill(ation)?)")
+_FIRST_TRAINING_KEY: Final = re.compile(r"config\.(.*[._-])?(pretrained([_-].*)?|init[_-](from|checkpoint|ckpt))")
+_METHOD_KEY: Final = re.compile(
+    r"config\.(.*[._-])?(method|algo(rithm)?|optim(izer)?|scheduler?|lr|learning[_-]?rate|weight[_-]decay|wd|momentum"
+    r"|beta[12s]|dropout|warmup([_-].*)?|batch[_-]?size)(\.name)?"
+)
+"""The usual keys of a script that name no task."""
 _PER_STEP: Final = frozenset({"steps"})
 _TIMED: Final = frozenset(name for name, column in COLUMNS.items() if column.is_timed)
 
@@ -47,6 +53,7 @@ def find_mixed_tasks(names: SettingLabels, column: str, runs: pd.DataFrame) -> l
         suspects = [key for key in shared if grouping.varies_within(runs, key, [VARIANT])]
     else:  # a single key is the method
         suspects = shared if len(keys) > 1 else []
+    suspects = [key for key in suspects if key not in names.compared_keys and not _METHOD_KEY.fullmatch(key)]
     # The drawn numbers of a search are no tasks, since no two settings share one.
     suspects = [key for key in suspects if grouping.varies_within(runs, "group", [key])]
     suspects = [key for key in keys if key in suspects or key in SCRIPT_TASK_COLUMNS]
@@ -59,13 +66,12 @@ def find_mixed_tasks(names: SettingLabels, column: str, runs: pd.DataFrame) -> l
 
 def find_training_doubts(records: Records, column: str, runs: pd.DataFrame) -> list[Doubt]:
     """Return the doubts of one column, given its finished runs with their tuned values, and their row as `group`."""
-    scripts = is_script(runs)
     passes = _is_on(records, runs, "optimizer.closure") | _is_on(records, runs, "optimizer.create_graph")
     teacher = runs.filter(regex=r"^config\.regularizers\.\d+\.name$").isin(["distill"]).any(axis="columns")
     teacher |= _is_on(records, runs, "pruning.distill")
-    teacher |= scripts & _has_value(runs, list(filter(_TEACHER_KEY.fullmatch, map(str, runs.columns))))
+    teacher |= _script_sets(runs, _TEACHER_KEY)
     from_variant = runs.reindex(columns=[FIRST_TRAINING_COLUMNS["steps"]], fill_value=0).ne(0).any(axis="columns")
-    from_file = _has_value(runs, [grouping.WEIGHTS_COLUMN]) & ~from_variant
+    from_file = (_has_value(runs, [grouping.WEIGHTS_COLUMN]) | _script_sets(runs, _FIRST_TRAINING_KEY)) & ~from_variant
     findings = [
         (Kind.PASSES, "Several passes in a step", passes, {FINAL_SCORE, "steps", "samples", "tokens"}),
         (Kind.TEACHER, "Trained with a teacher", teacher, {FINAL_SCORE, PACE}),
@@ -81,7 +87,12 @@ def find_training_doubts(records: Records, column: str, runs: pd.DataFrame) -> l
 
 def _has_value(runs: pd.DataFrame, columns: list[str]) -> pd.Series[bool]:
     values = runs.reindex(columns=columns)
-    return (values.notna() & ~values.isin([False, "", "none", "None"])).any(axis="columns")
+    return (values.notna() & ~values.isin([False, "", "none", "None", "scratch"])).any(axis="columns")
+
+
+def _script_sets(runs: pd.DataFrame, key: re.Pattern[str]) -> pd.Series[bool]:
+    """Return a mask of the runs of scripts that have a value for such a key."""
+    return is_script(runs) & _has_value(runs, list(filter(key.fullmatch, map(str, runs.columns))))
 
 
 def _is_on(records: Records, runs: pd.DataFrame, key: str) -> pd.Series[bool]:

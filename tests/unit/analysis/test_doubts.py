@@ -11,12 +11,15 @@ from script_attempts import attempt, make_run
 
 import structlearn
 from structlearn.analysis import load
+from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.doubts.doubt import Kind
+from structlearn.analysis.paper.key_figure import build_key_figure
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, texts_for
 from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.paper.size_figure import build_size_figure
 from structlearn.analysis.records.sweep_files import Study, Trial, TunedCell
 from structlearn.analysis.report import report
 from structlearn.analysis.report_options import read_options
@@ -210,3 +213,69 @@ def test_the_tasks_of_a_script_are_kept_apart_or_named(tmp_path, unrendered, key
     assert differences == pytest.approx([-0.4, -0.3, 0.1] if is_mixed else [0.1, 0.1])
     assert differences == pytest.approx(found["differences"].numbers["difference"][: len(differences)].tolist())
     assert pd.read_csv(out / "speedup.csv").shape == found["speedup"].numbers.shape
+
+
+def script_grid(folder, configs):
+    for variant, config in configs:
+        script(folder, config, [0.1, 0.2] if variant == "Old" else [0.2, 0.4], variant=variant)
+    return load(folder)
+
+
+def test_variants_with_their_own_data_and_a_grid_stay_comparable(tmp_path) -> None:
+    own_data = {"Old": "web", "New": "filtered"}
+    loaded = script_grid(tmp_path, [(name, {"data": own_data[name], "lr": lr}) for name in own_data for lr in (1, 2)])
+    assert tables(loaded, rows="variant")["differences"].numbers["difference"].tolist() == pytest.approx([0.2])
+
+
+def test_rows_may_name_the_section_of_a_task(tmp_path) -> None:
+    for name in "ab":
+        for lr in (1, 2):
+            script(tmp_path, {"dataset": {"name": name}, "lr": lr}, [0.1, 0.2])
+    comparison = load_comparison(tmp_path, rows="dataset")
+    assert comparison.rows == ["a", "b"]
+    assert Kind.TASKS in {doubt.kind for doubt in comparison.doubts}
+
+
+@pytest.mark.parametrize(
+    ("key", "rows", "is_named"), [("lr", "", False), ("depth", "", True), ("depth", "variant,depth", False)]
+)
+def test_a_rate_or_a_key_of_the_rows_is_no_task(tmp_path, key, rows, is_named) -> None:
+    loaded = script_grid(tmp_path, [(variant, {key: value}) for variant in ("Old", "New") for value in (1, 2)])
+    assert (Kind.TASKS in {doubt.kind for doubt in load_comparison(loaded, rows=rows).doubts}) == is_named
+
+
+def test_the_first_training_of_a_script_is_named(tmp_path) -> None:
+    loaded = script_grid(tmp_path, [("Old", {"init_from": "scratch"}), ("New", {"init_from": "gpt2"})])
+    assert naming(tables(loaded), "trained weights") == ["table", "differences", "speedup"]
+
+
+@pytest.mark.parametrize(("parameters", "is_named"), [(1, True), (10**9, False)])
+def test_help_for_any_row_on_a_pareto_front_is_named(records, parameters, is_named) -> None:
+    changed = change(records, "Old", {"config.regularizers.0.name": "distill", "parameters": parameters})
+    options = read_options(figure="pareto_size")
+    section = build_sections(ReportData(*arrange_records(changed, options), options, changed))["pareto_size"]
+    figure = build_size_figure(load_comparison(changed), "parameters", None)
+    assert ("teacher" in section.caption, "teacher" in figure.caption) == (is_named, is_named)
+
+
+def test_help_for_the_leader_at_one_value_of_a_key_is_named(tmp_path) -> None:
+    script(tmp_path, {"width": 1}, [0.1], variant="Old")
+    script(tmp_path, {"width": 1, "teacher": "large"}, [0.2], variant="New")
+    script(tmp_path, {"width": 2}, [0.3], variant="Old")
+    comparison = load_comparison(tmp_path)
+    assert "teacher" in build_key_figure(comparison, build_table(comparison, ()).numbers, "width", None).caption
+
+
+def test_help_for_the_leader_of_the_aggregate_is_named_where_it_is_behind(tmp_path) -> None:
+    for task in "ab":
+        script(tmp_path, {"task": task}, [0.1, 0.2], variant="Old", batch=1)
+    script(tmp_path, {"task": "a"}, [0.2, 0.4], variant="New", batch=1)
+    script(tmp_path, {"task": "b"}, [0.1, 0.19], variant="New", batch=4)
+    assert "differences" in naming(tables(load(tmp_path)), "batch")
+
+
+def test_help_for_the_leader_of_a_total_is_named(records) -> None:
+    first = dict.fromkeys(FIRST_TRAINING_COLUMNS.values(), 1e6 * (records.runs["variant"] == "New"))
+    changed = tuned(replace(records, runs=records.runs.assign(**first)), cell("Old", 3))
+    table = build_table(load_comparison(changed, reach=0.5, x="steps"), ())
+    assert Kind.TUNING.value in [note.keyword for note in table.notes]
