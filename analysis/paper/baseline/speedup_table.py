@@ -79,6 +79,8 @@ def _claim_speedups(found: ColumnSpeedups, numbers: pd.DataFrame, cost: str) -> 
     """Return the claim of one column. The baseline leads a row that has not arrived, and so has no number."""
     cells = numbers[numbers["column"] == found.column.label]
     leads = found.column.leads(dict(zip(cells["setting"], cells["speedup"].fillna(0) - 1, strict=True)))
+    overall = numbers[numbers["column"] == AGGREGATE]  # each column enters the lead of an aggregate
+    leads += found.column.leads(dict(zip(overall["setting"], overall["speedup"].fillna(1) - 1, strict=True)))
     tables = {run: table for run, table in found.tables.items() if run in found.counted}
     return Claim(found.column.label, found.score, cost, leads, tables)
 
