@@ -30,6 +30,9 @@ PLANTED = {
         ("analysis/style.py", "import torch"),
         ("analysis/style.py", "import structlearn.hpc.config.loading"),
     ],
+    "the report builds on the comparison of paper, and paper on nothing of the report": [
+        ("analysis/paper/notes.py", "import structlearn.analysis.html_report.provenance"),
+    ],
     "only the command line imports analysis": [
         ("hpc/files/record.py", "import structlearn.analysis.records.record_schema"),
         ("jobs/ranks/mpi_launch.py", "import pandas"),
