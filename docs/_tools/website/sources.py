@@ -24,7 +24,7 @@ NAVIGATION = {
     ),
     "Concepts": tuple(
         f"concepts/{name}"
-        for name in ("run", "learning-rate", "pruning", "alrao", "scalp", "shade", "exchange", "comparisons")
+        for name in ("run", "learning-rate", "pruning", "alrao", "scalp", "shade", "exchange", "comparisons", "doubts")
     ),
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
     "Reference": tuple(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),

@@ -173,7 +173,7 @@ class PointEvaluator:
         if not len(samples):
             raise ConfigError(f"--part: got {part}, but {self._names[0]} has no such samples; give --part train")
         samples = data.limit_evaluation_samples(
-            replace(self._dataset, test=samples), config.data, most, config.seed
+            replace(self._dataset, test=samples, split=None), config.data, most, config.seed
         ).test
         if not getattr(config.data, "carry", False):  # files are sorted by class, which BatchNorm must not see
             samples = samples.select(
