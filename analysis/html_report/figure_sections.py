@@ -100,7 +100,7 @@ class ReportData:
 
     @cached_property
     def results(self) -> ScoreTable | None:
-        """Its table of scores; None unless a run has finished with a score."""
+        """The comparison's table of scores; None unless a run has finished with a score."""
         finished = self.comparison.finished
         has_default = any(finished[task.tested].notna().any() for task in self.tasks)
         if has_default or (self.options.score and len(finished)):
@@ -109,7 +109,7 @@ class ReportData:
 
     @cached_property
     def against_baseline(self) -> BaselineTables:
-        """Its differences and speed-ups."""
+        """The comparison's differences and speed-ups."""
         if self.results is None:
             return BaselineTables()
         return compare_with_baseline(self.comparison, self.results, self.options.baseline, or_best=True)
