@@ -27,8 +27,8 @@ import h5py
 import numpy as np
 
 from benchmarks.measure import make_parser, publish_table
-from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE, Attempt
-from structlearn.jobs.sweep.sweep_folder import RUNS_FILE, Submission, SweepFolder
+from structlearn.jobs.sweep.state.attempts import ATTEMPTS_FILE, Attempt
+from structlearn.jobs.sweep.state.sweep_folder import RUNS_FILE, Submission, SweepFolder
 
 COMMANDS = ("status", "collect", "report")
 SEEDS, USUAL_EPOCHS, USUAL_RUNS = 5, 10, 100

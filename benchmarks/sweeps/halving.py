@@ -11,12 +11,12 @@ import time
 from pathlib import Path
 
 from benchmarks.measure import publish_table
-from structlearn.jobs.sweep.halving_rule import MAX_TRIALS, Halving
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.file.halving_rule import MAX_TRIALS, Halving
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.planning.run_queue import RunQueue
 from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.halving.state import HalvingState
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 def finished(folder: SweepFolder, count: int) -> None:

@@ -28,7 +28,7 @@ from benchmarks.measure import interleave, make_parser, publish_table
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_to_yaml, validate_config
 from structlearn.hpc.files.record import COLUMNS, Record
-from structlearn.jobs.sweep.sweep_folder import RUNS_FILE, SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import RUNS_FILE, SweepFolder
 
 LOAD = "import sys; from structlearn.analysis import load; load(sys.argv[1], strict=True)"
 HDF5_ALONE = "from structlearn.analysis.records import storage; storage.PACKED_MAGIC = b'another'; "

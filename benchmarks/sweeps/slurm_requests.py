@@ -27,8 +27,8 @@ from typing import Any
 
 from benchmarks.measure import describe_commit, publish_table
 from structlearn.hpc.config import yaml_io
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 ROOT = Path(__file__).resolve().parents[2]
 SLURM = runpy.run_path(str(ROOT / "tests" / "slurm" / "cluster.py"))

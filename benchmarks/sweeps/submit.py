@@ -23,8 +23,8 @@ from pathlib import Path
 
 from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 from structlearn.hpc.config import yaml_io
-from structlearn.jobs.sweep.attempts import Attempt, append_attempt
-from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, Submission, SweepFolder
+from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
+from structlearn.jobs.sweep.state.sweep_folder import METADATA_DIR, RUNS_FILE, Submission, SweepFolder
 
 SLURM = runpy.run_path(str(Path(__file__).parents[2] / "tests" / "slurm" / "cluster.py"))
 BY_HAND = """

@@ -14,16 +14,16 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.measure import format_median, publish_section
-from structlearn.jobs.sweep.expansion import parse_sweep
-from structlearn.jobs.sweep.random_search import sample_settings
-from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.file.expansion import parse_sweep
+from structlearn.jobs.sweep.file.random_search import sample_settings
+from structlearn.jobs.sweep.file.sweep_section import MAX_SEARCH_RUNS, MAX_SETTINGS
+from structlearn.jobs.sweep.file.training_runs import TrainingKind
+from structlearn.jobs.sweep.planning.run_queue import RunQueue
 from structlearn.jobs.sweep.search.tpe.drawing import advance_search, expand_settings, open_runs
 from structlearn.jobs.sweep.search.tpe.planning import new_search
 from structlearn.jobs.sweep.search.tpe.sampler import Result, suggest_setting
 from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
-from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
-from structlearn.jobs.sweep.sweep_section import MAX_SEARCH_RUNS, MAX_SETTINGS
-from structlearn.jobs.sweep.training_runs import TrainingKind
+from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, Submission, SweepFolder
 
 SPACE = {
     "optimizer.lr": {"log_uniform": [1e-5, 1]},

@@ -17,8 +17,8 @@ from benchmarks.measure import publish_table
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.run_folder import RECORD_FILE, read_status
 from structlearn.jobs.clusters.local_slots import usable_cores
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 def _in_steps(run_dir: Path) -> float:

@@ -20,10 +20,10 @@ from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 from structlearn.hpc.config.loading import config_json_schema
 from structlearn.hpc.config.resume_rules import CHANGEABLE_KEYS
 from structlearn.hpc.config.yaml_limits import MAX_BYTES, MAX_DEPTH, MAX_KEY_LENGTH, MAX_VALUES
-from structlearn.jobs.sweep.code_section import Code
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.script_runs import ScriptOptions
-from structlearn.jobs.sweep.sweep_section import MAX_RUNS, Sweep
+from structlearn.jobs.sweep.file.code_section import Code
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.script_runs import ScriptOptions
+from structlearn.jobs.sweep.file.sweep_section import MAX_RUNS, Sweep
 from structlearn.methods.options import add_field_descriptions
 
 GROUPS = {

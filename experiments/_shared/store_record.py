@@ -10,7 +10,7 @@ import argparse
 import re
 from pathlib import Path
 
-from structlearn.jobs.sweep.strip_paths import rewrite_texts, strip_folders
+from structlearn.jobs.sweep.state.strip_paths import rewrite_texts, strip_folders
 
 PARENT_FOLDERS = re.compile(rb"""(?<![^\s"'=\[(,])/([\w.@+-]+/)+(?=[\w.])""")
 

@@ -29,11 +29,11 @@ from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import query_run_states
-from structlearn.jobs.sweep.combinations import iter_combinations
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.sweep_section import Sweep
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.combinations import iter_combinations
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.file.sweep_section import Sweep
+from structlearn.jobs.sweep.file.training_runs import SweepRun
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 

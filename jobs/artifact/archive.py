@@ -19,10 +19,10 @@ from structlearn.jobs.artifact.contents import Contents
 from structlearn.jobs.artifact.packages import format_requirements, list_packages
 from structlearn.jobs.artifact.readme import RECORDS_ENTRY, REQUIREMENTS_ENTRY, format_readme
 from structlearn.jobs.artifact.records import anonymize_records
-from structlearn.jobs.sweep.collected_file import CollectedRun, write_collected_file
-from structlearn.jobs.sweep.plan import Plan
-from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.state.collected_file import CollectedRun, write_collected_file
+from structlearn.jobs.sweep.state.run_states import RunStatus
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 _COMMENT: Final = b"structlearn artifact"
 """The comment of the zip file, by which a later call knows that it may replace it."""

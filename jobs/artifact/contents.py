@@ -26,9 +26,9 @@ from structlearn.jobs.artifact.records import anonymize_sweep_file
 from structlearn.jobs.artifact.settings import Setting, SettingFinder
 from structlearn.jobs.artifact.stored_runs import StoredRun, read_stored_runs
 from structlearn.jobs.artifact.study_file import common_versions, split_into_files
-from structlearn.jobs.sweep.defaults import load_defaults_version
+from structlearn.jobs.sweep.file.defaults import load_defaults_version
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 CODE_DIR: Final = "code"
 METRICS_DIR: Final = "code-metrics"

@@ -13,8 +13,8 @@ from structlearn.hpc.code_copy.scan import CodeScanner
 from structlearn.hpc.code_copy.snapshot import Snapshot
 from structlearn.jobs.artifact.code_folder import find_search_path
 from structlearn.jobs.artifact.code_versions import CodeVersion, SweepCode
-from structlearn.jobs.sweep.metric_change import EVALUATED_FILE
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.planning.metric_change import EVALUATED_FILE
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 @dataclass

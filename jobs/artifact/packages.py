@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from structlearn.jobs.sweep.sweep_folder import Submission
+from structlearn.jobs.sweep.state.sweep_folder import Submission
 
 _LOCAL_PART: Final = re.compile(r"\+(?!(cpu|xpu|cu\d+|rocm[\d.]+)$).*|[,\n].*", re.DOTALL)
 RECORDED_PACKAGES: Final = ("structlearn", "torch", "numpy", "h5py", "mpi4py")

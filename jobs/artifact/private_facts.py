@@ -11,8 +11,8 @@ from typing import Final
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.run_folder import LOGS_DIR, STATUS_FILE
 from structlearn.jobs.artifact.stored_runs import StoredRun
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 PUBLIC_RESOURCES: Final = ("ranks", "nodes", "cpus_per_rank", "gpus_per_rank", "gpu_type", "mem_gb", "timeout_min")
 _COMMON_NAMES: Final = frozenset({"", "root", "user", "localhost", "default"})

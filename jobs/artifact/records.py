@@ -11,11 +11,11 @@ from structlearn.hpc.run_folder import CONFIG_FILE, WARNINGS_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.artifact.anonymizer import RUNS_DIR, Anonymizer
 from structlearn.jobs.artifact.packages import RECORDED_PACKAGES, public_version
-from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE
-from structlearn.jobs.sweep.code_section import CODE_SECTION, script_has_code_key
-from structlearn.jobs.sweep.stored_file import StoredFile, decode_object, encode_values
-from structlearn.jobs.sweep.strip_paths import rewrite_texts
-from structlearn.jobs.sweep.sweep_folder import SUBMISSIONS_FILE
+from structlearn.jobs.sweep.file.code_section import CODE_SECTION, script_has_code_key
+from structlearn.jobs.sweep.state.attempts import ATTEMPTS_FILE
+from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
+from structlearn.jobs.sweep.state.strip_paths import rewrite_texts
+from structlearn.jobs.sweep.state.sweep_folder import SUBMISSIONS_FILE
 
 _EMPTIED: Final = ("git_commit", "error", "reason")
 """An error may quote anything, such as a host that no file names."""

@@ -13,7 +13,7 @@ from structlearn.jobs.artifact.private_facts import PUBLIC_RESOURCES
 from structlearn.jobs.artifact.short_config import ConfigShortener
 from structlearn.jobs.artifact.stored_runs import StoredRun
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 
 _SOME_WEIGHTS: Final = "another-variant"

@@ -15,8 +15,8 @@ from structlearn.hpc.config.yaml_io import load_yaml
 from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
-from structlearn.jobs.sweep.run_kind import all_dotted_values
-from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
+from structlearn.jobs.sweep.file.run_kind import all_dotted_values
+from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 
 @dataclass(frozen=True)

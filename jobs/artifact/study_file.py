@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from structlearn.jobs.artifact.settings import Setting
+from structlearn.jobs.sweep.file.variant_links import WEIGHTS_KEY
 from structlearn.jobs.sweep.search.tuning.cell import points_agree
-from structlearn.jobs.sweep.variant_links import WEIGHTS_KEY
 
 
 @dataclass

@@ -47,7 +47,7 @@ def submit(
     """
     from structlearn.hpc.config.loading import load_raw_values
     from structlearn.jobs.commands.submit import submit_sweep
-    from structlearn.jobs.sweep.script_runs import has_command
+    from structlearn.jobs.sweep.file.script_runs import has_command
 
     if rehearse and outdated:
         raise UsageError("--rehearse tries every kind of run, and changes no result; leave --outdated out", context)

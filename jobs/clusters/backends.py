@@ -11,13 +11,13 @@ from structlearn.jobs.clusters import local, slurm
 from structlearn.jobs.clusters.debug import run_once
 from structlearn.jobs.clusters.rank_environment import choose_mpi_plugin
 from structlearn.jobs.clusters.slurmjob import SlurmJob
-from structlearn.jobs.sweep.attempts import is_cancelled, read_attempts
-from structlearn.jobs.sweep.job_names import split_job_name
-from structlearn.jobs.sweep.plan import Plan
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_queue import RunQueue
-from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, newest_jobs, read_run_states
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.planning.run_queue import RunQueue
+from structlearn.jobs.sweep.state.attempts import is_cancelled, read_attempts
+from structlearn.jobs.sweep.state.job_names import split_job_name
+from structlearn.jobs.sweep.state.run_states import RunStatus, SchedulerState, newest_jobs, read_run_states
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 ClusterName = Literal["slurm", "local", "debug"]
 

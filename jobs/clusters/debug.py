@@ -22,9 +22,9 @@ from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.ranks.job_controller import classify_attempt, limit_requeues, newest_checkpoint_name
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.scripts.launch_file import is_script_run
-from structlearn.jobs.sweep.attempts import Attempt, append_attempt
-from structlearn.jobs.sweep.provenance import code_version
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
+from structlearn.jobs.sweep.state.provenance import code_version
 
 
 def run_once(run_dir: Path, resources: Resources, job: str, rung: int) -> int:

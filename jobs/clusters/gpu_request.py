@@ -9,7 +9,7 @@ from typing import Final
 
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 
 _PER_NODE: Final = ("gres", "gpus-per-node")
 _PER_TASK: Final = ("gpus-per-task", "tres-per-task")

@@ -19,7 +19,7 @@ from structlearn.jobs.clusters.srun_step import Variables, rank_python, srun_on_
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
 from structlearn.jobs.scripts.guard import NODE, SAME_PYTHON, guard_command
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 
 _TORCHRUN: Final = ("-P", "-m", "torch.distributed.run", "--no-python")
 

@@ -22,8 +22,8 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.local_queue import LocalQueue, remove_stale_queues
 from structlearn.jobs.clusters.local_runner import LocalSubmission, heartbeat_path
 from structlearn.jobs.clusters.local_slots import SlotCount, SlotPool, machine_capacity
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import HEARTBEAT_TIMEOUT_S, SchedulerState
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.run_states import HEARTBEAT_TIMEOUT_S, SchedulerState
 
 _LOCAL_RESOURCES: Final = frozenset({"ranks", "cpus_per_rank", "gpus_per_rank", "parallel", "pack", "signal_s"})
 """The keys of `resources` that apply to local jobs; the others are for SLURM only."""

@@ -18,7 +18,7 @@ from typing import Final
 
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.jobs.clusters.local_slots import SlotCount, SlotPool, is_file_locked, try_lock_file
-from structlearn.jobs.sweep.run_states import SchedulerState
+from structlearn.jobs.sweep.state.run_states import SchedulerState
 
 _RUNNER_FILE: Final = "runner"
 _REQUEST_FILE: Final = "place"

@@ -37,9 +37,9 @@ from structlearn.jobs.ranks import fork_server
 from structlearn.jobs.ranks.job_controller import JobController
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.scripts.launch_file import is_script_run
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_queue import RunQueue
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.planning.run_queue import RunQueue
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 POLL_S: Final = 0.5
 """Seconds between two checks for free slots."""

@@ -16,8 +16,8 @@ from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.srun_step import rank_python, srun_on_each_node
 from structlearn.jobs.ranks.probes import run_with_timeout
-from structlearn.jobs.sweep.log_tail import last_line
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.log_tail import last_line
 
 CHOSEN_IN_JOB: Final = "PLUGIN"
 """Stands for srun's --mpi until the job has chosen it."""

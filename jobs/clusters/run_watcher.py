@@ -14,11 +14,17 @@ from structlearn.hpc.files.host_markers import describe_lost_hosts, marked_hosts
 from structlearn.hpc.run_folder import CONFIG_FILE, is_locked, process_state, read_status
 from structlearn.hpc.run_warnings import read_warnings_and_notes
 from structlearn.jobs.clusters.backends import query_pending_reasons, query_schedulers
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.plan import Plan
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, derive_run_state, newest_jobs, read_run_states
-from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, PlannedRun, SweepFolder
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.run_states import (
+    RunStatus,
+    SchedulerState,
+    derive_run_state,
+    newest_jobs,
+    read_run_states,
+)
+from structlearn.jobs.sweep.state.sweep_folder import METADATA_DIR, PlannedRun, SweepFolder
 
 SLURM_POLL_S: Final = 30.0
 """Seconds between two queries of the scheduler: squeue's manual warns against polling. Most changes show in files."""

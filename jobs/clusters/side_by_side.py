@@ -24,7 +24,7 @@ from typing import Final
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.ranks.job_controller import DEFERRED, DONE, FAILED
-from structlearn.jobs.sweep.run_queue import Places
+from structlearn.jobs.sweep.planning.run_queue import Places
 
 POLL_S: Final = 0.2
 _FORK: Final = multiprocessing.get_context("fork")

@@ -17,15 +17,15 @@ from structlearn.jobs.clusters import slurm_cli
 from structlearn.jobs.clusters.gpu_request import job_gpu_options
 from structlearn.jobs.clusters.setup_lines import checked_setup_lines
 from structlearn.jobs.clusters.slurm_cli import require_command, run_slurm_command
-from structlearn.jobs.sweep.job_names import (
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.job_names import (
     CLUSTER_VARIABLE,
     group_by_cluster,
     job_log_path,
     join_job_name,
     split_job_name,
 )
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import SchedulerState
+from structlearn.jobs.sweep.state.run_states import SchedulerState
 
 _PENDING_STATES: Final = frozenset(
     {"PENDING", "CONFIGURING", "REQUEUED", "REQUEUE_HOLD", "REQUEUE_FED", "SPECIAL_EXIT", "RESV_DEL_HOLD"}

@@ -15,8 +15,8 @@ from typing import Final
 
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.ranks import probes
-from structlearn.jobs.sweep.job_names import CLUSTER_VARIABLE
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.job_names import CLUSTER_VARIABLE
 
 _TIMEOUT_S: Final = 60.0
 _DATABASE_TIMEOUT_S: Final = 10.0

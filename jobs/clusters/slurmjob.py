@@ -36,13 +36,13 @@ from structlearn.jobs.clusters.slurm_cli import SlurmCommandError, run_slurm_com
 from structlearn.jobs.ranks import probes
 from structlearn.jobs.ranks.job_controller import DEFERRED, STOP_SIGNAL_CODES, JobController
 from structlearn.jobs.scripts.program_check import CHOSEN_PYTHON_VARIABLE
-from structlearn.jobs.sweep.attempts import MAX_REPEATED_FAILURES, has_given_up, is_cancelled, read_attempts
-from structlearn.jobs.sweep.job_names import current_job_name, split_job_name
-from structlearn.jobs.sweep.provenance import collect_provenance
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_queue import Places, RunQueue
-from structlearn.jobs.sweep.run_states import newest_jobs
-from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.planning.run_queue import Places, RunQueue
+from structlearn.jobs.sweep.state.attempts import MAX_REPEATED_FAILURES, has_given_up, is_cancelled, read_attempts
+from structlearn.jobs.sweep.state.job_names import current_job_name, split_job_name
+from structlearn.jobs.sweep.state.provenance import collect_provenance
+from structlearn.jobs.sweep.state.run_states import newest_jobs
+from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 _HIDDEN_PREFIXES: Final = ("SUBMITIT_", "SLURM_OVERLAP")
 _ALREADY_PENDING: Final = "Job is pending"

@@ -12,7 +12,7 @@ from typing import Final
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.gpu_request import step_gpu_options
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 
 Variables = Mapping[str, str] | None
 """A job's environment; None before it has started, which leaves variables as they are written."""

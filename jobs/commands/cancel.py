@@ -26,11 +26,11 @@ from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_
 from structlearn.jobs.clusters.run_watcher import SLURM_POLL_S
 from structlearn.jobs.commands.promote import submit_promoted
 from structlearn.jobs.commands.submit_jobs import in_submission_directory
-from structlearn.jobs.sweep.attempts import CANCELLED, WITH_SWEEP, append_mark, read_attempts
-from structlearn.jobs.sweep.moves import follow_move
-from structlearn.jobs.sweep.plan import Plan
-from structlearn.jobs.sweep.run_states import RunStatus, newest_jobs
-from structlearn.jobs.sweep.sweep_folder import SweepFolder, resolve_run_id
+from structlearn.jobs.sweep.planning.moves import follow_move
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.state.attempts import CANCELLED, WITH_SWEEP, append_mark, read_attempts
+from structlearn.jobs.sweep.state.run_states import RunStatus, newest_jobs
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder, resolve_run_id
 
 MARK_DELAY_S: Final = 60.0
 """Maximum delay in seconds until another node sees a mark: NFS's default cache time for directories (nfs(5))."""

@@ -30,7 +30,7 @@ from structlearn.hpc.run_folder import (
 )
 from structlearn.hpc.runtime.console import format_bytes, format_count, print_line
 from structlearn.jobs.scripts.launch_file import is_script_run
-from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 MAX_LISTED: Final = 40
 """Maximum number of runs with problems that the terminal lists; --json lists all."""

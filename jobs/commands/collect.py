@@ -13,10 +13,10 @@ from structlearn.hpc.runtime.console import format_bytes, format_count, print_li
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.artifact.archive import ArtifactSummary, check_artifact_path, write_artifact
 from structlearn.jobs.clusters.backends import query_run_states
-from structlearn.jobs.sweep.collected_file import is_collected, write_collected_file
-from structlearn.jobs.sweep.plan import Plan
-from structlearn.jobs.sweep.selection_rule import apply_requested_rule
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.state.collected_file import is_collected, write_collected_file
+from structlearn.jobs.sweep.state.selection_rule import apply_requested_rule
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 MAX_LISTED: Final = 40
 """Maximum number of runs listed in the terminal for each kind of problem; the file lists all."""

@@ -9,8 +9,8 @@ from typing import Any, Final
 from structlearn.hpc.config.code_use import code_uses
 from structlearn.jobs.commands.submit_code_check import TIMEOUT_S
 from structlearn.jobs.ranks.probes import python_command, run_with_timeout
-from structlearn.jobs.sweep.run_kind import Run
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.run_kind import Run
+from structlearn.jobs.sweep.file.training_runs import SweepRun
 
 _MARK: Final = "structlearn-defaults:"
 _PROGRAM: Final = f"""

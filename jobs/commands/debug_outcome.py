@@ -7,9 +7,9 @@ from structlearn.hpc.runtime.console import format_count
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.commands.status_summary import error_messages, status_headline, sweep_advice
 from structlearn.jobs.commands.status_tuning import render_study
-from structlearn.jobs.sweep.plan import Plan
-from structlearn.jobs.sweep.run_states import newest_jobs
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.state.run_states import newest_jobs
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 class DebugOutcome(NamedTuple):

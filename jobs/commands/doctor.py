@@ -15,7 +15,7 @@ from rich.text import Text
 from structlearn.jobs.doctor import machine_checks, slurm_checks
 from structlearn.jobs.doctor.machine_checks import Finding
 from structlearn.jobs.doctor.slurm_test_job import run_test_job
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 
 CHECKS: Final[dict[str, Callable[[], Iterator[Finding]]]] = {**machine_checks.CHECKS, "slurm": slurm_checks.check_slurm}
 DEADLINE_S: Final = 100.0

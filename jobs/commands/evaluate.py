@@ -31,8 +31,8 @@ from structlearn.jobs.commands.trained_run import (
     check_run_and_packages,
     format_inference_time,
 )
-from structlearn.jobs.sweep.metric_change import note_evaluated
-from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, PlannedRun, SweepFolder
+from structlearn.jobs.sweep.planning.metric_change import note_evaluated
+from structlearn.jobs.sweep.state.sweep_folder import METADATA_DIR, RUNS_FILE, PlannedRun, SweepFolder
 
 if TYPE_CHECKING:
     from structlearn.hpc.trained.run_evaluator import RunEvaluator

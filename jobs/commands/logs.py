@@ -9,8 +9,8 @@ from structlearn.hpc.run_folder import LOGS_DIR, OUTPUT_LOG, STATUS_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.run_watcher import RunWatcher, SweepWatcher, is_run_folder, open_watcher
 from structlearn.jobs.commands.status_follow import watching_reader
-from structlearn.jobs.sweep.run_states import find_job_log, newest_jobs
-from structlearn.jobs.sweep.sweep_folder import SweepFolder, resolve_run_id
+from structlearn.jobs.sweep.state.run_states import find_job_log, newest_jobs
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder, resolve_run_id
 
 FOLLOW_POLL_S: Final = 1.0
 """Seconds between two polls of a followed log."""

@@ -11,8 +11,8 @@ from typing import cast
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import ClusterName, query_schedulers, runs_per_job
 from structlearn.jobs.commands.submit_jobs import send_jobs
-from structlearn.jobs.sweep.plan import Plan
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 def submit_promoted(folder: SweepFolder, cluster: ClusterName) -> None:

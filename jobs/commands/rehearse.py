@@ -26,14 +26,14 @@ from structlearn.jobs.rehearsal.drawn_sizes import keys_drawn_from_ranges, sampl
 from structlearn.jobs.rehearsal.estimate import estimate_kind
 from structlearn.jobs.rehearsal.resume_check import check_resume, uninterrupted_twin
 from structlearn.jobs.rehearsal.short_runs import STEPS, Kind, group_into_kinds
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.expansion import expand_sweep, load_sweep_source
-from structlearn.jobs.sweep.run_states import RunStatus, count_states, find_job_log
-from structlearn.jobs.sweep.script_runs import has_command
+from structlearn.jobs.sweep.file.expansion import expand_sweep, load_sweep_source
+from structlearn.jobs.sweep.file.script_runs import has_command
+from structlearn.jobs.sweep.file.training_runs import SweepRun
 from structlearn.jobs.sweep.search.tuning.file_cells import keep_earlier_draws, make_cells, stand_in_runs
-from structlearn.jobs.sweep.submitted_code import store_code
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.run_states import RunStatus, count_states, find_job_log
+from structlearn.jobs.sweep.state.submitted_code import store_code
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 _TOTALS: Final = ("hours", "gpu_hours", "core_hours", "disk_bytes")
 

@@ -13,14 +13,14 @@ from structlearn.jobs.clusters.backends import ClusterName, query_run_states, ru
 from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.commands.status_summary import sweep_advice
 from structlearn.jobs.commands.submit_jobs import in_submission_directory, submit_runs, warn_of_several_arrays
-from structlearn.jobs.sweep.attempts import RETRIED, append_mark
-from structlearn.jobs.sweep.moves import follow_move
-from structlearn.jobs.sweep.plan import Plan
-from structlearn.jobs.sweep.restarts import set_damaged_files_aside
-from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.selection_rule import apply_requested_rule
-from structlearn.jobs.sweep.submitted_code import renew_code
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.planning.moves import follow_move
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.state.attempts import RETRIED, append_mark
+from structlearn.jobs.sweep.state.restarts import set_damaged_files_aside
+from structlearn.jobs.sweep.state.run_states import RunStatus
+from structlearn.jobs.sweep.state.selection_rule import apply_requested_rule
+from structlearn.jobs.sweep.state.submitted_code import renew_code
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:

@@ -27,8 +27,8 @@ from structlearn.jobs.commands.status_summary import (
 )
 from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, runs_table
 from structlearn.jobs.commands.status_tuning import render_study
-from structlearn.jobs.sweep.outdated_runs import describe_mixed_code
-from structlearn.jobs.sweep.run_states import count_states
+from structlearn.jobs.sweep.planning.outdated_runs import describe_mixed_code
+from structlearn.jobs.sweep.state.run_states import count_states
 
 MAX_ROWS: Final = 40
 """Maximum number of rows in the table without --all; runs that need attention come first."""

@@ -22,7 +22,7 @@ from structlearn.jobs.commands.status_summary import (
     status_headline,
 )
 from structlearn.jobs.commands.status_table import STATE_COLORS, by_urgency, curve_levels, table_in_order
-from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.state.run_states import RunStatus
 
 POLL_EVERY_S: Final = 2.0
 RUNS_READ_PER_S: Final = 100

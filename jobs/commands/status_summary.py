@@ -18,7 +18,7 @@ from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.clusters.run_watcher import Snapshot
 from structlearn.jobs.commands.status_table import STATE_COLORS, displayed_state, printable
-from structlearn.jobs.sweep.run_states import RunStatus, count_states
+from structlearn.jobs.sweep.state.run_states import RunStatus, count_states
 
 MAX_MESSAGES: Final = 10
 """Maximum number of distinct messages shown. Each lists up to `MAX_NAMED_RUNS` runs."""

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from structlearn.hpc.reporting.live_scores import shorten_curve
 from structlearn.hpc.runtime.console import format_metric
-from structlearn.jobs.sweep.run_states import RunStatus, StateKind
+from structlearn.jobs.sweep.state.run_states import RunStatus, StateKind
 
 STATE_COLORS: Final[dict[str, str]] = {
     "new": "dim", "pending": "yellow", "starting": "cyan", "running": "cyan", "stopped": "yellow", "lost": "red",

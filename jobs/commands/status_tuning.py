@@ -10,8 +10,8 @@ from rich.text import Text
 from structlearn.arguments.tuning_messages import advise_on_diverged_seeds
 from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.commands.status_table import printable
-from structlearn.jobs.sweep.run_labels import make_labels
-from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES
+from structlearn.jobs.sweep.file.run_labels import make_labels
+from structlearn.jobs.sweep.state.run_states import SUBMITTABLE_STATES
 
 MAX_CELLS: Final = 40
 """Maximum number of cells that are listed without --all; those that need attention come first."""

@@ -25,18 +25,18 @@ from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.commands.submit_code_check import check_custom_code
 from structlearn.jobs.commands.submit_jobs import submit_runs, warn_of_several_arrays
 from structlearn.jobs.commands.submit_summary import preview_lines, print_summary, site_presets, submission_summary
-from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, load_sweep_source
-from structlearn.jobs.sweep.metric_change import MetricReview, review_metrics
-from structlearn.jobs.sweep.moves import follow_move
-from structlearn.jobs.sweep.outdated_runs import CodeReview
-from structlearn.jobs.sweep.published import PublishedRow, read_published, save_published
-from structlearn.jobs.sweep.restarts import stop_obsolete_runs
-from structlearn.jobs.sweep.run_kind import Run
-from structlearn.jobs.sweep.run_states import SchedulerState, newest_jobs
-from structlearn.jobs.sweep.search.proposal import Proposal, Site
-from structlearn.jobs.sweep.search.revision import Revision
-from structlearn.jobs.sweep.submitted_code import list_copy
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.file.expansion import ExpandedSweep, SweepSource, load_sweep_source
+from structlearn.jobs.sweep.file.run_kind import Run
+from structlearn.jobs.sweep.planning.metric_change import MetricReview, review_metrics
+from structlearn.jobs.sweep.planning.moves import follow_move
+from structlearn.jobs.sweep.planning.outdated_runs import CodeReview
+from structlearn.jobs.sweep.planning.proposal import Proposal, Site
+from structlearn.jobs.sweep.planning.revision import Revision
+from structlearn.jobs.sweep.published_values.published import PublishedRow, read_published, save_published
+from structlearn.jobs.sweep.state.restarts import stop_obsolete_runs
+from structlearn.jobs.sweep.state.run_states import SchedulerState, newest_jobs
+from structlearn.jobs.sweep.state.submitted_code import list_copy
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 _TIME_TO_STOP_S: Final = 20
 

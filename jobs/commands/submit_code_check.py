@@ -12,8 +12,8 @@ from structlearn.hpc.config.code_use import CodeUse, Finding, code_uses
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.ranks.probes import python_command, run_with_timeout
-from structlearn.jobs.sweep.run_kind import Run
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.run_kind import Run
+from structlearn.jobs.sweep.file.training_runs import SweepRun
 
 TIMEOUT_S: Final = 90
 """For all checks together. A first import of torch from a file server can take a minute."""

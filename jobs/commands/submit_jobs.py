@@ -13,11 +13,11 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, runs_per_job
 from structlearn.jobs.clusters.slurm import array_sizes
 from structlearn.jobs.clusters.slurm_cli import QueueFullError
-from structlearn.jobs.sweep.backlog import Backlog
-from structlearn.jobs.sweep.provenance import collect_provenance
-from structlearn.jobs.sweep.resources import Resources, group_by_resources
-from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.file.resources import Resources, group_by_resources
+from structlearn.jobs.sweep.state.backlog import Backlog
+from structlearn.jobs.sweep.state.provenance import collect_provenance
+from structlearn.jobs.sweep.state.run_states import RunStatus
+from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 
 def send_jobs(

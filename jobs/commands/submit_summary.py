@@ -9,11 +9,11 @@ from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, runs_per_job
 from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.clusters.launchers import describe_step
-from structlearn.jobs.sweep.expansion import ExpandedSweep
-from structlearn.jobs.sweep.resources import Resources, group_by_resources
-from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES, count_states
-from structlearn.jobs.sweep.search.revision import Revision
-from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
+from structlearn.jobs.sweep.file.expansion import ExpandedSweep
+from structlearn.jobs.sweep.file.resources import Resources, group_by_resources
+from structlearn.jobs.sweep.planning.revision import Revision
+from structlearn.jobs.sweep.state.run_states import SUBMITTABLE_STATES, count_states
+from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 
 def site_presets(expanded: ExpandedSweep) -> list[str]:

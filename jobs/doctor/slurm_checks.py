@@ -32,7 +32,7 @@ from structlearn.jobs.doctor.slurm_partitions import (
     parse_partitions,
 )
 from structlearn.jobs.ranks.probes import CommandResult, run_with_timeout
-from structlearn.jobs.sweep.resources import Resources, apply_site_preset
+from structlearn.jobs.sweep.file.resources import Resources, apply_site_preset
 
 QUERY_TIMEOUT_S: Final = 10.0
 """Timeout for each SLURM query."""

@@ -29,9 +29,9 @@ from structlearn.jobs.doctor import slurm_partitions
 from structlearn.jobs.doctor.machine_checks import Finding
 from structlearn.jobs.doctor.slurm_test_report import no_outcome_finding, rank_findings, rejection_finding
 from structlearn.jobs.ranks import probes
-from structlearn.jobs.sweep.expansion import load_resources
-from structlearn.jobs.sweep.job_names import job_log_path, split_job_name
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.expansion import load_resources
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.job_names import job_log_path, split_job_name
 
 JOB_NAME: Final = "structlearn-doctor"
 QUERY_TIMEOUT_S: Final = 10.0

@@ -12,8 +12,8 @@ from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.clusters.rank_environment import mpi_plugin_for
 from structlearn.jobs.doctor import lock_check, network_benchmark
 from structlearn.jobs.doctor.machine_checks import Finding, gpu_findings, transport_finding
-from structlearn.jobs.sweep.log_tail import last_line
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.log_tail import last_line
 
 _TCP_ADVICE: Final = (
     "try plain TCP with these settings: resources.setup: ['export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=tcp'] "

@@ -37,7 +37,8 @@ from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks import fork_server
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.scripts.outcome import ENDED_BY_REQUEST
-from structlearn.jobs.sweep.attempts import (
+from structlearn.jobs.sweep.planning.run_queue import RunQueue
+from structlearn.jobs.sweep.state.attempts import (
     CONFIG_ERROR_CODE,
     RETRIED,
     Attempt,
@@ -46,10 +47,9 @@ from structlearn.jobs.sweep.attempts import (
     is_cancelled,
     read_attempts,
 )
-from structlearn.jobs.sweep.log_tail import read_last_line
-from structlearn.jobs.sweep.provenance import code_version
-from structlearn.jobs.sweep.run_queue import RunQueue
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.log_tail import read_last_line
+from structlearn.jobs.sweep.state.provenance import code_version
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 DONE: Final = 0
 FAILED: Final = 1

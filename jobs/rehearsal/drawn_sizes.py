@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.jobs.rehearsal.short_runs import Kind
-from structlearn.jobs.sweep.expansion import SweepSource
-from structlearn.jobs.sweep.random_search import has_distribution, parse_distribution
-from structlearn.jobs.sweep.run_labels import make_labels
+from structlearn.jobs.sweep.file.expansion import SweepSource
+from structlearn.jobs.sweep.file.random_search import has_distribution, parse_distribution
+from structlearn.jobs.sweep.file.run_labels import make_labels
 
 _SAMPLES: Final = 3
 

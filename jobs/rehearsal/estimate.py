@@ -11,7 +11,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, complete_checkpoints
 from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.rehearsal.short_runs import STEPS, Kind
-from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.state.attempts import read_attempts
 
 
 def estimate_kind(kind: Kind, *, has_time_limit: bool) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from pathlib import Path
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.rehearsal_log import read_launch_costs
 from structlearn.hpc.config.run_config import Config
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.training_runs import SweepRun
 
 
 def custom_methods(config: Config) -> list[str]:

@@ -11,7 +11,7 @@ from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.loading import config_to_dict, resolve_config
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.training_runs import SweepRun
 
 STEPS: Final = 40
 """Steps of a short run, in two epochs. Pruning to a size keeps its share of them, and makes about four cuts."""

@@ -22,7 +22,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.command_template import escape_placeholders
 from structlearn.jobs.scripts.script_options import ScriptOption, find_script_options
 from structlearn.jobs.starter.starter_file import StarterFile, comment, entry, yaml_value
-from structlearn.jobs.sweep.script_runs import ScriptOptions
+from structlearn.jobs.sweep.file.script_runs import ScriptOptions
 
 _KEYS_BY_NAME: Final = {
     "epochs": r"(n|num|max|total|num_train)?_?epochs",

@@ -18,9 +18,9 @@ from typing import Final
 
 from structlearn.hpc.config.user_input import match_spelling
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.combinations import final_combinations
-from structlearn.jobs.sweep.expansion import SweepSource, load_sweep_source
-from structlearn.jobs.sweep.sweep_section import Tuning
+from structlearn.jobs.sweep.file.combinations import final_combinations
+from structlearn.jobs.sweep.file.expansion import SweepSource, load_sweep_source
+from structlearn.jobs.sweep.file.sweep_section import Tuning
 
 _FOLDER: Final = Path(__file__).parent / "files"
 _HOURS: Final = re.compile(r"(\d[\d,.]*) (GPU|CPU)-hour")

@@ -1,1 +1,1 @@
-"""Sweeps: expanding a sweep file into runs, the sweep's folder, run states, and successive halving."""
+"""Sweeps: reading their files, their state on disk, and the plan with its searches."""

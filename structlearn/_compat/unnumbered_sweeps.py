@@ -11,7 +11,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from structlearn.jobs.sweep.expansion import ExpandedSweep
+    from structlearn.jobs.sweep.file.expansion import ExpandedSweep
 
 
 def infer_sweep_defaults(expand: Callable[[int], ExpandedSweep], latest: int) -> ExpandedSweep:

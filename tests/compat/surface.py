@@ -12,8 +12,8 @@ from pydantic import TypeAdapter
 import structlearn
 from structlearn.hpc.config.loading import config_json_schema
 from structlearn.jobs.cli import app
-from structlearn.jobs.sweep.expansion import SweepFile
-from structlearn.jobs.sweep.script_runs import ScriptOptions
+from structlearn.jobs.sweep.file.expansion import SweepFile
+from structlearn.jobs.sweep.file.script_runs import ScriptOptions
 
 INTERNAL = ("structlearn.hpc", "structlearn.jobs")
 REFERENCE = Path(__file__).parents[2] / "docs/reference/python"

@@ -16,9 +16,9 @@ from structlearn.hpc.config.loading import config_to_yaml, validate_config
 from structlearn.hpc.files import record_packed_copy as writer
 from structlearn.hpc.files.record import COLUMNS, Record
 from structlearn.jobs.commands.collect import collect_sweep
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.training_runs import SweepRun
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 def contents(seed=0, epochs=3, **attributes):

@@ -18,8 +18,8 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import config_json_schema, validate_config
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.jobs.cli import app
-from structlearn.jobs.sweep.expansion import Sweep, load_sweep
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.expansion import Sweep, load_sweep
+from structlearn.jobs.sweep.file.resources import Resources
 
 SWEEP_SECTIONS = {"sweep", "command", "resources"}
 SWEEP_KEYS = {
@@ -99,8 +99,9 @@ def test_configurations_are_valid(text: str, tmp_path: Path, monkeypatch: pytest
     if not values.keys() & SWEEP_SECTIONS:
         validate_config(normalize_input(values))
         return
-    monkeypatch.setattr("structlearn.jobs.sweep.training_runs.check_config", lambda *_: None)  # its data may be absent
-    monkeypatch.setattr("structlearn.jobs.sweep.script_runs.check_program", lambda *_, **__: None)
+    # Its data may be absent.
+    monkeypatch.setattr("structlearn.jobs.sweep.file.training_runs.check_config", lambda *_: None)
+    monkeypatch.setattr("structlearn.jobs.sweep.file.script_runs.check_program", lambda *_, **__: None)
     (tmp_path / "sweep.yaml").write_text(yaml_io.dump_yaml({"run_dir": "runs/sweep"} | values), encoding="utf-8")
     runs = load_sweep(tmp_path / "sweep.yaml").runs
     is_tuned = runs[0].variant is not None and runs[0].variant.stage == "tuning"  # a climb expands to its start alone

@@ -14,7 +14,7 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.run_folder import complete_checkpoints, read_status
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.clusters.local_slots import FOLDER_VARIABLE
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.identical import differences
 
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]

@@ -19,7 +19,7 @@ from submitit.core import plugins
 from submitit.core.submission import process_job
 
 from structlearn.jobs.clusters.slurmjob import SlurmJob
-from structlearn.jobs.sweep.provenance import collect_provenance
+from structlearn.jobs.sweep.state.provenance import collect_provenance
 
 SETUP = """
 job={folder}/$$.$SLURM_JOB_ID

@@ -6,7 +6,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from structlearn.jobs.sweep.attempts import is_cancelled, read_attempts
+from structlearn.jobs.sweep.state.attempts import is_cancelled, read_attempts
 
 
 class Lengthy(nn.Sequential):

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 HERE = Path(__file__).parent
 SETTINGS = ("MaxArraySize", "max_array_tasks", "MaxSubmitJobs", "MaxSubmitJobsPerUser")

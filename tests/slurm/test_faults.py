@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.state.attempts import read_attempts
 from tests.slurm import faults
 
 pytestmark = [

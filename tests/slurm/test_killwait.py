@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from structlearn.hpc.config import yaml_io
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.state.attempts import read_attempts
 from tests.slurm import faults
 
 pytestmark = [

@@ -7,7 +7,7 @@ import psutil
 import pytest
 
 from structlearn.hpc.run_folder import read_status
-from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.state.attempts import read_attempts
 from tests.slurm import faults
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more

@@ -7,7 +7,7 @@ import pytest
 
 from structlearn.jobs.clusters.slurm import preview_scripts
 from structlearn.jobs.clusters.srun_step import srun_on_each_node, srun_prefix
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(900)]
 

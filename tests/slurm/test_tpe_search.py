@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.search.tpe.sampler import Result, suggest_setting
 from structlearn.jobs.sweep.search.tpe.state import SearchState
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.slurm import faults
 
 pytestmark = [

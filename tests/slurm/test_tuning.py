@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from structlearn import analysis
-from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.state.attempts import read_attempts
 from tests.slurm import faults
 
 pytestmark = [

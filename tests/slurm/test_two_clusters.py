@@ -11,8 +11,8 @@ from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.logs import print_logs
 from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.job_names import split_job_name
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.job_names import split_job_name
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.slurm import limits
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow]

@@ -37,7 +37,7 @@ PRELOADED = (
     "structlearn.analysis.resumable_csv",
     "structlearn.analysis.style",
     "structlearn.hpc.run",
-    "structlearn.jobs.sweep.expansion",
+    "structlearn.jobs.sweep.file.expansion",
 )
 """What several scripts import. Each start would otherwise load it again, which takes seconds for transformers."""
 INSTALLED_BY_HAND = ("torch_pruning",)

@@ -9,13 +9,13 @@ from structlearn.jobs.clusters.backends import BACKENDS, query_run_states
 from structlearn.jobs.commands.promote import submit_promoted
 from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.status import print_status
-from structlearn.jobs.sweep.attempts import (
+from structlearn.jobs.sweep.planning.run_queue import RunQueue
+from structlearn.jobs.sweep.state.attempts import (
     needs_manual_retry,
     read_attempts,
 )
-from structlearn.jobs.sweep.run_queue import RunQueue
-from structlearn.jobs.sweep.run_states import count_states, newest_jobs
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.run_states import count_states, newest_jobs
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 class KilledError(BaseException):

@@ -9,7 +9,7 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.attempts import CONFIG_ERROR_CODE, Attempt, append_attempt
+from structlearn.jobs.sweep.state.attempts import CONFIG_ERROR_CODE, Attempt, append_attempt
 from tests.support.stepped_cluster import SteppedCluster
 
 RATES = [0.01, 0.1, 1]

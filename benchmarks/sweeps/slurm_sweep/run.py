@@ -23,7 +23,7 @@ import pandas as pd
 from structlearn import analysis
 from structlearn.analysis.experiment import make_run_parser, save_measurements
 from structlearn.hpc.config import yaml_io
-from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.state.attempts import read_attempts
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]

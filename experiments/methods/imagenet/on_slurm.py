@@ -17,8 +17,8 @@ import pandas as pd
 from structlearn.analysis.experiment import publish_results
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.commands.rehearse import format_report
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.slurm.cluster import Cluster
 
 RESULTS = Path(__file__).parent / "results"

@@ -17,7 +17,7 @@ from structlearn.analysis.experiment import save_measurements
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.script.checkpoints import load_checkpoint
 from structlearn.hpc.script.ranks import ScriptRanks
-from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.state.attempts import read_attempts
 
 SCRIPTS = ("plain", "with_lightning")
 SEARCHES = tuple(f"{script}-{kind}" for script in SCRIPTS for kind in ("undisturbed", "preempted"))

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.run_states import RunStatus
 
 Room = Callable[[Resources], int]
 """Returns how many runs with these resources the cluster trains at the same time."""

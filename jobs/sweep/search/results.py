@@ -14,11 +14,11 @@ from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.attempts import is_cancelled, is_cancelled_by_name, needs_manual_retry, read_attempts
-from structlearn.jobs.sweep.expansion import ExpandedSweep
-from structlearn.jobs.sweep.halving_rule import Halving
-from structlearn.jobs.sweep.script_results import read_best_value, script_answer
-from structlearn.jobs.sweep.script_runs import ScriptRun
+from structlearn.jobs.sweep.file.expansion import ExpandedSweep
+from structlearn.jobs.sweep.file.halving_rule import Halving
+from structlearn.jobs.sweep.file.script_runs import ScriptRun
+from structlearn.jobs.sweep.state.attempts import is_cancelled, is_cancelled_by_name, needs_manual_retry, read_attempts
+from structlearn.jobs.sweep.state.script_results import read_best_value, script_answer
 
 
 class Progress(NamedTuple):

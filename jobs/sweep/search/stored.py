@@ -4,7 +4,6 @@ import contextlib
 from importlib import import_module
 from pathlib import Path
 
-from structlearn.jobs.sweep.backlog import Backlog
 from structlearn.jobs.sweep.search.halving.search import HalvingSearch
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.interface import Search
@@ -12,7 +11,8 @@ from structlearn.jobs.sweep.search.tpe.search import TpeSearch
 from structlearn.jobs.sweep.search.tpe.state import SearchState
 from structlearn.jobs.sweep.search.tuning.search import TuningSearch
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.backlog import Backlog
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 def open_search(folder: SweepFolder, backlog: Backlog) -> Search:

@@ -30,7 +30,7 @@ from typing import Any
 from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.run_folder import read_status
-from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.state.attempts import read_attempts
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]

@@ -18,7 +18,7 @@ from unittest import mock
 import typer.main
 
 from structlearn.jobs.ranks import job_controller
-from structlearn.jobs.sweep import provenance
+from structlearn.jobs.sweep.state import provenance
 from tests.support.histories.cluster import as_process
 from tests.support.histories.training import FabricatedRun
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import yaml
 
-from structlearn.jobs.sweep.sweep_section import Tuning
+from structlearn.jobs.sweep.file.sweep_section import Tuning
 
 FILE = "study.yaml"
 FOLDER = "runs"

@@ -13,7 +13,7 @@ from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, append_entries
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import PAUSED, Outcome, failure
 from structlearn.jobs.scripts.supervisor import Layout, Supervisor
-from structlearn.jobs.sweep.attempts import is_cancelled, read_attempts
+from structlearn.jobs.sweep.state.attempts import is_cancelled, read_attempts
 from tests.support.histories.cluster import KilledError, set_environment
 from tests.support.histories.study import EPOCHS, SCRIPT, Setting, scores
 

@@ -11,8 +11,8 @@ from unittest import mock
 
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.cli import main
-from structlearn.jobs.sweep.attempts import needs_manual_retry, read_attempts
-from structlearn.jobs.sweep.provenance import collect_provenance
+from structlearn.jobs.sweep.state.attempts import needs_manual_retry, read_attempts
+from structlearn.jobs.sweep.state.provenance import collect_provenance
 from tests.support.histories.cluster import Cluster, as_process
 from tests.support.histories.courses import find_earning, is_wanted_trial
 from tests.support.histories.seams import Clock

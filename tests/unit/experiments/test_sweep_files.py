@@ -8,7 +8,7 @@ import pytest
 
 from experiments._shared import half_size
 from structlearn.hpc.config.default_sets import latest_defaults_version
-from structlearn.jobs.sweep.expansion import build_run, load_sweep_source
+from structlearn.jobs.sweep.file.expansion import build_run, load_sweep_source
 
 EXPERIMENTS = Path(__file__).parents[3] / "experiments"
 FILES = sorted(file for script in EXPERIMENTS.rglob("run.sh") for file in script.parent.glob("*.yaml"))

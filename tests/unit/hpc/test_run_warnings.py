@@ -9,7 +9,7 @@ from structlearn.hpc.run import build_components
 from structlearn.hpc.run_warnings import clear_warnings, read_warnings_and_notes, save_warnings
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.commands.status_summary import run_notes
-from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.state.run_states import RunStatus
 
 
 def test_dropped_rows_and_unread_files_are_kept_as_notes(tmp_path) -> None:

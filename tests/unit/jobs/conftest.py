@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 sys.path.insert(0, str(Path(__file__).parent))
 

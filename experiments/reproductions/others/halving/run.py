@@ -13,7 +13,7 @@ import pandas as pd
 
 from structlearn.analysis import load
 from structlearn.analysis.experiment import make_run_parser, save_measurements
-from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.state.attempts import read_attempts
 
 sys.path.append(str(Path(__file__).resolve().parents[4]))
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import NamedTuple
 
-from structlearn.jobs.sweep.halving_rule import Halving
+from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.search.results import Score
 
 

@@ -4,11 +4,11 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.state import HalvingState, resources_key
 from structlearn.jobs.sweep.search.halving.summary import summarize_halving
 from structlearn.jobs.sweep.search.interface import Room, Search
+from structlearn.jobs.sweep.state.run_states import RunStatus
 
 
 class HalvingSearch(Search):

@@ -14,15 +14,15 @@ from structlearn._compat.run_states import has_outdated_result
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.restarts import PAUSED_RECORD_LOST, is_paused_without_record
-from structlearn.jobs.sweep.run_kind import Run
-from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.script_results import script_answer
+from structlearn.jobs.sweep.file.halving_rule import Halving, check_trial_count
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.run_kind import Run
 from structlearn.jobs.sweep.search.halving.promotion import HalvingDecision, Trial, apply_halving_rule
 from structlearn.jobs.sweep.search.results import read_epoch_scores, read_progress
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.restarts import PAUSED_RECORD_LOST, is_paused_without_record
+from structlearn.jobs.sweep.state.run_states import RunStatus
+from structlearn.jobs.sweep.state.script_results import script_answer
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 _UNLIMITED_EPOCHS: Final = 2**31
 

@@ -5,11 +5,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Halving
-from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.script_results import script_answer
+from structlearn.jobs.sweep.file.halving_rule import LOSSES_DIFFER, Halving
 from structlearn.jobs.sweep.search.halving.promotion import Rung, mean_score
 from structlearn.jobs.sweep.search.halving.state import HalvingState
+from structlearn.jobs.sweep.state.run_states import RunStatus
+from structlearn.jobs.sweep.state.script_results import script_answer
 
 
 def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dict[str, Any]:

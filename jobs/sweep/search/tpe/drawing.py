@@ -13,13 +13,13 @@ from dataclasses import replace
 from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import ExpandedSweep, expand_sweep
-from structlearn.jobs.sweep.run_states import newest_jobs
+from structlearn.jobs.sweep.file.expansion import ExpandedSweep, expand_sweep
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.results import Result
 from structlearn.jobs.sweep.search.tpe.sampler import suggest_setting
 from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
-from structlearn.jobs.sweep.submitted_code import creating_runs
+from structlearn.jobs.sweep.state.run_states import newest_jobs
+from structlearn.jobs.sweep.state.submitted_code import creating_runs
 
 RETURN_TIMEOUT_S: Final = 120.0
 """Seconds for which a job whose run has ended is expected back. Until then, no other job is submitted in its place."""

@@ -8,22 +8,22 @@ from dataclasses import replace
 from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import (
+from structlearn.jobs.sweep.file.expansion import (
     AllExcludedError,
     ExpandedSweep,
     SweepSource,
 )
-from structlearn.jobs.sweep.random_search import iter_draws, sample_settings
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.file.random_search import iter_draws, sample_settings
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.run_kind import Run
+from structlearn.jobs.sweep.file.sweep_section import MAX_SEARCH_RUNS
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.results import Objective, Result, choose_objective
 from structlearn.jobs.sweep.search.tpe.drawing import draw_setting, expand_settings
 from structlearn.jobs.sweep.search.tpe.sampler import STARTUP_SETTINGS, check_optuna_installed, find_parameters
 from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
-from structlearn.jobs.sweep.stored_file import StoredFile
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.sweep_section import MAX_SEARCH_RUNS
+from structlearn.jobs.sweep.state.stored_file import StoredFile
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 DEFAULT_ROUNDS: Final = 10
 """Without `sweep.concurrent`, `sweep.runs` divided by this many settings train at the same time."""

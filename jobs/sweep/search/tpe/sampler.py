@@ -15,7 +15,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.random_search import iter_draws, parse_distribution, round_draw
+from structlearn.jobs.sweep.file.random_search import iter_draws, parse_distribution, round_draw
 from structlearn.jobs.sweep.search.results import Result
 
 if TYPE_CHECKING:

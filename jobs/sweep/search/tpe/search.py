@@ -5,15 +5,15 @@ from dataclasses import replace
 from typing import Any
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.script_results import script_answer
+from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.search import HalvingSearch
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.interface import Outstanding, Room, Search
 from structlearn.jobs.sweep.search.tpe.drawing import advance_search, open_runs, runs_needing_workers
 from structlearn.jobs.sweep.search.tpe.sampler import check_optuna_installed
 from structlearn.jobs.sweep.search.tpe.state import SearchState
+from structlearn.jobs.sweep.state.run_states import RunStatus
+from structlearn.jobs.sweep.state.script_results import script_answer
 
 
 class TpeSearch(Search):

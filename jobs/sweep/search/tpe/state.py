@@ -11,13 +11,13 @@ from typing import Any, Final
 from structlearn._compat.run_states import upgrade_search_results
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.interface import Room
 from structlearn.jobs.sweep.search.results import Objective, Result, mean_result
 from structlearn.jobs.sweep.search.tpe.sampler import History
-from structlearn.jobs.sweep.stored_file import StoredFile, decode_object, encode_values
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 _ENDED_FILE: Final = "search-ended.json"
 """The state of a search whose folder has since been given to a sweep with another sampler."""

@@ -10,8 +10,8 @@ from typing import Any, Final, Literal
 
 from structlearn.jobs.sweep.climb import Outcome, Score
 from structlearn.jobs.sweep.search.results import Objective, find_validation_score, read_progress
-from structlearn.jobs.sweep.selection_rule import apply_requested_rule
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.selection_rule import apply_requested_rule
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 TrialState = Literal["open", "failed", "cancelled", "diverged", "done"]
 _BY_PRECEDENCE: Final[tuple[TrialState, ...]] = ("cancelled", "open", "failed", "diverged", "done")

@@ -7,18 +7,18 @@ from typing import Any
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.climb import Axis, Outcome, make_axis, plan_climb
-from structlearn.jobs.sweep.combinations import Combination, combine, final_combinations, is_excluded
-from structlearn.jobs.sweep.expansion import SweepSource, build_run
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import Run, all_dotted_values
-from structlearn.jobs.sweep.run_labels import make_labels
+from structlearn.jobs.sweep.file.combinations import Combination, combine, final_combinations, is_excluded
+from structlearn.jobs.sweep.file.expansion import SweepSource, build_run
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.run_kind import Run, all_dotted_values
+from structlearn.jobs.sweep.file.run_labels import make_labels
+from structlearn.jobs.sweep.file.sweep_section import Tuning
+from structlearn.jobs.sweep.file.variant_search import CLIMB
 from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial, stored_text
 from structlearn.jobs.sweep.search.tuning.edges import describe_edges
 from structlearn.jobs.sweep.search.tuning.links import LinkFinder, Links, setting_of
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.sweep_folder import PlannedRun
-from structlearn.jobs.sweep.sweep_section import Tuning
-from structlearn.jobs.sweep.variant_search import CLIMB
+from structlearn.jobs.sweep.state.sweep_folder import PlannedRun
 
 
 @dataclass

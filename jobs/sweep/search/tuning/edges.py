@@ -6,7 +6,7 @@ from copy import copy
 from functools import partial
 from typing import Any, Final
 
-from structlearn.jobs.sweep.random_search import has_distribution, parse_distribution
+from structlearn.jobs.sweep.file.random_search import has_distribution, parse_distribution
 from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial
 
 EDGE_FRACTION: Final = 0.1

@@ -8,20 +8,20 @@ from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.climb import trial_limit
-from structlearn.jobs.sweep.combinations import Combination, final_combinations
-from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, build_run
-from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Run
-from structlearn.jobs.sweep.run_labels import make_labels
-from structlearn.jobs.sweep.script_runs import ScriptRun
+from structlearn.jobs.sweep.file.combinations import Combination, final_combinations
+from structlearn.jobs.sweep.file.expansion import ExpandedSweep, SweepSource, build_run
+from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run
+from structlearn.jobs.sweep.file.run_labels import make_labels
+from structlearn.jobs.sweep.file.script_runs import ScriptRun
+from structlearn.jobs.sweep.file.sweep_section import Tuning
+from structlearn.jobs.sweep.file.variants import VARIANT_KEY
 from structlearn.jobs.sweep.search.results import check_objective, choose_objective
 from structlearn.jobs.sweep.search.tpe.sampler import find_parameters
 from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial, cell_key, stored_text
 from structlearn.jobs.sweep.search.tuning.cell_planner import axis_of
 from structlearn.jobs.sweep.search.tuning.links import LinkFinder, setting_of
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.sweep_section import Tuning
-from structlearn.jobs.sweep.variants import VARIANT_KEY
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 FindDefaults = Callable[[Sequence[tuple[Run, str]]], Sequence[Any]]
 """Returns the default that a run's custom code has for a dotted key, for each such pair; None where it is unknown."""

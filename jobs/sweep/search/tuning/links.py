@@ -14,15 +14,15 @@ from structlearn.hpc.config.moved_inputs import VARIANT_MODEL_PREFIX
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.combinations import Combination
-from structlearn.jobs.sweep.expansion import SweepSource
-from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Run
+from structlearn.jobs.sweep.file.combinations import Combination
+from structlearn.jobs.sweep.file.expansion import SweepSource
+from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run
+from structlearn.jobs.sweep.file.sweep_section import FIRST_TRIAL_SEED
+from structlearn.jobs.sweep.file.variant_links import WEIGHTS_KEY
+from structlearn.jobs.sweep.file.variants import VARIANT_KEY
 from structlearn.jobs.sweep.search.results import read_progress
 from structlearn.jobs.sweep.search.tuning.cell import Cell, points_agree, stored_text
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.sweep_section import FIRST_TRIAL_SEED
-from structlearn.jobs.sweep.variant_links import WEIGHTS_KEY
-from structlearn.jobs.sweep.variants import VARIANT_KEY
 
 _Match = TypeVar("_Match")
 

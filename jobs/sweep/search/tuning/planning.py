@@ -7,16 +7,16 @@ from typing import NamedTuple
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import SweepSource
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.file.expansion import SweepSource
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.run_kind import Run
+from structlearn.jobs.sweep.file.variant_links import order_variants
+from structlearn.jobs.sweep.file.variant_search import VariantSearch
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.cell_planner import CellPlanner, Surroundings
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.stored_file import StoredFile
-from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
-from structlearn.jobs.sweep.variant_links import order_variants
-from structlearn.jobs.sweep.variant_search import VariantSearch
+from structlearn.jobs.sweep.state.stored_file import StoredFile
+from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 
 class StudyRevision(NamedTuple):

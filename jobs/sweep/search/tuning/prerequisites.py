@@ -4,7 +4,7 @@ from structlearn.hpc.runtime.console import print_notice
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.planning import Submitted
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 def add_prerequisites(file: Submitted, cells: set[str], runs: set[str]) -> tuple[set[str], set[str]]:

@@ -5,14 +5,14 @@ from dataclasses import replace
 from typing import Any
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.backlog import Backlog
-from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.search.interface import Outstanding, Room, Search
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.links import redirect_model
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.search.tuning.summary import summarize_study
 from structlearn.jobs.sweep.search.tuning.winners import decide_cells
+from structlearn.jobs.sweep.state.backlog import Backlog
+from structlearn.jobs.sweep.state.run_states import RunStatus
 
 
 class TuningSearch(Search):

@@ -15,8 +15,8 @@ from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.climb import CLIMBERS
 from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial
-from structlearn.jobs.sweep.stored_file import StoredFile, decode_object, encode_values
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 @dataclass

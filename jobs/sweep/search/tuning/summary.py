@@ -3,9 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from structlearn.jobs.sweep.run_states import RunStatus, count_states
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.state import Study
+from structlearn.jobs.sweep.state.run_states import RunStatus, count_states
 
 
 def summarize_study(study: Study, states: Sequence[RunStatus]) -> dict[str, Any]:

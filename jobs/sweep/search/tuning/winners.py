@@ -10,15 +10,15 @@ from dataclasses import replace
 
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.jobs.sweep.backlog import Backlog
-from structlearn.jobs.sweep.monitor_change import MonitorChanges, read_monitors
-from structlearn.jobs.sweep.restarts import prepare_restart, stop_obsolete_runs
-from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.file.run_kind import Run
+from structlearn.jobs.sweep.planning.monitor_change import MonitorChanges, read_monitors
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.cell_planner import CellPlanner, Surroundings
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.selection_rule import request_rule
-from structlearn.jobs.sweep.submitted_code import creating_runs
+from structlearn.jobs.sweep.state.backlog import Backlog
+from structlearn.jobs.sweep.state.restarts import prepare_restart, stop_obsolete_runs
+from structlearn.jobs.sweep.state.selection_rule import request_rule
+from structlearn.jobs.sweep.state.submitted_code import creating_runs
 
 
 def decide_cells(study: Study, cells: Sequence[Cell], backlog: Backlog) -> None:

@@ -14,7 +14,7 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.doctor import machine_checks
 from structlearn.jobs.doctor.slurm_test_report import rank_findings
 from structlearn.jobs.ranks import probes
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 
 NO_KERNEL = "CUDA error: no kernel image is available for execution on the device\nFor debugging consider ..."
 

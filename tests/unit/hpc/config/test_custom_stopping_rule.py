@@ -7,7 +7,7 @@ import pytest
 
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, resolve_config, resolve_for_resume
 from structlearn.hpc.methods.custom_pruning import load_pruning_method
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep
 
 PRUNERS = """
 import dataclasses

@@ -11,8 +11,8 @@ from structlearn.hpc.config.default_optimizer import describe_optimizer
 from structlearn.hpc.config.loading import load_config, resolve_config, resolve_for_resume
 from structlearn.hpc.reporting.learning_failure import learning_failure_advice
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.defaults import save_defaults_version
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.file.defaults import save_defaults_version
+from structlearn.jobs.sweep.file.expansion import load_sweep
 
 COSINE = {"schedule": {"name": "cosine"}}
 

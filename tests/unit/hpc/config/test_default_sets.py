@@ -19,8 +19,8 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.optimizer import Sgd
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.defaults import DEFAULTS_FILE, keep_begun_defaults, save_defaults_version
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.file.defaults import DEFAULTS_FILE, keep_begun_defaults, save_defaults_version
+from structlearn.jobs.sweep.file.expansion import load_sweep
 from structlearn.methods import options
 from tests.support.with_sgd import resolve_with_sgd
 

@@ -18,7 +18,7 @@ from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.run import build_components, train_run
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
-from structlearn.jobs.sweep.halving_rule import Halving
+from structlearn.jobs.sweep.file.halving_rule import Halving
 from tests.support.identical import differences
 
 SMALL = {"model": {"name": "mlp", "widths": [8]}, "data": {"name": "digits", "batch_size": 128}}  # 10 steps a pass

@@ -6,7 +6,7 @@ import pytest
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import config_json_schema, load_config, resolve_config
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep
 
 PAIRS = [
     ("exchange: {name: local_sgd, sync_every: 4}", "exchange: {name: persyn, tau: 4}"),

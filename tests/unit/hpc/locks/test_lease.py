@@ -22,7 +22,7 @@ from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import CONFIG_FILE, LOCK_FILE, is_locked, mark_starting, process_state, try_lock_folder
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.doctor import lock_check
-from structlearn.jobs.sweep import sweep_folder as sweeps
+from structlearn.jobs.sweep.state import sweep_folder as sweeps
 
 OWNER = """
 import fcntl, sys, time

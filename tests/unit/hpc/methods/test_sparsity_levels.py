@@ -27,7 +27,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import export_model
 from structlearn.hpc.trained.score_samples import evaluate
-from structlearn.jobs.sweep.halving_rule import Halving
+from structlearn.jobs.sweep.file.halving_rule import Halving
 from tests.support.identical import differences
 from tests.support.with_sgd import resolve_with_sgd
 

@@ -27,9 +27,9 @@ from structlearn.jobs.artifact.settings import Setting
 from structlearn.jobs.artifact.study_file import split_into_files
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.attempts import Attempt, append_attempt
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
+from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 pytestmark = pytest.mark.cpu("it packs files")
 

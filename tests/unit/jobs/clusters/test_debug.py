@@ -8,7 +8,7 @@ from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters import debug
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks import start_training
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 @pytest.mark.parametrize("moment", ["end of a run", "between runs"])

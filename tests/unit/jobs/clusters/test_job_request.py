@@ -16,7 +16,7 @@ from structlearn.jobs.clusters.setup_lines import checked_setup_lines
 from structlearn.jobs.clusters.slurmjob import SlurmJob
 from structlearn.jobs.clusters.srun_step import rank_python, srun_on_each_node, srun_prefix
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.state import resources_key
 
 SRUN = """[ "$1" = --mpi=list ] && echo pmi2 && exit

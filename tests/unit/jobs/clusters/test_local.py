@@ -34,10 +34,10 @@ from structlearn.jobs.clusters.local_slots import FOLDER_VARIABLE, SlotCount, Sl
 from structlearn.jobs.commands.cancel import cancel_sweep as cancel_command
 from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.submit import submit_sweep as submit_command
-from structlearn.jobs.sweep.attempts import CANCELLED, append_mark, read_attempts
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import HEARTBEAT_TIMEOUT_S
-from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.attempts import CANCELLED, append_mark, read_attempts
+from structlearn.jobs.sweep.state.run_states import HEARTBEAT_TIMEOUT_S
+from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,7 +10,7 @@ import pytest
 from structlearn.jobs.clusters import slurm
 from structlearn.jobs.clusters.slurmjob import SlurmJob
 from structlearn.jobs.doctor.slurm_test_job import Trial
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from structlearn.jobs.clusters.slurm import (
     query_pending_reasons,
     submit_jobs,
 )
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -20,10 +20,10 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import slurmjob
 from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids, wait_for_steps
 from structlearn.jobs.clusters.srun_step import srun_prefix
-from structlearn.jobs.sweep.attempts import CANCELLED, Attempt, append_attempt, append_mark, read_attempts
-from structlearn.jobs.sweep.job_names import current_job_name
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.sweep_folder import Submission
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.attempts import CANCELLED, Attempt, append_attempt, append_mark, read_attempts
+from structlearn.jobs.sweep.state.job_names import current_job_name
+from structlearn.jobs.sweep.state.sweep_folder import Submission
 
 
 def test_the_job_knows_its_name() -> None:

@@ -8,10 +8,10 @@ import pytest
 from structlearn.hpc.config.run_config import Config
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.logs import print_logs
-from structlearn.jobs.sweep.attempts import Attempt, append_attempt, is_cancelled, read_attempts
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.sweep_folder import Submission
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.training_runs import SweepRun
+from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt, is_cancelled, read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import Submission
 
 
 class Scene:

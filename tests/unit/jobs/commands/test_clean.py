@@ -21,9 +21,9 @@ from structlearn.jobs.cli import main
 from structlearn.jobs.commands import clean as cleaning
 from structlearn.jobs.commands.clean import clean_sweep
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.training_runs import SweepRun
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -20,14 +20,14 @@ from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import config_to_yaml, validate_config
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.collect import collect_sweep
-from structlearn.jobs.sweep import collected_file
-from structlearn.jobs.sweep.attempts import Attempt, append_attempt
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import read_run_states
-from structlearn.jobs.sweep.stored_file import StoredFile
-from structlearn.jobs.sweep.strip_paths import strip_folders
-from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.training_runs import SweepRun
+from structlearn.jobs.sweep.state import collected_file
+from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
+from structlearn.jobs.sweep.state.run_states import read_run_states
+from structlearn.jobs.sweep.state.stored_file import StoredFile
+from structlearn.jobs.sweep.state.strip_paths import strip_folders
+from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 pytestmark = pytest.mark.cpu("it only reads records")
 

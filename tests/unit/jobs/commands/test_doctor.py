@@ -16,7 +16,7 @@ from waiting import wait_until
 from structlearn.jobs.commands import doctor as table
 from structlearn.jobs.commands.doctor import run_checks, run_doctor
 from structlearn.jobs.doctor.machine_checks import Finding
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 
 Check = Callable[[], Iterator[Finding]]
 

@@ -16,9 +16,9 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands import rehearse
 from structlearn.jobs.rehearsal.estimate import training_seconds
 from structlearn.jobs.rehearsal.short_runs import group_into_kinds
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 EXAMPLE = Path(__file__).parents[4] / "examples" / "imagenet" / "sweep.yaml"
 BUDGET = {"name": "budget", "flops": 0.5}
@@ -144,7 +144,7 @@ def test_three_drawn_widths_stand_for_all_but_each_listed_value_is_tried(rehears
 
 
 def test_the_imagenet_example_has_15_kinds_with_its_resources(tmp_path, monkeypatch):
-    monkeypatch.setattr("structlearn.jobs.sweep.training_runs.check_config", lambda *_: None)  # it has no data
+    monkeypatch.setattr("structlearn.jobs.sweep.file.training_runs.check_config", lambda *_: None)  # it has no data
     kinds = group_into_kinds(load_sweep(EXAMPLE).runs, tmp_path)
     assert [len(kind.runs) for kind in kinds] == [3] * 15
     assert kinds[0].short_run.resources == replace(kinds[0].runs[0].resources, timeout_min=62)

@@ -18,7 +18,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.status_summary import MAX_MESSAGES, MAX_NAMED_RUNS, group_messages
 from structlearn.jobs.commands.status_table import runs_table
-from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.state.run_states import RunStatus
 
 RUNS = [
     RunStatus("1a2b3c4d5e6f", "exchange=persyn lr=0.01 model=lenet seed=0", "running", "7_0", 12, 300, 12345.6, 4000.0),

@@ -29,11 +29,11 @@ from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.status_follow import render_screen
 from structlearn.jobs.commands.status_summary import crash_output
 from structlearn.jobs.commands.status_table import BLOCK_LEVELS, draw_curve
-from structlearn.jobs.sweep import run_states
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.training_runs import SweepRun
+from structlearn.jobs.sweep.state import run_states
+from structlearn.jobs.sweep.state.run_states import RunStatus
+from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 SCORES = live_scores({"train_loss": [2.0, 1.0, 0.5, 0.25], "valid_accuracy": [0.2, 0.6, 0.8, 0.875]})
 COMMAND = (sys.executable, "-m", "structlearn.jobs")

@@ -23,10 +23,10 @@ from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.commands.submit_jobs import submit_runs
-from structlearn.jobs.sweep.attempts import Attempt, append_attempt, read_attempts
-from structlearn.jobs.sweep.resources import Resources, group_by_resources
-from structlearn.jobs.sweep.sweep_folder import SUBMISSIONS_FILE, Submission, SweepFolder
-from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.file.resources import Resources, group_by_resources
+from structlearn.jobs.sweep.file.training_runs import SweepRun
+from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt, read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SUBMISSIONS_FILE, Submission, SweepFolder
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands import submit_code_check
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep
 
 CODE = """
 import functools

@@ -23,8 +23,8 @@ from structlearn.jobs.doctor.slurm_test_job import OUTCOME_FILE, OUTPUT_FILE, Tr
 from structlearn.jobs.doctor.slurm_test_job import run_test_job as make
 from structlearn.jobs.doctor.slurm_test_report import no_outcome_finding, rank_findings, rejection_finding
 from structlearn.jobs.ranks.probes import CommandResult
-from structlearn.jobs.sweep.log_tail import last_line
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.log_tail import last_line
 
 TWO = Resources(ranks=2, nodes=2)
 GPUS = replace(TWO, gpus_per_rank=1)
@@ -415,7 +415,7 @@ def test_the_ranks_say_which_devices_they_see(tmp_path: Path) -> None:
         (tmp_path / "lib" / name).write_text(text)
     program = f"""
 from pathlib import Path
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.doctor.slurm_test_job import Trial
 Trial(Path({str(tmp_path)!r}), Resources(ranks=2, nodes=2, gpus_per_rank=1), "pmi2")()
 """

@@ -8,8 +8,8 @@ import time
 import pytest
 from devices import ON_CUDA
 
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.identical import differences
 
 pytestmark = [pytest.mark.device, pytest.mark.skipif(sys.platform != "linux", reason="a worker needs Linux")]

@@ -15,7 +15,7 @@ import pytest
 from structlearn.hpc.run_folder import read_status, try_lock_folder
 from structlearn.jobs.ranks import job_controller as module
 from structlearn.jobs.ranks.job_controller import JobController
-from structlearn.jobs.sweep.attempts import (
+from structlearn.jobs.sweep.state.attempts import (
     ATTEMPTS_FILE,
     CANCELLED,
     Attempt,
@@ -24,7 +24,7 @@ from structlearn.jobs.sweep.attempts import (
     failed_repeatedly,
     read_attempts,
 )
-from structlearn.jobs.sweep.provenance import code_version
+from structlearn.jobs.sweep.state.provenance import code_version
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -7,7 +7,14 @@ import pytest
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.ranks.job_controller import MAX_REQUESTS, limit_requeues
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
-from structlearn.jobs.sweep.attempts import RETRIED, Attempt, append_attempt, append_mark, has_given_up, read_attempts
+from structlearn.jobs.sweep.state.attempts import (
+    RETRIED,
+    Attempt,
+    append_attempt,
+    append_mark,
+    has_given_up,
+    read_attempts,
+)
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.rank_needs import failed_for_rank_variables
 from structlearn.jobs.scripts.rank_variables import lone_environment
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep
 
 START = "dist.init_process_group('nccl')"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep
 
 FORMS = ("{--x}", "--x {x}", "--x={x}")
 LITERAL_PARSER = """

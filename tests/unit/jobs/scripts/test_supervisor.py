@@ -27,8 +27,8 @@ from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.rank_variables import reserve_master_address
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 WITH_CHILDREN = """
 sh -c 'trap "" TERM; exec sleep 300' & echo $! >> pids

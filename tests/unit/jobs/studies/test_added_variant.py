@@ -9,7 +9,7 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.jobs.rehearsal.short_runs import group_into_kinds
 from structlearn.jobs.studies.catalog import study_files
-from structlearn.jobs.sweep.expansion import build_run, load_sweep_source
+from structlearn.jobs.sweep.file.expansion import build_run, load_sweep_source
 
 OF_THE_METHOD = ("optimizer.", "pruning.", "regularizers.", "seed")
 

@@ -20,7 +20,7 @@ from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks.start_training import run_training
 from structlearn.jobs.rehearsal.short_runs import group_into_kinds
 from structlearn.jobs.studies.catalog import describe_study, study_files
-from structlearn.jobs.sweep.expansion import build_run, load_sweep, load_sweep_source
+from structlearn.jobs.sweep.file.expansion import build_run, load_sweep, load_sweep_source
 from tests.support.study_data import WIDTH, write_study_data
 
 MNIST = "wolinski-pruning-mnist"

@@ -24,7 +24,7 @@ from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.search.halving.state import HalvingState
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 MODULES = ("own_loss", "own_level", "own_other")
 LOSS = """

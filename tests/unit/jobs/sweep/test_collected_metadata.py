@@ -5,8 +5,8 @@ from pathlib import Path
 import h5py
 import pytest
 
-from structlearn.jobs.sweep.collected_file import write_collected_file
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.collected_file import write_collected_file
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 @pytest.mark.parametrize("name", ["published.json", "tuning.json"])

@@ -3,7 +3,7 @@
 import pytest
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import load_sweep_source
+from structlearn.jobs.sweep.file.expansion import load_sweep_source
 
 ZIPPED = "zip: {optimizer: [{name: sgd, lr: 0.1}, {name: SGD, lr: 0.2}, {name: adam, lr: 0.1}], epochs: [1, 2, 3]}"
 VARIANTS = "variants: {A: {epochs: 1, optimizer: {name: sgd}}, B: {epochs: 2, optimizer.name: adam}}"

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import config_to_dict, resolve_config
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.combinations import iter_combinations
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.sweep_section import Sweep
+from structlearn.jobs.sweep.file.combinations import iter_combinations
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.sweep_section import Sweep
 
 BASE: dict[str, Any] = {"run_dir": "runs/s", "epochs": 2, "data": {"name": "digits"}, "exchange": {"name": "sync"}}
 

@@ -14,10 +14,10 @@ from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep import expansion
-from structlearn.jobs.sweep.halving_rule import losses_differ
-from structlearn.jobs.sweep.plan import Plan
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.file import expansion
+from structlearn.jobs.sweep.file.halving_rule import losses_differ
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from structlearn.jobs.sweep.halving_rule import Halving
+from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.search.halving.promotion import Trial, apply_halving_rule
 
 THIRDS = Halving()

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from structlearn.jobs.ranks import job_controller
-from structlearn.jobs.sweep.restarts import stop_obsolete_runs
-from structlearn.jobs.sweep.run_states import RunStatus
-from structlearn.jobs.sweep.search import revision
+from structlearn.jobs.sweep.planning import revision
+from structlearn.jobs.sweep.state.restarts import stop_obsolete_runs
+from structlearn.jobs.sweep.state.run_states import RunStatus
 from tests.support.histories import tables
 from tests.support.histories.advice import read_advice
 from tests.support.histories.events import draw_events, first_file

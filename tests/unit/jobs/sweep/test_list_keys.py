@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep
 
 
 def expand(folder: Path, text: str, *overrides: str) -> tuple[Any, ...]:

@@ -15,7 +15,7 @@ from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.stepped_cluster import SteppedCluster
 
 RATES = [0.01, 0.1, 1]

@@ -17,8 +17,8 @@ from structlearn.jobs import cli
 from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.status import print_status
-from structlearn.jobs.sweep import run_copy
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.planning import run_copy
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.stepped_cluster import KilledError
 from tests.unit.jobs.sweep.test_selection_rule import (  # noqa: F401 - `project` is a fixture
     CASES,

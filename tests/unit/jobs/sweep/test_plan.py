@@ -18,10 +18,10 @@ from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks import job_controller
 from structlearn.jobs.ranks.job_controller import DEFERRED, DONE, JobController
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
-from structlearn.jobs.sweep.attempts import Attempt
-from structlearn.jobs.sweep.restarts import prepare_restart
-from structlearn.jobs.sweep.run_queue import Places, RunQueue
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.planning.run_queue import Places, RunQueue
+from structlearn.jobs.sweep.state.attempts import Attempt
+from structlearn.jobs.sweep.state.restarts import prepare_restart
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.study_lab import Lab, seeds_of
 
 OTHER = {"other": {"data.batch_size": 100, "tune": {"optimizer.lr": [0.01, 1]}}}
@@ -121,7 +121,7 @@ def test_a_full_disk_at_the_decision_is_named(lab, monkeypatch, capsys):
 
     lab.send()
     with monkeypatch.context() as patch:
-        patch.setattr("structlearn.jobs.sweep.training_runs.SweepRun.freeze", fail)
+        patch.setattr("structlearn.jobs.sweep.file.training_runs.SweepRun.freeze", fail)
         lab.finish()
     assert "No space left" in lab.status(capsys)
     lab.retry()

@@ -8,8 +8,8 @@ from importlib import metadata
 
 import pytest
 
-from structlearn.jobs.sweep import provenance as module
-from structlearn.jobs.sweep.provenance import code_version, collect_provenance
+from structlearn.jobs.sweep.state import provenance as module
+from structlearn.jobs.sweep.state.provenance import code_version, collect_provenance
 
 
 @pytest.fixture(autouse=True)

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.published import PublishedRow, read_published, save_published
-from structlearn.jobs.sweep.published_table import MAX_BYTES, MAX_ROWS
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.published_values.published import PublishedRow, read_published, save_published
+from structlearn.jobs.sweep.published_values.published_table import MAX_BYTES, MAX_ROWS
 
 Read = Callable[..., tuple[list[PublishedRow], list[str]]]
 SWEEP = """

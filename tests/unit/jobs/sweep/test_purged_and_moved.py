@@ -18,8 +18,8 @@ from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks.start_training import is_done_without_checkpoint
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 SMALL = {"epochs": 1, "data": {"name": "digits", "train_size": 64}, "model": {"name": "mlp", "widths": [8]}}
 

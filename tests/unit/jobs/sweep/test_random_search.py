@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from scipy import stats
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.random_search import sample_settings
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.file.random_search import sample_settings
 
 RATE = "optimizer.lr: {log_uniform: [1e-4, 1]}"
 APART = {"x": {"integer": [0, 10**12]}}  # no setting comes twice, so none is passed over

@@ -20,18 +20,18 @@ from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks.job_controller import JobController
-from structlearn.jobs.sweep.attempts import (
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.planning.run_queue import RunQueue
+from structlearn.jobs.sweep.search.halving.state import HalvingState
+from structlearn.jobs.sweep.state.attempts import (
     CONFIG_ERROR_CODE,
     Attempt,
     append_attempt,
     needs_manual_retry,
     read_attempts,
 )
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_queue import RunQueue
-from structlearn.jobs.sweep.run_states import count_states, newest_jobs
-from structlearn.jobs.sweep.search.halving.state import HalvingState
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.run_states import count_states, newest_jobs
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 RATES = [0.9, 0.8, 0.7, 0.6, 0.5, 0.4, 0.3, 0.2, 0.1]
 HALVED = [9, 3, 3, 1, 1, 1, 1, 1, 1]

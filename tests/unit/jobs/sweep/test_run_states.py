@@ -14,10 +14,11 @@ import pytest
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.attempts import RETRIED, Attempt, append_attempt
-from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_states import HEARTBEAT_TIMEOUT_S, derive_run_state, newest_jobs, read_run_states
-from structlearn.jobs.sweep.sweep_folder import (
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.training_runs import SweepRun
+from structlearn.jobs.sweep.state.attempts import RETRIED, Attempt, append_attempt
+from structlearn.jobs.sweep.state.run_states import HEARTBEAT_TIMEOUT_S, derive_run_state, newest_jobs, read_run_states
+from structlearn.jobs.sweep.state.sweep_folder import (
     METADATA_DIR,
     RUNS_FILE,
     SUBMISSIONS_FILE,
@@ -25,7 +26,6 @@ from structlearn.jobs.sweep.sweep_folder import (
     Submission,
     SweepFolder,
 )
-from structlearn.jobs.sweep.training_runs import SweepRun
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -168,6 +168,6 @@ def test_threads_read_the_runs_on_a_slow_file_system(tmp_path, monkeypatch) -> N
         time.sleep(0.1)
         return {"state": "done"}
 
-    monkeypatch.setattr("structlearn.jobs.sweep.run_states.read_status", read_slowly)
+    monkeypatch.setattr("structlearn.jobs.sweep.state.run_states.read_status", read_slowly)
     assert [(each.id, each.kind) for each in read_run_states(folder, {})] == [(name, "done") for name in "abc"]
     assert len(readers) > 1

@@ -10,14 +10,14 @@ import structlearn
 from structlearn.hpc.script.protocol import ScriptLog
 from structlearn.hpc.script.script_record import ScriptRecord
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
-from structlearn.jobs.sweep.halving_rule import Halving
-from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.results import Objective
 from structlearn.jobs.sweep.search.tpe.sampler import Result
 from structlearn.jobs.sweep.search.tpe.state import SearchState
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.run_states import RunStatus
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 @pytest.mark.parametrize(

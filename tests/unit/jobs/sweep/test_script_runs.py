@@ -11,10 +11,10 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.loading import load_config
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.halving_rule import Halving
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.search.halving.promotion import Trial, apply_halving_rule
-from structlearn.jobs.sweep.selection_rule import RuleChanges
+from structlearn.jobs.sweep.state.selection_rule import RuleChanges
 
 
 @pytest.fixture

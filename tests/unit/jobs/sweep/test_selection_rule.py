@@ -27,7 +27,7 @@ from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep import selection_rule
+from structlearn.jobs.sweep.state import selection_rule
 from tests.support.stepped_cluster import KilledError, SteppedCluster
 
 ADAMW = {"name": "adamw", "lr": 0.1}

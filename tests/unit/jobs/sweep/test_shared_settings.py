@@ -8,9 +8,9 @@ import pytest
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import config_to_dict, config_to_yaml, resolve_config
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep import script_runs, training_runs
-from structlearn.jobs.sweep.expansion import build_run, load_sweep, load_sweep_source
-from structlearn.jobs.sweep.run_kind import hash_run, typed_key
+from structlearn.jobs.sweep.file import script_runs, training_runs
+from structlearn.jobs.sweep.file.expansion import build_run, load_sweep, load_sweep_source
+from structlearn.jobs.sweep.file.run_kind import hash_run, typed_key
 
 RATES = "optimizer: {name: sgd}\nsweep: {seeds: 5, grid: {optimizer.lr: [0.1, 0.2]}}"
 

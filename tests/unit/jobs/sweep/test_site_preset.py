@@ -10,8 +10,8 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands import doctor
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.doctor.slurm_test_job import resources_for_test_job
-from structlearn.jobs.sweep.expansion import load_sweep
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.file.resources import Resources
 
 EXAMPLES = Path(__file__).parents[4] / "examples"
 
@@ -108,7 +108,7 @@ def test_submit_says_which_preset_it_has_read(preset, capsys) -> None:
     ],
 )
 def test_the_imagenet_example_leaves_the_sites_choices_to_its_preset(site, options, python, capsys, monkeypatch):
-    monkeypatch.setattr("structlearn.jobs.sweep.training_runs.check_config", lambda *_: None)  # it has no data
+    monkeypatch.setattr("structlearn.jobs.sweep.file.training_runs.check_config", lambda *_: None)  # it has no data
     overrides = ["--resources.site", str(EXAMPLES / "sites" / f"{site}.yaml")]
     submit_sweep(EXAMPLES / "imagenet" / "sweep.yaml", overrides, "slurm", dry_run=True, as_json=False)
     text = capsys.readouterr().out

@@ -5,7 +5,7 @@ import pytest
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep import expansion, random_search
+from structlearn.jobs.sweep.file import expansion, random_search
 from structlearn.jobs.sweep.search.tpe import planning
 
 DEEP, LONG = ".".join(["model"] * 5000), "x" * 10_000

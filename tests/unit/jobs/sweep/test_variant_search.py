@@ -3,7 +3,7 @@
 import pytest
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import expand_sweep, load_sweep_source
+from structlearn.jobs.sweep.file.expansion import expand_sweep, load_sweep_source
 from structlearn.jobs.sweep.search.tuning.file_cells import make_cells
 
 TUNED = "variants: {A: {tune: {optimizer.lr: [0.1, 1]}}}"

@@ -12,10 +12,10 @@ from structlearn.analysis.html_report.page_content import template_context
 from structlearn.hpc.run_warnings import clear_warnings, read_warnings_and_notes, save_warnings
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.status import print_status
-from structlearn.jobs.sweep.collected_file import write_collected_file
-from structlearn.jobs.sweep.expansion import ExpandedSweep, load_sweep
-from structlearn.jobs.sweep.run_states import read_run_states
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.file.expansion import ExpandedSweep, load_sweep
+from structlearn.jobs.sweep.state.collected_file import write_collected_file
+from structlearn.jobs.sweep.state.run_states import read_run_states
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 BASE = "epochs: 2\ndata: {name: digits}\noptimizer: {name: sgd, lr: 0.1, momentum: 0.5}\n"
 

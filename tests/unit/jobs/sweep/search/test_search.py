@@ -18,13 +18,13 @@ from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.attempts import (
+from structlearn.jobs.sweep.search.tpe.state import SearchState
+from structlearn.jobs.sweep.state.attempts import (
     CONFIG_ERROR_CODE,
     Attempt,
     append_attempt,
 )
-from structlearn.jobs.sweep.search.tpe.state import SearchState
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.stepped_cluster import KilledError, SteppedCluster
 
 SPACE = {"optimizer.lr": {"uniform": [0.001, 1]}}

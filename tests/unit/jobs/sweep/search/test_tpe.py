@@ -5,7 +5,7 @@ import statistics
 
 import pytest
 
-from structlearn.jobs.sweep.random_search import sample_settings
+from structlearn.jobs.sweep.file.random_search import sample_settings
 from structlearn.jobs.sweep.search.results import mean_result
 from structlearn.jobs.sweep.search.tpe.sampler import (
     STARTUP_SETTINGS,

@@ -13,7 +13,7 @@ from structlearn.hpc.run_folder import SAMPLES_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep
 from structlearn.jobs.sweep.search.tuning.state import Study
 from tests.support.study_lab import Lab, seeds_of
 
@@ -24,7 +24,7 @@ LIST = {"tune": {"optimizer.lr": [0.01, 0.1]}}
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
     # The fabricated runs have no checkpoint to start from.
-    monkeypatch.setattr("structlearn.jobs.sweep.training_runs.check_config", lambda *_: None)
+    monkeypatch.setattr("structlearn.jobs.sweep.file.training_runs.check_config", lambda *_: None)
     return Lab(tmp_path, monkeypatch)
 
 

@@ -18,10 +18,10 @@ from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.rehearse import rehearse_sweep
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.planning.run_queue import RunQueue
 from structlearn.jobs.sweep.search.tuning import cell_planner
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.stepped_cluster import KilledError
 from tests.support.study_lab import RATES, Lab, seeds_of
 

@@ -1,0 +1,280 @@
+"""The runs of a sweep that structlearn trains itself, from a configuration."""
+
+import difflib
+import os
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import asdict, dataclass, field, fields, replace
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Self
+
+from structlearn.hpc.code_copy.names import names_in_values
+from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.checks.exchange_warnings import compression_warnings, single_rank_warnings
+from structlearn.hpc.config.data_files.copies import are_copies
+from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
+from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
+from structlearn.hpc.config.identity import run_identity
+from structlearn.hpc.config.loading import load_raw_values, resolve_config
+from structlearn.hpc.config.moved_inputs import describe_moves, find_original_path, follow_moved_inputs
+from structlearn.hpc.config.overrides import items_last, set_dotted_key
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.source_checksums import custom_source_checksums
+from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.runtime.errors import ConfigError, collect_problems
+from structlearn.jobs.sweep.file.defaults import keep_begun_defaults, mixed_optimizer_warnings
+from structlearn.jobs.sweep.file.halving_rule import Halving, losses_differ
+from structlearn.jobs.sweep.file.key_spelling import normalize_section_names, resolve_aliases
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Variant, all_dotted_values, hash_run, typed_key
+from structlearn.jobs.sweep.file.stopping_rules import stopping_rule_warnings
+
+
+@dataclass(frozen=True)
+class SweepRun:
+    """A training of a sweep. It implements :class:`~structlearn.jobs.sweep.file.run_kind.Run`.
+
+    Attributes:
+        id: twelve hexadecimal digits that hash everything that affects the run's result, including the number of ranks.
+        label: the run's values of the keys that vary.
+        config: the resolved configuration, with the run's own run_dir.
+        resources: the run's resources.
+        values: the user's values, from which the configuration was resolved.
+        variant: its variant, if the sweep has any.
+    """
+
+    id: str
+    label: str
+    config: Config
+    resources: Resources
+    values: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
+    variant: Variant | None = None
+    launcher = ""
+
+    @property
+    def epochs(self) -> int:
+        """The planned number of epochs."""
+        return self.config.epochs
+
+    @property
+    def survives_lost_ranks(self) -> bool:
+        """Whether it has several ranks and `fault_tolerance: shrink`."""
+        return self.resources.ranks > 1 and self.config.compute.fault_tolerance == "shrink"
+
+    @property
+    def logger_names(self) -> list[str]:
+        """The names of its loggers."""
+        return [logger.name for logger in self.config.loggers]
+
+    def identity(self) -> dict[str, Any]:
+        """Return the identity of its configuration."""
+        return run_identity(self.config)
+
+    def dotted_values(self) -> dict[str, Any]:
+        """Return the values of its configuration. The user's add other spellings, of keys and of names."""
+        typed, resolved = all_dotted_values(self.values), all_dotted_values(asdict(self.config))
+        names = {key: value for key, value in typed.items() if isinstance(value, str) and key.endswith(".name")}
+        return typed | {key: value for key, value in resolved.items() if value is not None or key not in typed} | names
+
+    def code_names(self) -> tuple[str, ...]:
+        """Return the modules and files that its configuration names."""
+        return names_in_values(self.config)
+
+    def with_resources(self, resources: Resources) -> Self:
+        """Return a copy with other resources."""
+        return replace(self, resources=resources)
+
+    def describe(self) -> str:
+        """Return nothing: all trainings start with the same command."""
+        return ""
+
+    def freeze(self) -> None:
+        """Write its configuration into its folder."""
+        freeze_config(keep_begun_defaults(self.config, self.values, Path(self.config.run_dir)))
+
+
+@dataclass
+class _Setting:
+    """What the runs that differ only in their seeds have in common.
+
+    Attributes:
+        config: the configuration of the first of them, with the sweep's folder as its run_dir.
+        identity: its identity.
+        passed: for which (ranks, whether they use this Python, whether with inputs) a run without a folder has passed.
+    """
+
+    config: Config
+    identity: dict[str, Any]
+    passed: set[tuple[int, bool, bool]] = field(default_factory=set)
+
+    def check(self, config: Config, resources: Resources, *, inputs: bool) -> None:
+        """Check one of the runs. Raises ConfigError.
+
+        No check reads the seed, but some read the run's folder: it may hold another configuration, or a checkpoint
+        that makes an input needless. So only runs without a folder stand for each other.
+        """
+        installed_here = resources.python is None
+        is_new = not os.path.lexists(config.run_dir)
+        if is_new and (resources.ranks, installed_here, inputs) in self.passed:
+            return
+        check_config(config, None, resources.ranks, installed_here, inputs)
+        if is_new:
+            self.passed.add((resources.ranks, installed_here, inputs))
+
+
+class TrainingKind:
+    """Makes trainings of a sweep file. It implements :class:`~structlearn.jobs.sweep.file.run_kind.RunKind`.
+
+    Args:
+        defer_inputs: do not look for modules, weights and data before :meth:`check_inputs`.
+    """
+
+    def __init__(self, *, defer_inputs: bool = False) -> None:
+        self._defer_inputs = defer_inputs
+        self._are_copies: dict[tuple[str | None, str | None], bool] = {}
+        """For each two values of `data.root` whose runs coincide, whether their files are equal."""
+        self._find_original = cache(_find_original_in_sweep)
+        self._settings: dict[Hashable, _Setting] = {}
+        """The settings of the runs that have been built so far."""
+
+    def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
+        """Return the values as typed, so that `optimizer.name: [adam]` undoes all that the file's `adamw` implies."""
+        typed = normalize_section_names(load_raw_values(path, overrides))
+        values = normalize_input(typed)
+        for key in values.keys() - {each.name for each in fields(Config)} - {*SWEEP_SECTIONS}:
+            if near := difflib.get_close_matches(key, [*SWEEP_SECTIONS, "command"], n=1):
+                raise ConfigError(f"{key}: unknown key; did you mean {near[0]}?")
+        return Path(str(values["run_dir"])) if "run_dir" in values else None, typed
+
+    def spell_keys(
+        self, parts: Sequence[Mapping[str, Any]], rules: Sequence[Mapping[str, Any]], values: Mapping[str, Any]
+    ) -> list[dict[str, Any]]:
+        """Return the parts and the rules with the released spelling of their keys and values."""
+        named = [normalize_section_names(each) for each in (*parts, *rules)]
+        everything = [normalize_input(values), *named[: len(parts)]]
+        return [resolve_aliases(each, everything) for each in named]
+
+    def build_run(
+        self,
+        values: Mapping[str, Any],
+        chosen: Mapping[str, Any],
+        label: str,
+        resources: Resources,
+        defaults: int,
+        *,
+        salt: str = "",
+    ) -> SweepRun:
+        """Resolve a run's configuration, and check it as far as this machine can. Its other seeds reuse that work."""
+        run_values = deepcopy(dict(values))
+        for key, value in items_last(chosen).items():
+            if value is not None:
+                set_dotted_key(run_values, key, None if value is EXPLICIT_NULL else value)
+        setting, seed = self._find_setting(run_values, defaults)
+        identifier = hash_run(setting.identity | {"seed": seed}, resources, salt)
+        config = replace(setting.config, seed=seed, run_dir=str(Path(setting.config.run_dir) / identifier))
+        setting.check(config, resources, inputs=not self._defer_inputs)
+        return SweepRun(identifier, label, config, resources, run_values)
+
+    def check_inputs(self, runs: Sequence[SweepRun]) -> None:
+        """Check the inputs of these runs, and from now on those of each run that is built. Raises ConfigError."""
+        self._defer_inputs = False
+        problems: list[str] = []
+        for run in runs:
+            setting, _ = self._find_setting(run.values, run.config.defaults_version)
+            problems += collect_problems(partial(setting.check, run.config, run.resources, inputs=True))
+        if problems:
+            raise ConfigError(list(dict.fromkeys(problems)))
+
+    def _find_setting(self, values: Mapping[str, Any], defaults: int) -> tuple[_Setting, int]:
+        """Return (the setting, the seed) of a run with these values. Raises ConfigError."""
+        seed = values.get("seed")
+        if type(seed) is not int or seed < 0:  # validation supplies it, converts it or refuses it
+            setting = self._resolve(values, defaults)
+            return setting, setting.config.seed
+        key = defaults, typed_key({**values, "seed": None})
+        if key not in self._settings:
+            self._settings[key] = self._resolve(values, defaults)
+        return self._settings[key], seed
+
+    def _resolve(self, values: Mapping[str, Any], defaults: int) -> _Setting:
+        config = resolve_config(values, defaults)
+        config = follow_moved_inputs(config, partial(self._find_original, Path(config.run_dir)))
+        return _Setting(config, run_identity(config))
+
+    def check_duplicate(self, run: SweepRun, earlier: SweepRun) -> None:
+        """Raise ConfigError if the runs read different data although their identities, which lack the folder, agree."""
+        folder, earlier_folder = (getattr(each.config.data, "backgrounds", None) for each in (run, earlier))
+        if folder != earlier_folder:
+            raise ConfigError(
+                f"data.backgrounds: {earlier_folder} and {folder} end in the same name, by which runs are told apart; "
+                f"rename one"
+            )
+        root, other = (getattr(each.config.data, "root", None) for each in (run, earlier))
+        if root == other:
+            return
+        if (other, root) not in self._are_copies:
+            try:
+                self._are_copies[other, root] = are_copies(earlier.config.data, run.config.data)
+            except OSError as error:
+                raise ConfigError(
+                    f"data.root: cannot compare {other} with {root} ({error}); make both readable"
+                ) from None
+        if not self._are_copies[other, root]:
+            raise ConfigError(
+                f"data.root: {other} and {root} hold different files, but their runs would coincide, because a run's "
+                f"id leaves out the data's folder; make a sweep with a run_dir of its own for each"
+            )
+
+    def defaults_version(self, runs: Sequence[SweepRun], requested: int) -> int:
+        """Return the set that all runs use: the file may name its own."""
+        used = {run.config.defaults_version for run in runs}
+        return used.pop() if len(used) == 1 else requested
+
+    def apply_halving(self, rule: Halving, runs: Sequence[SweepRun]) -> tuple[Halving, Sequence[SweepRun]]:
+        """Check the runs' configurations against the rule. The runs do not depend on it."""
+        configs = [run.config for run in runs]
+        problems = list(rule.problems(configs))
+        if rule.mode:
+            problems.append("sweep.halving.mode: it is for scripts; leave it out, or give a custom metric its mode")
+        if problems:
+            raise ConfigError(problems)
+        return rule.for_runs(configs), runs
+
+    def loss_columns(self, runs: Sequence[SweepRun]) -> dict[str, str] | None:
+        """Return the task's own loss for the runs with another one, if the loss varies."""
+        if not losses_differ([run.config for run in runs]):
+            return None
+        return {run.id: "valid_task_loss" if run.config.loss else "valid_loss" for run in runs}
+
+    def warnings(self, runs: Sequence[SweepRun]) -> list[str]:
+        """Return the warnings that concern several runs, or exchanges. Each run warns about the rest itself."""
+        warnings = [
+            f"data.root: {copy} is taken for a copy of {root}, so the runs that differ only in this are made once; to "
+            f"train on both, make a sweep with a run_dir of its own for each"
+            for root, copy in self._are_copies
+        ]
+        warnings += mixed_optimizer_warnings((run.config, run.values) for run in runs)
+        warnings += stopping_rule_warnings([(run.variant.name, run.config) for run in runs if run.variant])
+        for run in runs:
+            warnings += describe_moves(run.config)
+            warnings += single_rank_warnings(run.config, run.resources.ranks)
+            warnings += compression_warnings(run.config, run.values)
+        return list(dict.fromkeys(warnings))
+
+    def source_checksums(self, runs: Sequence[SweepRun]) -> dict[str, str]:
+        """Return the checksums of the custom modules."""
+        return custom_source_checksums(run.config for run in runs)
+
+
+def _find_original_in_sweep(folder: Path, path: str) -> str:
+    return find_original_path(path, _frozen_runs(folder))
+
+
+def _frozen_runs(folder: Path) -> Iterator[tuple[Path, Config]]:
+    with suppress(OSError):  # a name that no file system accepts: submitting reports it
+        for run_dir in sorted(folder.glob("[0-9a-f]" * 12)):
+            with suppress(ConfigError):  # a damaged folder must not hold up the others
+                if (config := load_frozen_config(run_dir)) is not None:
+                    yield run_dir, config

@@ -1,0 +1,1 @@
+"""Reading the scores of a publication from the CSV file that `sweep.published` names."""

@@ -1,0 +1,1 @@
+"""What a sweep keeps on disk, and the states of its runs."""

@@ -1,0 +1,74 @@
+"""Prepare a run's folder for another start, or keep a run from starting."""
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.run_folder import (
+    MANIFEST_FILE,
+    RECORD_FILE,
+    complete_checkpoints,
+    read_status,
+    set_damaged_record_aside,
+    write_final_status,
+)
+from structlearn.hpc.runtime.errors import EXIT_STOPPED
+from structlearn.jobs.sweep.state.attempts import (
+    AS_OBSOLETE,
+    CANCELLED,
+    allow_restart,
+    append_mark,
+    needs_manual_retry,
+    read_attempts,
+)
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+
+PAUSED_RECORD_LOST: Final = f"it was paused, but its {RECORD_FILE} is missing"
+
+
+def prepare_restart(run_dir: Path) -> None:
+    """Let a job start a run, also if it was cancelled or a scratch disk has deleted its large files."""
+    set_damaged_files_aside(run_dir)
+    allow_restart(run_dir)
+
+
+def set_damaged_files_aside(run_dir: Path) -> None:
+    """Move away what is left of a lost record, and of the checkpoints if none has all its files. Nothing is deleted."""
+    set_damaged_record_aside(run_dir)
+    if is_paused_without_record(run_dir):  # or a job would take it for being at its rung
+        write_final_status(run_dir, "stopped", PAUSED_RECORD_LOST, EXIT_STOPPED)
+    checkpoints = list(complete_checkpoints(run_dir))
+    if not all(map(_lacks_files, checkpoints)):  # the run itself passes over the others, and says so
+        return
+    for checkpoint in checkpoints:
+        aside, number = checkpoint.with_name(f"damaged-{checkpoint.name}"), 0
+        while aside.exists():
+            number += 1
+            aside = checkpoint.with_name(f"damaged-{checkpoint.name}.{number}")
+        checkpoint.rename(aside)
+
+
+def is_paused_without_record(run_dir: Path) -> bool:
+    """Return whether a run has paused at a rung, and lost its record since. A failing file system is no evidence."""
+    try:
+        return not (run_dir / RECORD_FILE).exists() and bool(paused_epoch(read_status(run_dir)))
+    except OSError:
+        return False
+
+
+def _lacks_files(checkpoint: Path) -> bool:
+    try:
+        files = json.loads((checkpoint / MANIFEST_FILE).read_bytes())["manifest"]["files"]
+        return not {path.name for path in checkpoint.iterdir()}.issuperset(files)
+    except (OSError, ValueError, LookupError, TypeError):  # a failing file system is no evidence of a purge
+        return False
+
+
+def stop_obsolete_runs(folder: SweepFolder, runs: Iterable[str]) -> None:
+    """Cancel the unfinished ones of these runs: their jobs stop them at a checkpoint, or do not start them."""
+    for run_dir in map(folder.run_dir, runs):
+        is_unfinished = run_dir.is_dir() and read_status(run_dir).get("state") != "done"
+        if is_unfinished and not needs_manual_retry(read_attempts(run_dir)):
+            append_mark(run_dir, CANCELLED, AS_OBSOLETE)

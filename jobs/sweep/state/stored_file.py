@@ -1,0 +1,75 @@
+"""A sweep file as it was submitted, kept in the sweep's folder so that jobs can make further runs of it."""
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self
+
+from structlearn.hpc.config.yaml_io import UnquotedWord
+from structlearn.jobs.sweep.file.expansion import SweepSource, parse_sweep
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.script_runs import ScriptKind
+from structlearn.jobs.sweep.file.training_runs import TrainingKind
+
+_WORD: Final = "!word"
+_ITEMS: Final = "!items"
+
+
+class StoredFile(NamedTuple):
+    """A submitted sweep file.
+
+    Attributes:
+        script: whether its runs are those of a script.
+        run_dir: the sweep's folder as the file names it.
+        values: its values with the overrides, and with the site preset applied to `resources`.
+        site: the path of that preset.
+        directory: the directory that its relative paths refer to.
+        kept_draws: for tuned variants by name, the draws from earlier files that they try too.
+    """
+
+    script: bool
+    run_dir: str
+    values: dict[str, Any]
+    site: str | None
+    directory: str
+    kept_draws: Mapping[str, Sequence[dict[str, Any]]]
+
+    @classmethod
+    def of(cls, source: SweepSource, resources: Resources) -> Self:
+        """Return the stored form of a sweep file, whose jobs keep these resources even if the site preset changes."""
+        values = source.values | source.sections | {"resources": asdict(resources) | {"site": None}}
+        kept = {name: search.kept_draws for name, search in source.searches.items() if search.kept_draws}
+        return cls(
+            isinstance(source.kind, ScriptKind), str(source.folder), values, resources.site, str(Path.cwd()), kept
+        )
+
+    def in_directory(self) -> contextlib.AbstractContextManager[None]:
+        """Change to the directory from which it was submitted."""
+        return contextlib.chdir(self.directory) if Path(self.directory).is_dir() else contextlib.nullcontext()
+
+    def parse(self, folder: Path, draws: Sequence[dict[str, Any]] | None = None) -> SweepSource:
+        """Return the checked file, for the sweep's absolute `folder`. Call this `in_directory`. Raises ConfigError."""
+        values, run_dir = self.values, Path(self.run_dir)
+        if run_dir.resolve() != folder.resolve():  # it has been moved
+            values, run_dir = values | {"run_dir": str(folder)}, folder
+        source = parse_sweep(ScriptKind() if self.script else TrainingKind(), run_dir, values, draws)
+        return source.with_kept_draws(self.kept_draws)
+
+
+def encode_values(value: Any) -> Any:
+    """Wrap what YAML has and JSON would lose: unquoted words such as `no`, and keys that are not text."""
+    if isinstance(value, UnquotedWord):
+        return {_WORD: str(value)}
+    if isinstance(value, list | tuple):
+        return list(map(encode_values, value))
+    if not isinstance(value, Mapping):
+        return value
+    if all(type(key) is str and key not in {_WORD, _ITEMS} for key in value):
+        return {key: encode_values(each) for key, each in value.items()}
+    return {_ITEMS: encode_values(list(value.items()))}
+
+
+def decode_object(value: dict[str, Any]) -> Any:
+    """Undo `encode_values`, as the `object_hook` of a JSON parser."""
+    return UnquotedWord(value[_WORD]) if _WORD in value else dict(value.get(_ITEMS, value))

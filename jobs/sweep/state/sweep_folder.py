@@ -1,0 +1,316 @@
+"""The folder of a sweep: its list of runs, its submission log and its lock.
+
+## Sweep folder
+
+| file | content |
+|---|---|
+| `ID/` | the [folder of a run](#run-folder), named by the ID that `status` shows |
+| `sweep/runs.json` | under `runs`, each run's `label`, `resources`, and any `variant` and `obsolete`, by id |
+| `sweep/submissions.jsonl` | a line for each submission |
+| `sweep/defaults.json` | the `defaults_version` that the sweep began with |
+| `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
+| `sweep/code/outputs.jsonl` | the files of your project that runs have written |
+| `sweep/outdated/TIME/ID/` | the folder of a run that `submit --outdated` or a changed `monitor` has started over |
+| `sweep/code.json` | from versions up to 0.2: a checksum of each custom module or script |
+| `sweep/monitors.json` | each `monitor` that its configured runs have had |
+| `sweep/evaluated.json` | the metrics that `evaluate` has added, for which `submit` trains no run again |
+| `sweep/halving.json` | the halving rule, and the runs' scores at its rungs |
+| `sweep/search.json` | with `sampler: tpe`, the settings so far and their results |
+| `sweep/tuning.json` | with `tune`, the [trials and the winner](#tuning) of each cell |
+| `sweep/waiting.json` | exists while runs wait for a job: the seeds of winners, or what a full queue has refused |
+| `sweep/published.json` | the [published values](#published-values) |
+| `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, drawn or chosen as a winner |
+| `sweep/logs/` | the output of the jobs, and submitit's files |
+
+A line of `submissions.jsonl` has:
+"""
+
+import contextlib
+import json
+import math
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final
+
+from structlearn._compat.sweep_places import find_submitted_sweep_dir
+from structlearn.hpc.locks.atomic_write import append_line, write_atomically
+from structlearn.hpc.locks.fence import write_fence
+from structlearn.hpc.locks.lease import Lease
+from structlearn.hpc.run_folder import LOCK_FILE, SWEEP_DIR, VARIANT_FILE
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.file.run_kind import Run, Variant
+
+METADATA_DIR: Final = SWEEP_DIR
+RUNS_FILE: Final = "runs.json"
+SUBMISSIONS_FILE: Final = "submissions.jsonl"
+JOB_LOGS_DIR: Final = "logs"
+LOCK_TIMEOUT_S: Final = 120.0
+"""Seconds to wait for another command's submission. Submitting thousands of runs takes seconds."""
+
+
+@dataclass(frozen=True)
+class PlannedRun:
+    """A run of a sweep, as listed in the sweep's folder. It is `obsolete` if the submitted file no longer needs it."""
+
+    id: str
+    label: str
+    resources: Resources
+    variant: Variant | None = None
+    obsolete: bool = False
+
+    @classmethod
+    def of(cls, run: Run) -> "PlannedRun":
+        """Return the entry of a run of the sweep's file."""
+        return cls(run.id, run.label, run.resources, run.variant)
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether it tries values for a variant's `tune`."""
+        return self.variant is not None and self.variant.stage == "tuning"
+
+
+@dataclass(frozen=True)
+class Submission:
+    """Jobs that were submitted together.
+
+    Attributes:
+        time: Unix time of the submission.
+        cluster: the cluster's name.
+        jobs: maps each job's name in the scheduler to the ids of its runs, in order.
+        origin: the code and environment that submitted them.
+        sweep_dir: the sweep's folder at that time. The jobs train there, and not in a copy or after a move.
+    """
+
+    time: float
+    cluster: str
+    jobs: dict[str, list[str]]
+    origin: dict[str, Any] = field(default_factory=dict)
+    sweep_dir: str = ""
+
+
+class SweepFolder:
+    """A sweep's folder. Several commands may use it at the same time.
+
+    Args:
+        path: the folder; `run_dir` of the sweep file.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.metadata = path / METADATA_DIR
+        self.halving_file, self.halted_file = self.metadata / "halving.json", self.metadata / "halted"
+        self.search_file = self.metadata / "search.json"
+        self.tuning_file = self.metadata / "tuning.json"
+        self.monitors_file = self.metadata / "monitors.json"
+        self.waiting_file = self.metadata / "waiting.json"
+
+    @classmethod
+    def existing(cls, path: Path) -> "SweepFolder":
+        """Return the folder of a submitted sweep. Raises ConfigError if there is none."""
+        folder = cls(path)
+        if not (folder.metadata / RUNS_FILE).exists():
+            raise ConfigError(f"{path}: contains no sweep; give the run_dir of a sweep file that was submitted")
+        return folder
+
+    @property
+    def logs(self) -> Path:
+        """The folder for the output of jobs."""
+        return self.metadata / JOB_LOGS_DIR
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether the whole sweep is cancelled, so that no job takes or creates further runs."""
+        return self.halted_file.exists()
+
+    def is_at(self, path: str) -> bool:
+        """Return whether an absolute path leads to this folder."""
+        try:
+            return path == str(self.path.absolute()) or self.path.samefile(path)
+        except OSError:
+            return False
+
+    def run_dir(self, identifier: str) -> Path:
+        """The folder of a run."""
+        return self.path / identifier
+
+    @contextlib.contextmanager
+    def locked(self, patience_s: float | None = None, give_up: Callable[[], bool] = lambda: False) -> Iterator[None]:
+        """Hold the sweep's lock. Only one command submits at a time, so that no run is submitted twice.
+
+        Waiting ends after `patience_s`, or as soon as `give_up` returns True.
+
+        Raises:
+            RunError: another command does not release the lock in time, or took it while this one was suspended.
+        """
+        patience_s = patience_s or LOCK_TIMEOUT_S
+        self.metadata.mkdir(parents=True, exist_ok=True)
+        with Lease(self.metadata / LOCK_FILE) as lease:
+            until = time.monotonic() + patience_s
+            while not lease.acquire(min(1.0, patience_s)):
+                if time.monotonic() < until and not give_up():
+                    continue
+                raise RunError(
+                    f"{self.path}: another structlearn command has been submitting this sweep for more than "
+                    f"{patience_s:.0f} s; wait for it, or end it"
+                )
+            with write_fence(lambda: self._check_lease(lease)):
+                yield
+
+    def _check_lease(self, lease: Lease) -> None:
+        if not lease.is_still_held():
+            raise RunError(
+                f"{self.path}: another structlearn command has taken this sweep while this one was suspended or cut "
+                f"off; run this one again, which submits only what is missing"
+            )
+
+    def runs(self) -> dict[str, PlannedRun]:
+        """Return all runs by id, in their order.
+
+        Raises:
+            ConfigError: the list is damaged.
+        """
+        path = self.metadata / RUNS_FILE
+        try:
+            entries = json.loads(path.read_text(encoding="utf-8"))["runs"]
+            return {key: _read_entry(key, entry) for key, entry in entries.items()}
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            raise ConfigError(
+                f"{path}: cannot be read ({error}); submit the sweep again with this file moved away: runs that are "
+                f"done stay done"
+            ) from None
+
+    def runs_with(self, runs: Sequence[Run], kept_names: Collection[str] = ()) -> dict[str, PlannedRun]:
+        """Return the list as :meth:`add_runs` would leave it."""
+        added = {run.id: PlannedRun.of(run) for run in runs}
+        return _follow_variants(self.runs(), added, kept_names) | added
+
+    def add_runs(
+        self,
+        runs: Sequence[Run],
+        *,
+        obsolete: Collection[str] = (),
+        replaced: Collection[str] = (),
+        kept_names: Collection[str] = (),
+    ) -> None:
+        """List or update runs, and mark others as obsolete. The `replaced` ones also leave the tables.
+
+        A run that comes with another name renames its whole variant, unless the old name is among the `kept_names`.
+        A study needs those, because two of its variants can reach the same values and pass single runs to each other.
+        """
+        earlier = self.runs()
+        added = {run.id: PlannedRun.of(run) for run in runs}
+        known = _follow_variants(earlier, added, kept_names) | added
+        for identifier in known.keys() & obsolete:
+            known[identifier] = replace(known[identifier], obsolete=True)
+        for identifier in known.keys() & replaced:
+            run = known[identifier]
+            known[identifier] = replace(run, variant=mark_replaced(run.variant), obsolete=True)
+        self.logs.mkdir(parents=True, exist_ok=True)
+        for run in known.values():
+            if run.id not in added and run.variant != earlier[run.id].variant and self.run_dir(run.id).is_dir():
+                self._save_variant(run)
+        self._save_runs(known.values())
+        # These come last: a copied run must not enter the tables unless it is listed, or nothing could replace it.
+        for identifier in added:
+            if known[identifier].variant:
+                self.run_dir(identifier).mkdir(exist_ok=True)
+            self._save_variant(known[identifier])
+
+    def remove_runs(self, identifiers: Collection[str]) -> None:
+        """Take runs off the list. Their folders stay."""
+        self._save_runs([run for run in self.runs().values() if run.id not in identifiers])
+
+    def has_removed(self, identifier: str) -> bool:
+        """Return whether a run is off the list and its folder is gone, as after ``submit --outdated``."""
+        return not self.run_dir(identifier).exists() and self.metadata.is_dir() and identifier not in self.runs()
+
+    def _save_runs(self, runs: Collection[PlannedRun]) -> None:
+        ordered = sorted(runs, key=lambda run: run.variant.position if run.variant else math.inf)
+        entries = {run.id: _write_entry(run) for run in ordered}
+        write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries}) + "\n")
+
+    def _save_variant(self, run: PlannedRun) -> None:
+        """Note a run's variant in its own folder, which loggers and reports read, and which may be copied alone."""
+        path = self.run_dir(run.id) / VARIANT_FILE
+        if run.variant:
+            write_atomically(path, json.dumps(run.variant.to_dict()) + "\n", durable=False)
+        else:
+            path.unlink(missing_ok=True)
+
+    def submissions(self) -> list[Submission]:
+        """Return all submissions, oldest first. Those from before a move or a copy have no jobs here.
+
+        A line truncated by a crash is skipped.
+        """
+        try:
+            lines = (self.metadata / SUBMISSIONS_FILE).read_text(encoding="utf-8").splitlines()
+        except OSError:
+            return []
+        found = []
+        for line in lines:
+            with contextlib.suppress(ValueError, TypeError, KeyError):
+                values: dict[str, Any] = json.loads(line)
+                origin, sweep_dir = values.get("origin", {}), values.get("sweep_dir", "")
+                found.append(Submission(values["time"], values["cluster"], values["jobs"], origin, sweep_dir))
+        if unplaced := [submission for submission in found if not submission.sweep_dir]:
+            sweep_dir = find_submitted_sweep_dir(self.logs, unplaced) or str(self.path.absolute())
+            found = [each if each.sweep_dir else replace(each, sweep_dir=sweep_dir) for each in found]
+        elsewhere = {path for path in {submission.sweep_dir for submission in found} if not self.is_at(path)}
+        return [replace(each, jobs={}) if each.sweep_dir in elsewhere else each for each in found]
+
+    def append_submission(self, submission: Submission) -> None:
+        """Append a submission to the log, and sync it to disk."""
+        placed = replace(submission, sweep_dir=str(self.path.absolute()))
+        append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(asdict(placed)))
+
+
+def mark_replaced(variant: Variant | None) -> Variant:
+    """Return the variant of a run that tables leave out. In a sweep without variants, it has no name."""
+    return (variant or Variant("", 0))._replace(stage="replaced")
+
+
+def _read_entry(identifier: str, entry: dict[str, Any]) -> PlannedRun:
+    variant = Variant(**entry["variant"]) if "variant" in entry else None
+    is_obsolete = entry.get("obsolete", variant is not None and variant.stage == "replaced")
+    return PlannedRun(identifier, entry["label"], Resources(**entry["resources"]), variant, is_obsolete)
+
+
+def _write_entry(run: PlannedRun) -> dict[str, Any]:
+    entry: dict[str, Any] = {"label": run.label, "resources": vars(run.resources)}
+    if run.variant:
+        entry["variant"] = run.variant.to_dict()
+    if run.obsolete:
+        entry["obsolete"] = True
+    return entry
+
+
+def _follow_variants(
+    earlier: dict[str, PlannedRun], added: dict[str, PlannedRun], kept_names: Collection[str]
+) -> dict[str, PlannedRun]:
+    """Give earlier runs, such as further seeds, the names and positions that their variants have in the added ones."""
+    current = {run.variant.name: run.variant for run in added.values() if run.variant}
+    for run in added.values():
+        before = earlier.get(run.id, run).variant
+        if before and run.variant and before.name != run.variant.name and before.name not in kept_names:
+            current[before.name] = run.variant
+    updated = dict(earlier)
+    for run in earlier.values():
+        if run.variant and run.variant.name in current:
+            variant = current[run.variant.name]._replace(stage=run.variant.stage)
+            label = variant.name + run.label.removeprefix(run.variant.name)
+            updated[run.id] = replace(run, label=label, variant=variant)
+    return updated
+
+
+def resolve_run_id(known: Collection[str], run: str) -> str:
+    """Return the run id that starts with `run`. Raises ConfigError unless exactly one does."""
+    names = [name for name in known if name.startswith(run)]
+    if len(names) == 1:
+        return names[0]
+    few = f"; it is a prefix of {len(names)} ids: {', '.join(names[:3])}" if names else ""
+    raise ConfigError(f"{run}: no run of this sweep has this id{few}; structlearn status lists their ids")
