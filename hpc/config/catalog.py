@@ -14,6 +14,7 @@ from structlearn.hpc.config.sections.model import (
     MODEL_SUMMARIES,
     CustomModel,
     Gpt,
+    Llama,
     Lstm,
     Mlp,
     ModelConfig,
@@ -69,7 +70,7 @@ def list_models() -> Iterator[ModelEntry]:
         for name in section_names(section) if section is not CustomModel else [CUSTOM_NAME]:
             least, _ = MIN_IMAGE_SIDES.get(name, (1, 1))
             images = f"images, {least} x {least} or larger" if least > 1 else "images"
-            takes = {Lstm: "text", Gpt: "text", Mlp: "any samples", CustomModel: "what it is made for"}
+            takes = {Lstm: "text", Gpt: "text", Llama: "text", Mlp: "any samples", CustomModel: "what it is made for"}
             yield ModelEntry(name, MODEL_SUMMARIES.get(name) or _summarize_section(section), takes.get(section, images))
 
 

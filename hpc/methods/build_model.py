@@ -22,7 +22,14 @@ from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.config.checks.model_checks import overwritten_init_problems
 from structlearn.hpc.config.checks.pretrained_checks import SAFETENSORS
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.model import ANY_MODEL_KEYS, NON_BUILDER_KEYS, CustomModel, Lstm, ModelConfig
+from structlearn.hpc.config.sections.model import (
+    ANY_MODEL_KEYS,
+    NON_BUILDER_KEYS,
+    CustomModel,
+    Lstm,
+    ModelConfig,
+    keeps_builder_weights,
+)
 from structlearn.hpc.config.user_code import call_user_function, load_user_function
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import calibration_inputs
@@ -114,7 +121,7 @@ def init_name(config: ModelConfig) -> str | None:
         raise ConfigError(f"model.initialisation: got {given!r}; use one of: {', '.join(STARTS)}")
     if isinstance(config, Lstm):  # its builder leaves all layers as torch draws them
         return None
-    return None if given == "he" and not isinstance(config, CustomModel) else given
+    return None if not isinstance(config, CustomModel) and keeps_builder_weights(config) else given
 
 
 def freeze_patterns(config: ModelConfig, model: nn.Module) -> tuple[str, ...]:

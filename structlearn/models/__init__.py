@@ -7,7 +7,7 @@ except for MaxMin, binary units and WELDON's pooling, so that `torch.fx` can tra
 
 - `width`: factor on all hidden sizes (channels, units, cells), rounded, at least 1.
 - `activation`: a name in `activations.ACTIVATIONS`.
-- `dropout`: rate before the output layer (`wideresnet28_10`: inside the blocks; `vit` and `gpt`: in both places).
+- `dropout`: rate before the output layer (`wideresnet28_10`: inside the blocks; transformers: in both places).
 
 `build` also takes `norm`: "batch", "layer" or "none", in place of the published network's (see `norms.with_norm`).
 
@@ -44,6 +44,7 @@ from structlearn.models.densenet import densenet121
 from structlearn.models.googlenet import googlenet
 from structlearn.models.gpt import gpt
 from structlearn.models.inception import small_inception
+from structlearn.models.llama import llama
 from structlearn.models.lstm import lstm
 from structlearn.models.mlp import mlp
 from structlearn.models.mobilenet import mobilenet_v1, mobilenet_v2
@@ -98,6 +99,7 @@ MODELS: Final[Mapping[str, Builder]] = {
     "vit": vit,
     "lstm": lstm,
     "gpt": gpt,
+    "llama": llama,
 }
 
 
@@ -130,7 +132,7 @@ def build(
         check_choice(f"option of {name}", option, [*allowed, "norm"])
     if norm is not None and options.get("batch_norm", norm == "batch") != (norm == "batch"):
         raise ValueError(f"norm={norm!r} contradicts batch_norm={options['batch_norm']}; leave batch_norm out")
-    if binarize is not None and builder in {vit, gpt, lstm}:
+    if binarize is not None and builder in {vit, gpt, llama, lstm}:
         raise ValueError(f"binarize: it is for mlp and the convolutional networks, not for {name}; leave it out")
     net = builder(input_shape, outputs, **options)
     if norm is not None:

@@ -29,6 +29,8 @@ def with_norm(net: Net, norm: Norm) -> Net:
         ValueError: the norm is unknown, or the network cannot take one.
     """
     check_choice("norm", norm, get_args(Norm))
+    if any(isinstance(layer, nn.RMSNorm) for layer in net.modules()):
+        raise ValueError(f"norm: got {norm!r}, but llama always has RMSNorm; leave it out")
     if any(isinstance(layer, Transformer) for layer in net.modules()):
         check_choice("norm of a transformer", norm, ("layer",))
         return net

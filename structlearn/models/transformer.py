@@ -1,6 +1,7 @@
 """The layers that `vit` and `gpt` share: a pre-LayerNorm transformer (Vaswani and others 2017; Xiong and others 2020).
 
-No forward pass names the number of heads or the width, so pruning can change either without the other.
+`llama` uses some of them. No forward pass names the number of heads or the width, so pruning can change either without
+the other.
 """
 
 from __future__ import annotations
@@ -17,6 +18,22 @@ from structlearn.models.base import Block, scale_width
 
 HIDDEN_FACTOR = 4
 """Hidden units of an MLP for each unit of the embedding, unless `hidden` is given."""
+
+
+def head_size(embedding: int, heads: int) -> int:
+    """Return the channels of each attention head.
+
+    Raises:
+        ValueError: the heads cannot have equal sizes.
+    """
+    if check_count("embedding", embedding) % check_count("heads", heads):
+        raise ValueError(f"embedding={embedding} cannot be split among heads={heads}; give a multiple of {heads}")
+    return embedding // heads
+
+
+def mlp_activation(name: str) -> nn.Module:
+    """Return a new layer of an activation, for channels on the last axis."""
+    return MaxMin(dim=-1) if name == "maxmin" else activation_layer(name)
 
 
 class SelfAttention(nn.Module):
@@ -37,9 +54,9 @@ class SelfAttention(nn.Module):
 class PreNorm(Block):
     """`x + dropout(layers(norm(x)))`."""
 
-    def __init__(self, width: int, dropout: float, **layers: nn.Module) -> None:
+    def __init__(self, norm: nn.Module, dropout: float, **layers: nn.Module) -> None:
         super().__init__()
-        self.branch = nn.Sequential(OrderedDict(norm=nn.LayerNorm(width), **layers))
+        self.branch = nn.Sequential(OrderedDict(norm=norm, **layers))
         if dropout:
             self.branch.add_module("dropout", nn.Dropout(dropout))
 
@@ -54,13 +71,13 @@ class TransformerBlock(nn.Module):
     def __init__(self, width: int, heads: int, hidden: int, *, activation: str, dropout: float, causal: bool) -> None:
         super().__init__()
         self.attention = PreNorm(
-            width, dropout, heads=SelfAttention(width, heads, causal=causal), out=nn.Linear(width, width)
+            nn.LayerNorm(width), dropout, heads=SelfAttention(width, heads, causal=causal), out=nn.Linear(width, width)
         )
         self.mlp = PreNorm(
-            width,
+            nn.LayerNorm(width),
             dropout,
             hidden=nn.Linear(width, hidden),
-            activation=MaxMin(dim=-1) if activation == "maxmin" else activation_layer(activation),
+            activation=mlp_activation(activation),
             out=nn.Linear(hidden * channel_growth(activation), width),
         )
 
@@ -99,9 +116,7 @@ class Transformer(nn.Module):
         causal: bool,
     ) -> None:
         super().__init__()
-        if check_count("embedding", embedding) % check_count("heads", heads):
-            raise ValueError(f"embedding={embedding} cannot be split among heads={heads}; give a multiple of {heads}")
-        size = heads * scale_width(embedding // heads, width)
+        size = heads * scale_width(head_size(embedding, heads), width)
         units = HIDDEN_FACTOR * size if hidden is None else scale_width(check_count("hidden", hidden), width)
         self.causal = causal
         self.positions = nn.Parameter(torch.empty(length, size))

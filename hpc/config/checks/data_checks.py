@@ -45,7 +45,7 @@ def model_data_problems(config: Config) -> Iterator[str]:
     if isinstance(model, CustomModel) or isinstance(data, CustomData):  # what a function returns is checked when it has
         return
     if isinstance(data, SequenceFiles) != isinstance(model, TokenModel):
-        fitting = "lstm or gpt" if isinstance(data, SequenceFiles) else "any network but lstm and gpt"
+        fitting = "lstm, gpt or llama" if isinstance(data, SequenceFiles) else "any network but lstm, gpt and llama"
         yield f"model.name: {model.name} does not take the data set {data.name}; use {fitting}"
     elif not images and not isinstance(model, Mlp | TokenModel):
         yield (

@@ -10,16 +10,18 @@ from structlearn.hpc.config.sections.model import (
     BuiltinModel,
     Cnn,
     CustomModel,
+    Llama,
     Lstm,
     Mlp,
     PooledModel,
     TransformerModel,
+    keeps_builder_weights,
 )
 from structlearn.hpc.config.sections.optimizer import Adam, Sgd
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitRemoval
 
-RESIDUAL_MODELS: Final = ("mobilenet_v2", "resnet18", "resnet50", "resnet101", "wideresnet28_10", "vit", "gpt")
+RESIDUAL_MODELS: Final = ("mobilenet_v2", "resnet18", "resnet50", "resnet101", "wideresnet28_10", "vit", "gpt", "llama")
 """Networks with residual blocks."""
 
 
@@ -39,7 +41,7 @@ def init_problems(config: Config) -> Iterator[str]:
             f"model.init_std: got {model.init_std:g}, but model.initialisation: {model.initialisation} sets its own "
             f"scale; give model.initialisation: normal, or leave init_std out"
         )
-    if model.initialisation == "he":
+    if keeps_builder_weights(model):
         return
     if isinstance(model, Lstm) and model.initialisation != "torch":
         yield (
@@ -54,6 +56,8 @@ def _norm_problems(config: Config, model: BuiltinModel) -> Iterator[str]:
     """Yield the problems of ``model.norm``."""
     if isinstance(model, Lstm) and model.norm not in {None, "none"}:
         yield f"model.norm: got {model.norm}, but lstm has no place for one inside its cells; leave it out"
+    if isinstance(model, Llama) and model.norm is not None:
+        yield f"model.norm: got {model.norm}, but llama always has RMSNorm; leave it out"
     if isinstance(model, Mlp) and model.norm is not None and model.batch_norm != (model.norm == "batch"):
         yield (
             f"model.norm: got {model.norm}, which contradicts model.batch_norm: {str(model.batch_norm).lower()}; "
@@ -89,7 +93,9 @@ def architecture_problems(config: Config) -> Iterator[str]:
     """Check that the architecture keys of a built-in model are consistent."""
     if isinstance(config.model, AlexNet) and config.model.kernel % 2 == 0:
         yield f"model.kernel: got {config.model.kernel}, but only odd filters keep the size of an image; use 3 or 5"
-    if isinstance(config.model, TransformerModel) and config.model.embedding % config.model.heads:
+    if isinstance(config.model, Llama):
+        yield from _llama_head_problems(config.model)
+    elif isinstance(config.model, TransformerModel) and config.model.embedding % config.model.heads:
         yield (
             f"model.embedding: got {config.model.embedding}, which cannot be split among model.heads: "
             f"{config.model.heads}; give a multiple of {config.model.heads}, or another number of heads"
@@ -103,6 +109,19 @@ def architecture_problems(config: Config) -> Iterator[str]:
         count = len(config.model.channels)
         if len(kernels) != count or any(kernel % 2 == 0 for kernel in kernels):
             yield f"model.kernels: got {list(kernels)}; give one odd number for each of the {count} model.channels"
+
+
+def _llama_head_problems(model: Llama) -> Iterator[str]:
+    if model.embedding % (2 * model.heads):
+        yield (
+            f"model.embedding: got {model.embedding}, but each of model.heads: {model.heads} needs the same even size, "
+            f"for its rotary positions; give a multiple of {2 * model.heads}, or another number of heads"
+        )
+    if model.kv_heads is not None and model.heads % model.kv_heads:
+        yield (
+            f"model.kv_heads: got {model.kv_heads}, among which model.heads: {model.heads} cannot be split; give a "
+            f"divisor of {model.heads}, or leave it out"
+        )
 
 
 def binarization_problems(config: Config, world_size: int) -> Iterator[str]:

@@ -336,7 +336,7 @@ class CustomData(CustomSection, DataSection):
     - `auto`: as true for two axes, and for three that end in up to 4 channels or begin with a square, such as
       (48, 64, 3) or (64, 64, 13). Shapes that begin with up to 4 channels or end in a square stay. The run says when it
       moves the channels, and when it is in doubt. This is the default for the built-in image models (all but `mlp`,
-      `lstm` and `gpt`), and for those of torchvision and timm.
+      `lstm`, `gpt` and `llama`), and for those of torchvision and timm.
     - null: as false, with a message if the samples look like images with the channels last.
 
     Unless this is false, `evaluate` and `predict` take images in either order.

@@ -33,7 +33,7 @@ class BuiltinModel:
     dropout: Fraction = 0.0
     """Dropout probability, before the last layer and between hidden linear layers."""
     norm: Norm | None = None
-    """Normalization of the hidden layers; it does not change which weights are drawn. Not for `lstm`.
+    """Normalization of the hidden layers; it does not change which weights are drawn. Not for `lstm` or `llama`.
 
     - null: none for `mlp`, `cnn`, `cvnn`, `lenet` and `alexnet`; BatchNorm for the other convolutional networks.
     - `batch`: BatchNorm, after each hidden linear layer and convolution.
@@ -86,7 +86,7 @@ class BuiltinModel:
     residual_scale: ResidualScale = "none"
     """Constant factor on the branch of each residual block. stable: 1 / sqrt(L) for L blocks; decreasing:
     1 / (sqrt(l) log(l + 1)) for block l. For `resnet18`, `resnet50`, `resnet101`, `wideresnet28_10`, `mobilenet_v2`,
-    `vit` and `gpt`."""
+    `vit`, `gpt` and `llama`."""
     freeze: Annotated[
         tuple[Text, ...], BeforeValidator(lambda given: [given] if isinstance(given, str) else given)
     ] = ()
@@ -281,7 +281,37 @@ class Gpt(TransformerModel):
     """Share one weight between the token embedding and the output layer. Not with `variational`."""
 
 
-TokenModel = Lstm | Gpt
+@section
+class Llama(TransformerModel):
+    """A small Llama: a causal transformer with RMSNorm, rotary positions, SwiGLU and no biases.
+
+    It has about 200,000 parameters, and takes sequences of any length. With the same weights it gives the logits of
+    transformers' `LlamaForCausalLM` with `rms_norm_eps=1e-5`.
+    """
+
+    name: Literal["llama"] = "llama"
+    activation: ActivationName = "silu"
+    """Activation function of the MLPs' gates; silu, or swish, gives SwiGLU."""
+    norm: Literal["layer"] | None = None
+    """Leave it out: `llama` always has RMSNorm, before each residual branch and after the last block."""
+    initialisation: InitScheme = "normal"
+    """Initialization of the blocks' linear layers, with the same choices as for other networks. The token embedding and
+    the output layer always start normal with standard deviation 0.02. By default all matrices do, as in transformers.
+    """
+    init_std: Annotated[Positive | None, IfNull(reason="it is for the initialisation normal")] = None
+    """With `initialisation: normal`, the standard deviation of the blocks' weights; null: 0.02."""
+    embedding: Count = 64
+    """Length of the vector at each position; a multiple of twice `heads`. `width` scales it."""
+    hidden: Count | None = None
+    """Number of hidden units in each MLP; null: 8/3 of `embedding`, rounded up to a multiple of 16."""
+    kv_heads: Count | None = None
+    """Number of heads for keys and values, a divisor of `heads`; null: as many as `heads`. With fewer, a group of query
+    heads shares each of them (grouped-query attention)."""
+    tied: Flag = False
+    """Share one weight between the token embedding and the output layer. Not with `variational`."""
+
+
+TokenModel = Lstm | Gpt | Llama
 """The models that take tokens, and have outputs at each position."""
 
 
@@ -366,6 +396,7 @@ ModelConfig = Annotated[
     | Annotated[Vit, Tag("vit")]
     | Annotated[Lstm, Tag("lstm")]
     | Annotated[Gpt, Tag("gpt")]
+    | Annotated[Llama, Tag("llama")]
     | Annotated[CustomModel, Tag(CUSTOM_TAG)],
     name_discriminator(
         "mlp",
@@ -375,8 +406,15 @@ ModelConfig = Annotated[
 ]
 
 
+def keeps_builder_weights(model: BuiltinModel) -> bool:
+    """Return whether ``initialisation`` asks for what the model's builder draws, so that nothing is drawn again."""
+    if isinstance(model, Llama):
+        return model.initialisation == "normal" and model.init_std is None
+    return model.initialisation == "he"
+
+
 def default_norm(model: BuiltinModel) -> Norm:
-    """Return the normalization that a model has if ``norm`` is not given."""
+    """Return the normalization that a model has if ``norm`` is not given. RMSNorm counts as "layer"."""
     if isinstance(model, TransformerModel):
         return "layer"
     return "batch" if isinstance(model, Vgg | PooledModel) or (isinstance(model, Mlp) and model.batch_norm) else "none"

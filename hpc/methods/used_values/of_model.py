@@ -8,6 +8,7 @@ from structlearn.hpc.config.sections.model import (
     BuiltinModel,
     Cnn,
     Convolutional,
+    Llama,
     Lstm,
     ModelConfig,
     PooledModel,
@@ -22,6 +23,7 @@ from structlearn.methods.method import Method
 from structlearn.models.alexnet import alexnet_hidden
 from structlearn.models.cnn import default_kernels
 from structlearn.models.input_shapes import check_image, small_images
+from structlearn.models.llama import INIT_STD, default_hidden
 from structlearn.models.transformer import HIDDEN_FACTOR
 from structlearn.models.vgg import vgg_hidden
 from structlearn.models.vit import default_patch
@@ -32,12 +34,16 @@ def model_choices(model: ModelConfig, input_shape: tuple[int, ...], methods: Seq
     if not isinstance(model, BuiltinModel):
         return {}
     entries: dict[str, UsedValue] = {"model.norm": {"value": effective_norm(model)}}
+    if isinstance(model, Llama):
+        entries["model.norm"] = {"reason": "llama always has RMSNorm"}
     if pretrained_path(model) is not None:
         entries["model.initialisation"] = {"reason": "model.weights gives the weights"}
     elif isinstance(model, Lstm):
         entries["model.initialisation"] = {"reason": "an LSTM starts as in torch"}
     elif any(method.adds_scaling for method in methods):
         entries["model.initialisation"] = {"reason": "the scaled layers draw their own weights"}
+    elif isinstance(model, Llama) and model.initialisation == "normal":
+        entries["model.init_std"] = {"value": INIT_STD}
     elif init_name(model) == "normal":
         entries["model.init_std"] = {"value": NORMAL_STD}
     return entries | _shape_choices(model, input_shape)
@@ -49,7 +55,10 @@ def _shape_choices(model: BuiltinModel, input_shape: tuple[int, ...]) -> dict[st
         entries["model.regions"] = {"reason": "it is for the pooling weldon"}
     if isinstance(model, Cnn):
         entries["model.kernels"] = {"value": default_kernels(model.channels)}
-    if isinstance(model, TransformerModel):
+    if isinstance(model, Llama):
+        entries["model.hidden"] = {"value": default_hidden(model.embedding)}
+        entries["model.kv_heads"] = {"value": model.heads}
+    elif isinstance(model, TransformerModel):
         entries["model.hidden"] = {"value": HIDDEN_FACTOR * model.embedding}
     if isinstance(model, Vit):
         entries["model.patch"] = {"value": default_patch(max(input_shape[1:]))}
