@@ -93,6 +93,7 @@ MODELS = {
     "vgg11": ({"model.stem": "imagenet", "model.hidden": (4096, 4096), "model.norm": "batch"}, (3, 96, 96)),
     "resnet18": ({"model.stem": "cifar", "model.norm": "batch"}, (3, 32, 32)),
     "vit": ({"model.patch": 4, "model.hidden": 256}, (3, 32, 32)),
+    "llama": ({"model.hidden": 176, "model.kv_heads": 4, "model.init_std": 0.02}, (6,)),
 }
 
 
@@ -196,7 +197,7 @@ def test_the_recorded_choices_build_the_same_model(name) -> None:
     entries = model_choices(config_of_model(name).model, shape, [])
     values = {key: entry["value"] for key, entry in entries.items() if "value" in entry}
     assert expected.items() <= values.items()
-    options = {key.removeprefix("model."): value for key, value in values.items()}
+    options = {key.removeprefix("model."): value for key, value in values.items() if key != "model.init_std"}
     with torch.device("meta"):
         assert str(build(name, shape, 10, **options)) == str(build(name, shape, 10))
 

@@ -65,9 +65,30 @@ def factors(network):
 def test_the_choices_are_those_of_the_library():
     assert (get_args(InitScheme), get_args(ResidualScale)) == (tuple(STARTS), tuple(SCALES))
     with torch.device("meta"):
-        shapes = {"lstm": (6,), "gpt": (6,)}
+        shapes = {"lstm": (6,), "gpt": (6,), "llama": (6,)}
         built = {name: models.build(name, shapes.get(name, (3, 32, 32)), 2, width=0.1) for name in models.MODELS}
     assert {name for name, network in built.items() if factors(network)} == set(RESIDUAL_MODELS)
+
+
+@pytest.mark.parametrize(
+    ("keys", "std"), [({}, 0.02), ({"init_std": 0.1}, 0.1), ({"initialisation": "torch"}, (3 * 64) ** -0.5)]
+)
+def test_llama_starts_as_in_transformers_unless_its_blocks_get_another_start(tmp_path, keys, std):
+    (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog " * 20)
+    data = {"name": "text", "root": str(tmp_path / "text.txt"), "length": 4, "batch_size": 2}
+    network = begun(tmp_path / "run", data=data, model={"name": "llama", "layers": 1, **keys}).model
+    assert network.features[1][0].attention.branch.out.weight.std().item() == pytest.approx(std, rel=0.1)
+    for layer in (network.features[0], network.head):
+        assert layer.weight.std().item() == pytest.approx(0.02, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("keys", "refused"),
+    [({"embedding": 20}, "model.embedding"), ({"kv_heads": 3}, "model.kv_heads"), ({"norm": "layer"}, "model.norm")],
+)
+def test_keys_that_llama_cannot_have_are_refused(tmp_path, keys, refused):
+    with pytest.raises(ConfigError, match=refused):
+        configured(tmp_path, model={"name": "llama", **keys})
 
 
 def test_by_default_a_run_has_the_weights_of_its_builder_and_the_identity_that_it_had(tmp_path):

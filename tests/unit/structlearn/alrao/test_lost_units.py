@@ -268,11 +268,11 @@ def test_the_way_without_a_look_gives_the_same_bits(
 @pytest.mark.parametrize("name", MODELS)
 def test_every_model_takes_steps_at_all_rates(name: str) -> None:
     torch.manual_seed(0)
-    shape = {"lstm": (6,), "gpt": (6,), "mlp": (4,)}.get(name, (3, 32, 32))
+    shape = {"lstm": (6,), "gpt": (6,), "llama": (6,), "mlp": (4,)}.get(name, (3, 32, 32))
     net = Alrao(build(name, shape, 3, width=0.125), heads=3)
     optimiser = SGD(net, momentum=0.9, weight_decay=1e-4)
-    x = torch.randint(3, (4, *shape)) if name in {"lstm", "gpt"} else torch.randn(4, *shape)
-    y = x if name in {"lstm", "gpt"} else torch.arange(4) % 3
+    x = torch.randint(3, (4, *shape)) if name in {"lstm", "gpt", "llama"} else torch.randn(4, *shape)
+    y = x if name in {"lstm", "gpt", "llama"} else torch.arange(4) % 3
     for _ in range(3):
         loss = net.loss(net(x), y)
         optimiser.zero_grad()

@@ -156,7 +156,7 @@ def test_a_recurrent_layers_norm_has_its_cells() -> None:
 
 @pytest.mark.parametrize("name", MODELS)
 def test_every_models_last_layer_is_its_head(name: str) -> None:
-    shape = {"lstm": (6,), "gpt": (6,), "mlp": (4,)}.get(name, (3, 32, 32))
+    shape = {"lstm": (6,), "gpt": (6,), "llama": (6,), "mlp": (4,)}.get(name, (3, 32, 32))
     with torch.device("meta"):
         model = build(name, shape, 5, width=0.125)
     assert last_layer(model, KINDS) == "head"

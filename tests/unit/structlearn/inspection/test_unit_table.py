@@ -11,7 +11,7 @@ from structlearn.inspection.unit_table import UnitTable, build_unit_table, max_a
 from structlearn.models import MODELS, build
 from structlearn.shrinknets import Switch, adopt
 
-SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
+SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "llama": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
 NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.LayerNorm, nn.GroupNorm)
 
 

@@ -183,7 +183,7 @@ def test_the_new_weights_learn_though_they_start_at_zero(name: str) -> None:
         assert bool((each.grad[each == 0] != 0).any()) == bool((each == 0).any()), key
 
 
-@pytest.mark.parametrize("name", sorted(MODELS.keys() - SUMS - {"lstm", "vit", "gpt"}))
+@pytest.mark.parametrize("name", sorted(MODELS.keys() - SUMS - {"lstm", "vit", "gpt", "llama"}))
 def test_a_network_of_ours_becomes_what_it_is_built_as_with_maxmin(name: str) -> None:
     shape = SHAPES.get(name, (3, 32, 32) if name.startswith("vgg") else (3, 8, 8))
     model, x = stir(build(name, shape, 5, width=0.125)), torch.randn(2, *shape)

@@ -43,8 +43,9 @@ SMALL = {
     "vit": (3, 4, 5),
     "lstm": (6,),
     "gpt": (6,),
+    "llama": (6,),
 }
-FOR_TOKENS = {"lstm", "gpt"}
+FOR_TOKENS = {"lstm", "gpt", "llama"}
 TWO_FORMS = [
     "alexnet",
     "vgg11",
@@ -93,7 +94,7 @@ def maxmin(monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def test_every_model_is_in_the_tables_of_this_file() -> None:
-    assert len(MODELS) == 20
+    assert len(MODELS) == 21
     assert set(SMALL) == set(MODELS)
     with_stem = {name for name, builder in MODELS.items() if "stem" in signature(builder).parameters}
     assert with_stem == set(TWO_FORMS)
@@ -148,7 +149,7 @@ def test_width_scales_every_hidden_size(name: str, on_meta: OnMeta) -> None:
     assert last == 5
     thin = on_meta(name, SMALL[name], 5, width=1e-6)
     # DenseNet's sizes follow from a growth rate of 1, MobileNetV2 widens 1 to 6, and a transformer keeps its 4 heads.
-    assert max(sizes(thin)[:-1]) <= {"densenet121": 16, "vit": 16, "gpt": 16}.get(name, 6)
+    assert max(sizes(thin)[:-1]) <= {"densenet121": 16, "vit": 16, "gpt": 16, "llama": 8}.get(name, 6)
 
 
 def test_width_rounds_half_up() -> None:
@@ -251,8 +252,8 @@ def test_gain_counts_the_channels_that_come_out(maxmin: str) -> None:
 def test_the_activation_asked_for_is_the_only_one(name: str, on_meta: OnMeta) -> None:
     model = on_meta(name, SMALL[name], 5, activation="gelu")
     assert layers(model, nn.GELU)
-    assert not layers(model, (nn.ReLU, nn.ReLU6))
-    assert len(layers(model, nn.GELU)) == len(layers(on_meta(name, SMALL[name], 5), (nn.ReLU, nn.GELU)))
+    assert not layers(model, (nn.ReLU, nn.ReLU6, nn.SiLU))
+    assert len(layers(model, nn.GELU)) == len(layers(on_meta(name, SMALL[name], 5), (nn.ReLU, nn.GELU, nn.SiLU)))
 
 
 @pytest.mark.parametrize("name", MODELS)

@@ -80,6 +80,18 @@ def test_width_keeps_the_size_of_heads_even() -> None:
     assert model(x).shape == (3, 9, 11)
 
 
+def test_no_number_on_a_device_is_read() -> None:
+    """On the meta device, where there are no numbers: to read one is an error."""
+    model, x = tiny(kv_heads=2)
+    model.to("meta")(x.to("meta")).sum().backward()
+    assert all(parameter.grad is not None for parameter in model.parameters())
+
+
+def test_it_compiles_to_one_graph() -> None:
+    model, x = tiny(kv_heads=2, layers=1)
+    torch.testing.assert_close(torch.compile(model, backend="eager", fullgraph=True)(x), model(x))
+
+
 @pytest.mark.parametrize(("kv_heads", "tied"), [(4, False), (2, True)])
 def test_heads_width_and_blocks_are_pruned_independently(kv_heads: int, tied: bool) -> None:
     model, x = tiny(kv_heads=kv_heads, tied=tied)

@@ -19,7 +19,7 @@ def count(net, kind):
     return sum(isinstance(layer, kind) for layer in net.modules())
 
 
-@pytest.mark.parametrize("name", sorted(MODELS.keys() - {"lstm", "vit", "gpt"}))
+@pytest.mark.parametrize("name", sorted(MODELS.keys() - {"lstm", "vit", "gpt", "llama"}))
 def test_each_norm_takes_the_same_places_and_only_batch_mixes_samples(name):
     batch, layer, none = (made(name, norm=norm) for norm in ("batch", "layer", "none"))
     assert count(batch, _BatchNorm) == count(layer, nn.LayerNorm | nn.GroupNorm) > 0

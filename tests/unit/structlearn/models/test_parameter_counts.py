@@ -60,6 +60,7 @@ COUNTS = [
     ("lstm", (70,), 10_000, {}, 2_171_600),
     ("vit", IMAGENET, 1000, {"embedding": 768, "layers": 12, "heads": 12}, 86_567_656 - 2 * 768),
     ("gpt", (1024,), 50_257, {"embedding": 768, "layers": 12, "heads": 12, "tied": True}, 124_439_808 + 50_257),
+    ("llama", (4096,), 32_000, {"embedding": 4096, "layers": 32, "heads": 32, "hidden": 11_008}, 6_738_415_616),
 ]
 
 # Wolinski 2020, table 2.2: with Alrao's ten output layers, in thousands.

@@ -18,8 +18,8 @@ from structlearn.inspection.unit_table import build_unit_table
 from structlearn.models import ACTIVATIONS, MODELS, activations, build
 from structlearn.scala import SCALED, Scaled, ScaledLinear, adopt, fold, scaling, unscaled
 
-SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
-WITHOUT_BATCH_NORM = {"mlp", "cvnn", "cnn", "lenet", "alexnet", "vit", "gpt"}
+SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "llama": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
+WITHOUT_BATCH_NORM = {"mlp", "cvnn", "cnn", "lenet", "alexnet", "vit", "gpt", "llama"}
 SEQUENCE = pytest.mark.parametrize("sequence", ["uniform", "sqrt_log", "inverse"])
 
 
@@ -42,7 +42,7 @@ def adopted(name: str) -> nn.Module:
 
 def batch(name: str) -> Tensor:
     shape = SHAPES.get(name, (3, 32, 32) if name.startswith("vgg") else (3, 8, 8))
-    return torch.randint(0, 5, (4, *shape)) if name in {"lstm", "gpt"} else torch.randn(4, *shape)
+    return torch.randint(0, 5, (4, *shape)) if name in {"lstm", "gpt", "llama"} else torch.randn(4, *shape)
 
 
 def scaled(model: nn.Module) -> dict[str, Scaled]:
@@ -90,11 +90,13 @@ def test_every_model_is_reinitialized_by_the_rule(name: str) -> None:
         sums = layer.spread(layer.scale).expand_as(layer.weight).flatten(1).square().sum(1)
         torch.testing.assert_close(sums, torch.full_like(sums, layer.s2), msg=f"{key}, {area} places")
     uniform = [key for key, layer in layers.items() if layer.scaling == "uniform"]
-    first = next(iter(layers)) if name not in {"lstm", "gpt"} else None
+    first = next(iter(layers)) if name not in {"lstm", "gpt", "llama"} else None
     assert uniform == ([] if first is None else [first])
     assert layers["head"].s2 == 1
     if name in {"vit", "gpt"}:  # only the hidden layers of the MLPs have an activation
         assert {key for key, layer in layers.items() if layer.s2 != 1} == {key for key in layers if "hidden" in key}
+    elif name == "llama":  # and there only the gates
+        assert {key for key, layer in layers.items() if layer.s2 != 1} == {key for key in layers if "gate" in key}
     elif convolved and name != "mobilenet_v2":  # whose last convolution of a block has no activation
         assert {round(layer.s2, 6) for key, layer in layers.items() if key != "head"} == {2.0}
     assert model(batch(name)).isfinite().all()

@@ -16,7 +16,7 @@ from structlearn.structure import Structure
 from structlearn.structure.verify import outgoing_entries, random_plan, zero_entries
 from tests.support.surgery import stir
 
-SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
+SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "llama": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
 BOTH = pytest.mark.parametrize("examples", [2, 64])  # few: the inputs are multiplied; many: the weights
 
 
@@ -24,7 +24,7 @@ def network(name: str, examples: int) -> tuple[nn.Module, Tensor]:
     torch.manual_seed(0)
     shape = SHAPES.get(name, (3, 32, 32) if name.startswith("vgg") else (3, 8, 8))
     model = stir(build(name, shape, 5, width=0.125)).double()
-    return model, torch.randint(5, (examples, *shape)) if name in {"lstm", "gpt"} else torch.randn(
+    return model, torch.randint(5, (examples, *shape)) if name in {"lstm", "gpt", "llama"} else torch.randn(
         examples, *shape
     ).double()
 

@@ -135,6 +135,7 @@ def test_what_goes_together_passes(values: dict[str, Any]) -> None:
         ({"epochs": 3, "schedule": {"name": "cosine", "warmup_epochs": 3.5}}, "schedule.warmup_epochs"),
         ({"model": {"name": "lstm"}}, "model.name"),
         ({"model": {"name": "gpt"}}, "model.name"),
+        ({"model": {"name": "llama"}}, "model.name"),
         ({"data": TABLE, "model": {"name": "vit"}}, "model.name"),
         ({"model": {"name": "vit", "heads": 5}}, "model.embedding"),
         ({"data": TABLE, "model": {"name": "cnn"}}, "model.name"),

@@ -11,7 +11,7 @@ from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.model import IMAGENET_SIDE, MIN_IMAGE_SIDES, min_image_side, uses_small_stem
 from structlearn.models import MODELS, build, input_shapes
 
-FOR_IMAGES = sorted(MODELS.keys() - {"mlp", "lstm", "gpt"})
+FOR_IMAGES = sorted(MODELS.keys() - {"mlp", "lstm", "gpt", "llama"})
 TWO_FORMS = [name for name in FOR_IMAGES if hasattr(validate_config({"model": {"name": name}}).model, "stem")]
 CASES: list[tuple[str, dict[str, Any]]] = [
     *((name, {}) for name in FOR_IMAGES),

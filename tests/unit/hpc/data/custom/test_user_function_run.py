@@ -28,6 +28,7 @@ SMALL = {
     "lstm": {"hidden": 12, "embedding": 6},
     "vit": {"embedding": 8, "layers": 1},
     "gpt": {"embedding": 8, "layers": 1, "tied": True},
+    "llama": {"embedding": 8, "layers": 1, "kv_heads": 2},
 }
 
 
@@ -71,6 +72,7 @@ def trained(tmp_path: Path, user_module: Any) -> Any:
         (TOKENS, TOKENS, "lstm", (5, 6, 7)),
         (IMAGES, CLASSES, "vit", (5, 3)),
         (TOKENS, TOKENS, "gpt", (5, 6, 7)),
+        (TOKENS, TOKENS, "llama", (5, 6, 7)),
         (TOKENS, CLASSES, "mine:embedded", (5, 3)),
     ],
 )
