@@ -160,6 +160,8 @@ class Records:
         estimates: One row for each run and epoch, with the costs that tables and figures use where `epochs` has none:
             `samples`, `tokens`, `train_seconds` and `network_bytes` of a run that began before version 0.5.0, and
             `bytes_sent`, of which every record has only the total. They are NaN where they are counted or unknown.
+        marks: One row for each `epoch` of a configured run, with the `level`, `tier` and `loss_counts` that say whether
+            it can be the result. They are inferred for a record from before version 0.5.0.
     """
 
     name: str
@@ -191,6 +193,7 @@ class Records:
     shares: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "shares", _FRAME_DTYPES["shares"]))
     evaluations: pd.DataFrame = field(default_factory=lambda: _build_frame({}, EVALUATIONS, EVALUATION_DTYPES))
     estimates: pd.DataFrame = field(default_factory=lambda: _build_frame({}, ESTIMATES, ESTIMATE_DTYPES))
+    marks: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "marks", _FRAME_DTYPES["marks"]))
 
 
 def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> Records:

@@ -19,12 +19,14 @@ from structlearn.analysis.records.record_schema import (
     MONITOR_MODE,
     OPTIONAL_COLUMNS,
     REQUIRED_GROUPS,
+    SELECTED_EPOCH,
     VARIANT,
     WARNINGS,
 )
 from structlearn.analysis.records.run_summary import best_epoch
 from structlearn.analysis.records.sweep_files import STAGE, TUNED_KEYS
 from structlearn.arguments.score_names import mode_by_name
+from structlearn.arguments.selected_epoch import VALIDATION_NAME, implied_answer, script_rule, select_rows
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -35,20 +37,11 @@ _STANDARD: Final = frozenset(
     name for name in (*REQUIRED_GROUPS["epochs"], *OPTIONAL_COLUMNS["epochs"]) if name != "lr" and not yields_name(name)
 )
 """Columns that mean the same when a script logs them."""
-_VALIDATION: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE)
 
 
 def implied_mode(name: str) -> str:
     """Return the direction that a name implies: min for a loss or an error, max for an accuracy; empty in doubt."""
     return mode_by_name(name) or ""
-
-
-def implied_answer(name: str) -> str:
-    """Return which value of a logged name is a run's result: `best` for a validation score, or else `last`.
-
-    The best training loss is the luck of a batch, and a test score must not choose an epoch.
-    """
-    return "best" if _VALIDATION.search(name) else "last"
 
 
 def add_logged_values(found: dict[str, RunRecord], rows: list[dict[str, Any]]) -> dict[str, RunRecord]:
@@ -95,8 +88,11 @@ def _add_run(run: RunRecord, row: dict[str, Any], columns: dict[str, str], monit
     row |= {"parameters": math.nan, "test_epoch": math.nan, "samples_per_second": math.nan}
     row |= {columns[name]: value for name, value in run.logged_last.items()}
     row |= {LOGGED: json.dumps(modes), MONITOR: monitor, MONITOR_ANSWER: answer if monitor else ""}
-    if monitor in groups["epochs"]:
-        row["best_epoch"] = best_epoch(groups["epochs"], monitor, high=modes[monitor] == "max")
+    epochs, given = groups["epochs"], run.attributes[MONITOR]
+    # The row has the last values, and so their epoch. `select_best_scores` replaces both.
+    for last in select_rows(script_rule("last", columns.get(given, ""), "", run.logged_last.get(given)), epochs):
+        row[SELECTED_EPOCH] = int(epochs["epoch"][last.row])
+    row["best_epoch"] = best_epoch(epochs, monitor, high=modes.get(monitor) == "max")
     return replace(run, groups=groups)
 
 
@@ -118,4 +114,4 @@ def logged_column(columns: Collection[str], name: str) -> str:
 def _monitor_order(name: str) -> tuple[bool, bool, bool, bool]:
     """Sort key: scores before other values; validation, training, then test; accuracies before losses."""
     mode = implied_mode(name)
-    return not mode, not _VALIDATION.search(name), "test" in name.lower(), mode != "max"
+    return not mode, not VALIDATION_NAME.search(name), "test" in name.lower(), mode != "max"

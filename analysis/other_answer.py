@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 import pandas as pd
@@ -16,19 +16,16 @@ from structlearn.analysis import grouping
 from structlearn.analysis.metric_columns import logged_modes
 from structlearn.analysis.mixed_runs import name_rule
 from structlearn.analysis.records.column_table import follows_selected_epoch
-from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, SELECTED_EPOCH
 from structlearn.analysis.records.stored_scores import fill_evaluated_scores
 from structlearn.analysis.report_options import unknown_value_error
 from structlearn.analysis.what_ran import list_names
-from structlearn.arguments.selected_epoch import select_epochs
+from structlearn.arguments.selected_epoch import select_rows, training_rule
 
 if TYPE_CHECKING:
     from structlearn.analysis.load import Records
 
 ANSWERS: Final = ("best", "last")
-_GROUP_FRAMES: Final = {"epochs": "epochs", "sizes": "sizes", "sparsity": "sparsity", "structure": "pruning"}
-"""The frame of `Records` for each group of a record that `select_epochs` reads."""
 
 
 def select_answer(records: Records, answer: str) -> tuple[Records, list[str]]:
@@ -105,21 +102,15 @@ def _select_for_trainings(records: Records, chosen: pd.DataFrame, answer: str) -
 
 
 def _find_level_epochs(records: Records, runs: pd.DataFrame, answer: str) -> dict[str, list[int]]:
-    """Return the result of `select_epochs` for each run."""
-    tables: dict[str, dict[str, dict[str, Any]]] = {}
-    for group, name in _GROUP_FRAMES.items():
-        frame = getattr(records, name)
-        if group == "sparsity":
-            frame = frame.drop_duplicates(["run", "level"])
-        columns = {column: frame[column].to_numpy() for column in frame}
-        for run, rows in frame.groupby("run").indices.items():
-            tables.setdefault(run, {})[group] = {column: values[rows] for column, values in columns.items()}
-    configs = dict(zip(records.sources["run"], records.sources["config"], strict=True))
-    modes = dict(zip(runs["run"], runs[METRICS], strict=True)) if METRICS in runs else {}
-    return {
-        run: select_epochs(answer, parse_yaml(configs[run]), tables[run], json.loads(modes.get(run) or "{}"))
-        for run in runs["run"]
-    }
+    """Return the selected epoch of each level of each run."""
+    epochs, marks = records.epochs.filter(regex="^(run$|valid_)").groupby("run"), records.marks.groupby("run")
+    levels = {}
+    for run in runs.filter(["run", MONITOR, METRICS]).to_dict("records"):
+        table = dict(epochs.get_group(run["run"]).items())
+        marked = marks.get_group(run["run"]).to_dict("list")
+        rule = training_rule(answer, run.get(MONITOR, ""), json.loads(run.get(METRICS) or "{}"))
+        levels[run["run"]] = [marked["epoch"][selection.row] for selection in select_rows(rule, table, marked)]
+    return levels
 
 
 def _select_for_scripts(records: Records, chosen: pd.Series[bool], answer: str) -> tuple[Records, list[str]]:

@@ -9,6 +9,7 @@ import numpy as np
 
 from structlearn.analysis.metric_columns import higher_is_better, logged_modes
 from structlearn.analysis.records.record_schema import LOGGED, MONITOR, MONITOR_ANSWER, SELECTED_EPOCH
+from structlearn.arguments.selected_epoch import Rule, select_rows
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -29,11 +30,12 @@ def select_best_scores(records: Records) -> Records:
     chosen = runs[runs[MONITOR_ANSWER] == "best"]
     for monitor, group in chosen.groupby(MONITOR):
         column = str(monitor)
+        rule = Rule("best", column, "max" if higher_is_better(group, column) else "min")
         pending = group.loc[np.isfinite(group[column]), "run"]
         for table in (records.epochs, records.steps):
             if column not in table:
                 continue
-            rows = _rows_until_best(table[table["run"].isin(pending)], column, high=higher_is_better(group, column))
+            rows = _rows_until_best(table[table["run"].isin(pending)], rule)
             latest = rows.groupby("run").last()
             for name in filter(latest.columns.__contains__, names):
                 runs[name] = runs["run"].map(latest[name]).astype("float64").fillna(runs[name])
@@ -45,13 +47,15 @@ def select_best_scores(records: Records) -> Records:
     return replace(records, runs=runs)
 
 
-def _rows_until_best(table: pd.DataFrame, column: str, *, high: bool) -> pd.DataFrame:
-    """Return each run's rows up to its best value in a column. Of equal values, the lowest `valid_loss` wins."""
-    scored = table[np.isfinite(table[column])]
-    keys = [column, "valid_loss"] if "valid_loss" in table and column != "valid_loss" else [column]
-    best = scored.sort_values(keys, ascending=[not high, True][: len(keys)], kind="stable").drop_duplicates("run")
-    last_row = table["run"].map(dict(zip(best["run"], best.index, strict=True))).astype("float64")
-    return table[table.index <= last_row]
+def _rows_until_best(table: pd.DataFrame, rule: Rule) -> pd.DataFrame:
+    """Return each run's rows up to the one that a rule selects; none if it has no finite monitor."""
+    columns = {name: table[name].to_numpy() for name in (rule.monitor, "valid_loss") if name in table}
+    kept: list[int] = []
+    for rows in table.groupby("run").indices.values():
+        (selection,) = select_rows(rule, {name: values[rows] for name, values in columns.items()})
+        if selection.is_best:
+            kept.extend(rows[: selection.row + 1])
+    return table.iloc[kept]
 
 
 def describe_compared_scores(runs: pd.DataFrame) -> str:

@@ -361,12 +361,11 @@ class Engine:
             components.callbacks.consensus(components.comm),
         ):
             valid, test, stopped = self._score_epoch(train_loss)
-            is_better = valid.beats(state.best_score(components))
-            best = training.cuts.after_evaluation(progress.epoch, valid.merit, is_better=is_better)
+            training.cuts.observe_score(progress.epoch, valid.merit)
             state.schedule.after_epoch(valid.watched_loss)
             progress.ended_by = self._reason_to_end(train_loss, valid, stopped=stopped)
             # Last, but inside: it copies the evaluated weights, and must know whether the run ends.
-            state.select_model(components, valid, best=best)
+            state.select_model(components, valid)
         if progress.ended_by and not components.exchange.replicated and components.comm.size > 1:
             self._evaluate_each_rank()
         if progress.ended_by not in {"", "diverged"}:

@@ -111,7 +111,8 @@ def _status(attributes: dict[str, Any], epochs: dict[str, list[Any]]) -> dict[st
     for name, column in epochs.items():
         if name.startswith(("valid_", "test_")) or name in {"parameters", "flops"}:
             status[name] = column[selected] if math.isfinite(column[selected]) else None
-    return status
+    logged = status.get("logged", {})  # a script's status has its last values
+    return status | {name: value for name, value in logged.items() if name.startswith(("valid_", "test_"))}
 
 
 def _plain(value: Any) -> Any:

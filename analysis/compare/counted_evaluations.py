@@ -4,33 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import pandas as pd
-
-from structlearn.analysis.records.reader import parse_yaml
-
 if TYPE_CHECKING:
+    import pandas as pd
+
     from structlearn.analysis.load import Records
 
 
 def could_be_result(records: Records, points: pd.DataFrame) -> pd.Series[bool]:
-    """Return a mask of some rows of `Records.epochs` or `Records.steps`, without those before pruning had ended.
+    """Return a mask of some rows of `Records.epochs` or `Records.steps`, without those that the marks rule out.
 
-    As in `select_epochs`, a run's result comes from its last level. All rows count if a record tells of no pruning.
+    A result comes from the last tier of the last level. If that is tier 0, it is the last epoch.
     """
-    starts = pd.concat([_last_phase_starts(records), records.sparsity])
-    epochs = records.epochs
-    first_epochs = epochs["run"].map(starts.groupby("run")["epoch"].max()).astype("float64")
-    first_steps = epochs[(first_epochs > 1) & (epochs["epoch"] >= first_epochs)].groupby("run")["step"].min()
+    marks = records.marks
+    last = marks.groupby("run").transform("last")
+    has_last_tier = (marks["level"] == last["level"]) & (marks["tier"] == last["tier"]) & (marks["tier"] > 0)
+    starts = marks[has_last_tier | (marks["epoch"] == last["epoch"])].drop_duplicates("run")
+    first_steps = starts[starts["epoch"] > 1].merge(records.epochs[["run", "epoch", "step"]]).set_index("run")["step"]
     return ~(points["step"] < points["run"].map(first_steps).astype("float64"))
-
-
-def _last_phase_starts(records: Records) -> pd.DataFrame:
-    """Return each run's first row with its last phase and all its cuts; none if it selects among all its epochs."""
-    starts = records.pruning.drop_duplicates(["run", "phase", "digest"]).drop_duplicates("run", keep="last")
-    configs = dict(zip(records.sources["run"], records.sources["config"], strict=True))
-    without_fine_tuning = [
-        run
-        for run in starts.loc[starts["phase"] == "pruning", "run"]
-        if not (parse_yaml(configs[run]).get("pruning") or {}).get("fine_tuning", True)
-    ]
-    return starts[~starts["run"].isin(without_fine_tuning)]

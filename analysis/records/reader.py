@@ -17,6 +17,7 @@ import numpy as np
 import yaml
 
 from structlearn._compat.run_states import upgrade_outcome
+from structlearn._compat.unmarked_records import read_marks
 from structlearn.analysis.records.record_schema import (
     CODE_FILES,
     CUSTOM_METHODS,
@@ -135,14 +136,16 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
     _check_score_origins(file, attributes)
     groups = _read_groups(file, record, metrics, series)
     logged, logged_last = _read_logged(file, record, attributes[LOGGED], groups) if attributes[LOGGED] else (None, {})
+    config = record.config if isinstance(record.config, dict) else _parse_mapping(file, "config", attributes["config"])
+    if logged is None:
+        marks = read_marks(config, groups | {"structure": groups.get("pruning", {})})
+        groups["marks"] = {name: np.asarray(column, "int64") for name, column in marks.items()}
     return RunRecord(
         file=file,
         sha256=sha256,
         size=size,
         attributes=attributes,
-        config=record.config
-        if isinstance(record.config, dict)
-        else _parse_mapping(file, "config", attributes["config"]),
+        config=config,
         versions=_parse_mapping(file, "versions", attributes["versions"]),
         groups=groups,
         logged=logged,

@@ -150,6 +150,7 @@ OPTIONAL_COLUMNS: Final[dict[str, dict[str, ColumnKind]]] = {
 """Columns of required groups that a record may lack; they are then NaN."""
 
 OPTIONAL_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
+    "marks": {"epoch": "integer", "level": "integer", "tier": "integer", "loss_counts": "integer"},
     "steps": {"step": "integer", "loss": "float"},
     "consensus": {"step": "integer", "error": "float"},
     "ranks": {  # the ranks' own models after the last epoch

@@ -21,6 +21,7 @@ from structlearn.analysis.records.record_schema import (
     STATES,
 )
 from structlearn.arguments.exchange_labels import describe_exchange
+from structlearn.arguments.selected_epoch import Rule, select_rows, training_rule
 
 if TYPE_CHECKING:
     from structlearn.analysis.records.reader import Columns, RunRecord
@@ -30,7 +31,8 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
     """Return a run's identity, state, and last and best values."""
     epochs = run.groups["epochs"]
     begun = len(epochs["epoch"]) > 0
-    until = bisect_right(epochs["epoch"].tolist(), run.attributes[SELECTED_EPOCH] or np.inf)
+    recorded_epoch = run.attributes[SELECTED_EPOCH] if run.logged is None else 0  # a script has its last values here
+    until = bisect_right(epochs["epoch"].tolist(), recorded_epoch or np.inf)
     last = {name: float(values[-1]) if begun else np.nan for name, values in epochs.items()}
     last["seconds"] = run.attributes[SCRIPT_SECONDS] or last["seconds"]
     parts = {part: _last_scores(epochs, part, until) for part in ("valid", "test")}
@@ -43,7 +45,7 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
     state, error = _state_and_error(run)
     failed = str(run.attributes["failed"]) if state == "done" else ""
     promoted = run.attributes["ended_by"] == "rung" and (state != "stopped" or error)  # since its last record
-    selected_epoch = run.attributes[SELECTED_EPOCH] or (int(last["epoch"]) if begun else 0)
+    selected_epoch = recorded_epoch or (int(last["epoch"]) if begun else 0)
     timed = (
         run.inference.get("epochs") == last["epoch"]
         and run.inference.get(SELECTED_EPOCH, selected_epoch) == selected_epoch
@@ -118,27 +120,22 @@ def _last_scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
 
 
 def _best_epoch(run: RunRecord) -> float:
-    """Return the best epoch by the monitor, else by validation accuracy, else by loss.
-
-    A run that prunes often scores best while it is still too large. If it has selected its best epoch, that counts.
-    """
-    prunes = "pruning" in run.groups or "sparsity" in run.groups
-    if prunes and run.config.get("answer") == "best" and run.attributes[SELECTED_EPOCH]:
-        return float(run.attributes[SELECTED_EPOCH])
-    epochs, modes = run.groups["epochs"], {"accuracy": "max", "top5_accuracy": "max"} | run.metrics
-    for column in filter(epochs.__contains__, (run.attributes[MONITOR], "valid_accuracy", "valid_loss")):
-        if not math.isnan(best := best_epoch(epochs, column, high=modes.get(column.removeprefix("valid_")) == "max")):
-            return best
+    """Return the epoch that `answer: best` selects; NaN if it has no score. A script's follows with its monitor."""
+    if run.logged is not None:
+        return math.nan
+    epochs, rule = run.groups["epochs"], training_rule("best", run.attributes[MONITOR], run.metrics)
+    for row, is_best in select_rows(rule, epochs, run.groups["marks"])[-1:]:
+        if is_best or math.isfinite(epochs["valid_loss"][row]):
+            return float(epochs["epoch"][row])
     return math.nan
 
 
 def best_epoch(epochs: Columns, column: str, *, high: bool) -> float:
-    """Return the epoch with the best value in a column; NaN if none is finite. Ties go to the lowest loss."""
-    values = epochs[column] if high else -epochs[column]
-    if not len(finite := values[np.isfinite(values)]):
-        return math.nan
-    best = values == finite.max()
-    return float(epochs["epoch"][best][epochs["valid_loss"][best].argsort(kind="stable")[0]])
+    """Return a script's epoch with the best value in a column; NaN if none is finite."""
+    for row, is_best in select_rows(Rule("best", column, "max" if high else "min"), epochs):
+        if is_best:
+            return float(epochs["epoch"][row])
+    return math.nan
 
 
 def _state_and_error(run: RunRecord) -> tuple[str, str]:

@@ -38,11 +38,11 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
 OPTIONAL_TABLES: Final = frozenset(
-    {"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness", "sizes", "shares"}
+    {"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness", "sizes", "shares", "marks"}
 )
 """Tables that are left out of the file while they are empty."""
 
-OPTIONAL_IN_CHECKPOINTS: Final = frozenset({"noise", "smoothness", "sizes", "shares"})
+OPTIONAL_IN_CHECKPOINTS: Final = frozenset({"noise", "smoothness", "sizes", "shares", "marks"})
 """Tables that are left out of a checkpoint while they are empty."""
 
 MIN_WRITE_INTERVAL_S: Final = 2.0
@@ -144,9 +144,9 @@ class Record:
         """Return the row of /epochs for the selected model; empty if there is none."""
         return self.epoch_row(self.selected_epoch) if self.selected_epoch else self["epochs"].last()
 
-    def epoch_row(self, epoch: int) -> dict[str, Any]:
-        """Return the row of /epochs for an epoch (from 1)."""
-        columns = self["epochs"].columns
+    def epoch_row(self, epoch: int, table: str = "epochs") -> dict[str, Any]:
+        """Return the row of /epochs or /marks for an epoch (from 1)."""
+        columns = self[table].columns
         index = columns["epoch"].index(epoch)
         return {name: values[index] for name, values in columns.items()}
 

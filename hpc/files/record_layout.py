@@ -224,6 +224,21 @@ TABLES: Final = {
         "is subtracted, also for your own compiled functions. The clock waits for a GPU only before an evaluation or a "
         "checkpoint.",
     ),
+    "marks": Group(
+        "One row per epoch: whether its model can be the result. Scripts and older records lack it.",
+        {
+            "epoch": Field(int, "From 1."),
+            "level": Field(int, "The level of a lottery ticket, or the index of a size; 0 in all other runs."),
+            "tier": Field(
+                int,
+                "0 while pruning has yet to reach its size or its fine-tuning, and then 1. It rises with each cut of a "
+                "custom pruner without a stopping rule, and with the first SWA average that has a finite loss.",
+            ),
+            "loss_counts": Field(int, "0 where a pruner's stopping rule compares epochs by the monitor alone; else 1."),
+        },
+        "Under `answer: best`, the result of a level is its first row with the highest tier, then the best monitor, "
+        "then the lowest `valid_loss`. If no row above tier 0 has a score, it is the last row.",
+    ),
     "exchange": Group(
         "One row per rank, with totals up to the last finished epoch.",
         {

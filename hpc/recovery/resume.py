@@ -6,10 +6,12 @@ from typing import Any
 
 from structlearn._compat.data.metadata import fingerprints_match
 from structlearn._compat.recorded_devices import earlier_devices
+from structlearn._compat.unmarked_records import read_marks
 from structlearn.hpc import exchange
 from structlearn.hpc.auto_exchange.choice import apply_choice
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import load_previous_config
+from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.resume_rules import ConfigChange, config_changes, resume_objection
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.engine import Engine
@@ -60,6 +62,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     saved_choice = shared["record"].get("exchange_choice", {})
     saved_exchange = _checkpoint_exchange(apply_choice(before, saved_choice, loaded.world_size), components)
     state.load_shared_state(shared if _has_same_monitor(before, components, shared) else _without_patience(shared))
+    _restore_marks(state, before)
     state.costs.load_state_dict(shared.get("costs", {}))
     state.record.devices = state.record.devices or earlier_devices(Path(given.run_dir, RECORD_FILE))
     epoch_steps = shared["epoch_steps"]
@@ -93,6 +96,13 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     for change in changed:
         state.record.changes.append(state.progress.epoch + 1, state.progress.step, *change)
     return changed
+
+
+def _restore_marks(state: RunState, before: Config) -> None:
+    """Mark the epochs of a checkpoint from before version 0.5.0."""
+    record = state.record
+    if len(record["marks"]) < len(record["epochs"]):
+        record["marks"].columns.update(read_marks(config_to_dict(before), record.contents({}).groups))
 
 
 def _restore_custom_regularizers(components: Components, loaded: LoadedCheckpoint) -> None:

@@ -11,6 +11,7 @@ in a URL: `val/acc` is `/epochs/val%2Facc`. `/steps` also has `seconds`.
 | `logged` | JSON: the names logged in `epochs` and in `steps`, and the `last` value of each (null if not finite) |
 | `monitor`, `monitor_mode` | the name by which runs are compared, and `min` or `max`; both may be empty |
 | `monitor_answer` | `best` or `last`: which of its values is the result; empty or missing: as its name implies |
+| `answer_epoch` | the epoch of that value. Older records have the last epoch with a monitor, whatever the answer |
 | `seconds` | the run's time up to the end of its command, also if it has logged nothing. Older records lack it |
 | `devices` | JSON: each kind of node on which a rank has run in any attempt, with its CPU and its NVIDIA GPUs |
 | `ended_by` | `exit` if the script is done |
@@ -32,8 +33,8 @@ is also a configuration key, or a column such as `state`, becomes `logged_NAME`.
 
 import json
 import math
-import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -41,6 +42,7 @@ from urllib.parse import quote
 import numpy as np
 
 from structlearn.arguments.score_names import mode_by_name
+from structlearn.arguments.selected_epoch import Rule, Table, script_rule, select_rows
 from structlearn.hpc.code_copy.run_code import update_run_code
 from structlearn.hpc.files.hardware_names import describe_node
 from structlearn.hpc.files.record_file import (
@@ -56,12 +58,6 @@ from structlearn.hpc.script.devices import read_devices
 from structlearn.hpc.script.protocol import Row, ScriptLog
 
 _POSITION: Final = ("epoch", "step", "seconds")
-_VALIDATION_NAME: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE)
-
-
-def implied_answer(name: str) -> str:
-    """Return which value of a logged name is a run's result: `best` for a validation score, or else `last`."""
-    return "best" if _VALIDATION_NAME.search(name) else "last"
 
 
 def has_diverged(last: Mapping[str, float | None], monitor: str) -> bool:
@@ -72,6 +68,19 @@ def has_diverged(last: Mapping[str, float | None], monitor: str) -> bool:
 def dataset_name(name: str) -> str:
     """Return the name of a logged value's dataset, percent-encoded as in a URL: `val/acc` is `val%2Facc`."""
     return quote(name, safe="") if name.strip(".") else name.replace(".", "%2E")
+
+
+def selection_attributes(rule: Rule, epochs: Table, last: Mapping[str, float | None], state: str) -> dict[str, Any]:
+    """Return the attributes of a record that follow from a script's rule, given its /epochs and its last values."""
+    applied = script_rule(rule.answer, rule.monitor, rule.mode, last.get(rule.monitor))
+    selections = select_rows(replace(applied, monitor=dataset_name(applied.monitor)), epochs)
+    return {
+        "answer_epoch": int(epochs["epoch"][selections[-1].row]) if selections else 0,
+        "failed": "diverged" if state == "done" and has_diverged(last, rule.monitor) else "",
+        "monitor": rule.monitor,
+        "monitor_mode": rule.mode,
+        "monitor_answer": rule.answer,
+    }
 
 
 class ScriptRecord:
@@ -92,10 +101,10 @@ class ScriptRecord:
     def __init__(
         self, log: ScriptLog, monitor: str = "", mode: str = "", last_epoch: int = 0, answer: str = ""
     ) -> None:
-        self._answer, self._seconds = answer, log.joined.seconds
+        self._seconds = log.joined.seconds
         epochs, self.steps = log.tables()
         self.epochs = [row for row in epochs if not last_epoch or row["epoch"] <= last_epoch]
-        self._monitor, self._mode = monitor, mode or mode_by_name(monitor) or ""
+        self._rule = Rule(answer, monitor, mode or mode_by_name(monitor) or "")
 
     def series(self) -> dict[str, list[float]]:
         """Return the values of each name in order: those of the epochs, or else those of the steps."""
@@ -112,15 +121,13 @@ class ScriptRecord:
         return {
             **{key: max(row.get(key, 0) for row in last) for key in _POSITION if any(key in row for row in last)},
             **{name: score for name, score in scores.items() if name.startswith(("valid_", "test_"))},
-            **({"logged": scores} | live_scores(series, self._monitor) if scores else {}),
+            **({"logged": scores} | live_scores(series, self._rule.monitor) if scores else {}),
         }
 
     def write(self, run_dir: Path, *, run_id: str, world_size: int, state: str, ended_by: str = "") -> None:
         """Replace the run's record, also if nothing was logged. Raises OSError; the old record then stays."""
-        scored = [row["epoch"] for row in self.epochs if self._monitor in row] or [row["epoch"] for row in self.epochs]
         logged = {"epochs": _logged_names(self.epochs), "steps": _logged_names(self.steps)}
         last = _last_values(self.series())
-        diverged = has_diverged(last, self._monitor)
         attributes = {
             "schema_version": SCHEMA_VERSION,
             "run_id": run_id,
@@ -131,12 +138,7 @@ class ScriptRecord:
             "world_size": world_size,
             "state": state,
             "ended_by": ended_by,
-            "answer_epoch": max(scored, default=0),
             "logged": json.dumps(logged | {"last": last}),
-            "failed": "diverged" if diverged and state == "done" else "",
-            "monitor": self._monitor,
-            "monitor_mode": self._mode,
-            "monitor_answer": self._answer,
         }
         if code := update_run_code(run_dir, has_ended=state != "running"):
             attributes |= code.record_attributes()
@@ -144,6 +146,7 @@ class ScriptRecord:
         groups["epochs"] = _to_columns(self.epochs, COLUMNS["epochs"], logged["epochs"])
         if self.steps:
             groups["steps"] = _to_columns(self.steps, COLUMNS["steps"] | {"seconds": float}, logged["steps"])
+        attributes |= selection_attributes(self._rule, groups["epochs"], last, state)
         RecordContents(attributes, groups).write(run_dir / RECORD_FILE)
 
 

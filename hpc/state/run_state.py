@@ -54,6 +54,7 @@ from typing import Any
 import torch
 
 from structlearn._compat.run_states import upgrade_shared_state
+from structlearn.arguments.selected_epoch import Selection, select_rows, training_rule
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.build_training import RunSwaAverage
@@ -69,7 +70,7 @@ from structlearn.hpc.state.selected_weights import copy_weights, read_weights, u
 from structlearn.hpc.state.training_state import custom_regularizers, split_training_state
 from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState
-from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
+from structlearn.hpc.task.score import Score
 from structlearn.methods.swa import steps_before_averaging
 from structlearn.structure import Plan
 from structlearn.torch_utils.seeding import seed_for
@@ -163,12 +164,6 @@ class RunState:
         """Steps in one epoch."""
         return self.length.steps_per_epoch
 
-    def best_score(self, components: Components) -> Score:
-        """Return the validation score of the best model so far."""
-        if not self.record.selected_epoch:
-            return UNKNOWN_SCORE
-        return components.metrics.monitored(Score.from_columns(self.record.selected_row(), "valid"))
-
     @property
     def level(self) -> int:
         """The current level of a lottery ticket, or the index of the current size; 0 in all other runs."""
@@ -238,22 +233,44 @@ class RunState:
         self.recurrent_state.reset()
         self.scaler.reset()
 
-    def select_model(self, components: Components, valid: Score = UNKNOWN_SCORE, *, best: bool) -> None:
-        """Keep a copy of the evaluated model if it is now the selected one, as the best or as the last model.
+    def _mark_epoch(self, components: Components, valid: Score) -> None:
+        """Add the evaluated epoch to /marks."""
+        cuts, before = components.training.cuts, self.record["marks"].last()
+        is_averaged = begins_average = False
+        if components.config.swa is not None:
+            plain = self.length.epoch_of(self._swa_start_step(components))
+            is_averaged = plain < self.progress.epoch
+            has_average = any(map(math.isfinite, self.record["epochs"].columns["valid_loss"][plain:]))
+            begins_average = is_averaged and math.isfinite(valid.loss) and not has_average
+        tier = 0
+        if cuts.can_be_result:
+            tier = max(before["tier"], 1) if before.get("level") == self.level else 1
+            if begins_average or cuts.replaces_earlier:
+                tier += 1
+        loss_counts = is_averaged or not cuts.has_stopping_rule
+        self.record["marks"].append(epoch=self.progress.epoch, level=self.level, tier=tier, loss_counts=loss_counts)
+
+    def _is_best(self, components: Components, valid: Score) -> bool:
+        """Return whether the evaluated model is selected as the best. Its one rival is the model that was kept."""
+        config, record = components.config, self.record
+        rule = training_rule(config.answer, config.monitor.name if config.monitor else "", components.metrics.modes)
+        rows = [valid.by_name("valid_") | record["marks"].last()]
+        if record.selected_epoch:
+            rows.insert(0, record.selected_row() | record.epoch_row(record.selected_epoch, "marks"))
+        table = {name: [row.get(name, math.nan) for row in rows] for name in rows[-1]}
+        return select_rows(rule, table, table)[-1] == Selection(len(rows) - 1, is_best=True)
+
+    def select_model(self, components: Components, valid: Score) -> None:
+        """Mark the epoch, and keep a copy of its model if that is now the selected one, as the best or the last.
 
         Args:
             components: the run's, while the model holds the evaluation weights.
             valid: its validation score.
-            best: whether it is the best model so far.
         """
-        if components.config.swa is not None and self.record.selected_epoch and not best and math.isfinite(valid.loss):
-            # SWA beats these epochs, which pruning does not know.
-            plain = self.length.epoch_of(self._swa_start_step(components))
-            best = plain < self.progress.epoch and (
-                self.record.selected_epoch <= plain or valid.beats(self.best_score(components))
-            )
+        self._mark_epoch(components, valid)
+        best = self._is_best(components, valid)
         if components.config.answer == "last":
-            best, self.record.selected_epoch, self.selected_weights = False, 0, None
+            self.record.selected_epoch, self.selected_weights = 0, None
         if best:
             self.record.selected_epoch = self.progress.epoch
         sizes = self.record["sizes"]

@@ -1,4 +1,4 @@
-"""The result of an evaluation, and how two results compare."""
+"""The result of an evaluation."""
 
 import math
 from collections.abc import Mapping
@@ -36,7 +36,7 @@ class Score(NamedTuple):
 
     @property
     def merit(self) -> float:
-        """The number that selects models, higher for better: the monitor, else the accuracy, else minus the loss."""
+        """The number that pruners watch, higher for better: the monitor, else the accuracy, else minus the loss."""
         if self.monitored is not None:
             return self.monitored
         return -self.loss if math.isnan(self.accuracy) else self.accuracy
@@ -45,20 +45,6 @@ class Score(NamedTuple):
     def watched_loss(self) -> float:
         """The number that early stopping and plateaus watch, lower for better: by the monitor, else the loss."""
         return self.loss if self.monitored is None else -self.monitored
-
-    def beats(self, other: "Score") -> bool:
-        """Return whether this score is better: a higher `merit`, with ties broken by the lower loss.
-
-        A score whose loss is nan beats none, and is beaten by all others.
-        """
-        return self.sort_key > other.sort_key
-
-    @property
-    def sort_key(self) -> tuple[float, float]:
-        """The tuple by which scores are ordered."""
-        if math.isnan(self.loss):
-            return -math.inf, -math.inf
-        return -math.inf if math.isnan(self.merit) else self.merit, -self.loss
 
 
 UNKNOWN_SCORE: Final = Score(math.nan, math.nan)

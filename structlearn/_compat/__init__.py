@@ -5,8 +5,8 @@
 - Old leniency and protection: ``outside_calls`` and ``settings_in_code``.
 - Old configurations: ``identity_keys``, ``shadowed_options``, ``unnumbered_runs`` and ``unnumbered_sweeps``. Changed
   defaults are in ``hpc.config.default_sets``.
-- Upgrades of stored state: ``auto_features``, ``method_states``, ``trainer_state``, ``run_states`` and
-  ``record_settings``.
+- Upgrades of stored state: ``auto_features``, ``method_states``, ``trainer_state``, ``run_states``,
+  ``record_settings`` and ``unmarked_records``.
 
 When a stored layout changes, add an upgrade here and call it where the state is loaded. The code behind that call then
 knows one layout. The modules that ``jobs`` and ``analysis`` use must not import torch.

@@ -1,93 +1,128 @@
-"""The epoch that a run selects under the key `answer`, found from its record alone.
+"""The one function that selects a run's result, from the rows of its record and a rule.
 
-No training depends on that key, and every evaluation scores the test set too. So a record holds the results of both
-answers. This module repeats the choices that `RunState.select_model` and the schedules of cuts make during a run.
+Every evaluation scores the test set too, so a record holds the result of each rule. The engine, the writer of a
+script's record, searches and analysis all call :func:`select_rows`.
 """
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
 
 from structlearn.arguments.score_names import mode_by_name
 
-Table = Mapping[str, Sequence[Any]]
-_Key = tuple[float, float]
+Table = Mapping[str, Any]
+"""Columns of equal length by their names, as lists or arrays."""
+_Key = tuple[float, float, float]
+_NO_RESULT: Final[_Key] = (1, -math.inf, -math.inf)
+"""A row must exceed this key: it needs a score in tier 1, and tier 0 never does."""
+VALIDATION_NAME: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE)
 
 
-def select_epochs(
-    answer: str, config: Mapping[str, Any], tables: Mapping[str, Table], modes: Mapping[str, str]
-) -> list[int]:
-    """Return the selected epoch of each level that a run has begun. That of the last level is the run's result.
+@dataclass(frozen=True)
+class Rule:
+    """How a run's result is chosen among its epochs. Its fields are the keys of a run's `rule.json`.
+
+    Attributes:
+        answer: `best` or `last`.
+        monitor: the column that is compared; empty: the validation accuracy, or else the validation loss.
+        mode: `max` if higher values of the monitor are better.
+    """
+
+    answer: str
+    monitor: str = ""
+    mode: str = ""
+
+    def describe(self) -> str:
+        """Return the rule as a sweep file has it."""
+        if not self.monitor:
+            return f"answer: {self.answer}" if self.answer else "the default monitor"
+        answer = f", answer: {self.answer}" if self.answer else ""
+        return f"monitor: {{name: {self.monitor}, mode: {self.mode}{answer}}}"
+
+
+class Selection(NamedTuple):
+    """The position of a selected row, and whether it has won by its score, and not by being the last."""
+
+    row: int
+    is_best: bool
+
+
+def training_rule(answer: str, monitor: str, modes: Mapping[str, str | None]) -> Rule:
+    """Return the rule of a configured run. `modes` has the direction of its metrics, without `valid_`."""
+    score = monitor.removeprefix("valid_")
+    return Rule(answer, monitor, modes.get(score) or mode_by_name(score) or "")
+
+
+def script_rule(answer: str, monitor: str, mode: str, last: float | None) -> Rule:
+    """Return the rule of a script. If the `last` value of its monitor is not finite, no earlier one counts."""
+    if last is None or not math.isfinite(last):
+        return Rule("last")
+    return Rule(answer or implied_answer(monitor), monitor, mode or mode_by_name(monitor) or "max")
+
+
+def implied_answer(name: str) -> str:
+    """Return which value of a logged name is a run's result: `best` for a validation score, or else `last`.
+
+    The best training loss is the luck of a batch, and a test score must not choose an epoch.
+    """
+    return "best" if VALIDATION_NAME.search(name) else "last"
+
+
+def select_rows(rule: Rule, table: Table, marks: Table | None = None) -> list[Selection]:
+    """Return the selected row of each level. That of the last level is the run's result.
+
+    The best row has the highest tier, then the best monitor, then the lowest validation loss; of equal rows it is the
+    first. A level in which no row counts gets its last one.
 
     Args:
-        answer: `best` or `last`.
-        config: the record's attribute `config`, parsed. Its own `answer` is ignored.
-        tables: the record's groups, by name. The texts in `structure` are strings.
-        modes: the record's attribute `metrics`, parsed.
+        rule: the rule.
+        table: the rows of /epochs, or those of a script's /steps. A missing column is NaN.
+        marks: the same rows of /marks. A script has none: it has one level, and its rows count if their monitor is
+            finite, also under the answer `last`.
     """
-    epochs = [int(epoch) for epoch in tables["epochs"]["epoch"]]
-    sizes, masks = tables.get("sizes", {}).get("size", ()), tables.get("sparsity", {}).get("epoch", ())
-    has_levels = len(sizes) > 1 or len(masks) > 1
-    levels: dict[int, list[int]] = {}
-    for row, epoch in enumerate(epochs):
-        levels.setdefault((epoch - 1) // config["epochs"] if has_levels else 0, []).append(row)
-    if answer == "last":
-        return [epochs[rows[-1]] for rows in levels.values()]
-    keys = _sort_keys(config, tables["epochs"], modes)
-    return [epochs[_best_row(rows, keys, config, tables)] for rows in levels.values()]
-
-
-def _sort_keys(config: Mapping[str, Any], table: Table, modes: Mapping[str, str]) -> list[_Key]:
-    """Return the merit and the negated loss of each row, as `Score.sort_key` does."""
-    losses, monitor = table["valid_loss"], config.get("monitor")
-    if monitor:
-        score = monitor["name"].removeprefix("valid_")
-        sign = 1 if (modes.get(score) or monitor.get("mode") or mode_by_name(score)) == "max" else -1
-        merits = [sign * value for value in table.get(monitor["name"], [math.nan] * len(losses))]
+    count = len(next(iter(table.values())))
+    losses = _read_column(table, "valid_loss", count)
+    if rule.monitor or marks is None:
+        sign = 1 if rule.mode == "max" else -1
+        merits = [sign * value for value in _read_column(table, rule.monitor, count)]
     else:
-        pairs = zip(table["valid_accuracy"], losses, strict=True)
+        pairs = zip(_read_column(table, "valid_accuracy", count), losses, strict=True)
         merits = [-loss if math.isnan(accuracy) else accuracy for accuracy, loss in pairs]
-    keys = []
-    for merit, loss in zip(merits, losses, strict=True):
-        if math.isnan(loss):
-            keys.append((-math.inf, -math.inf))
+
+    selected: dict[int, Selection] = {}
+    best: dict[int, _Key] = {}
+    for row, (merit, loss) in enumerate(zip(merits, losses, strict=True)):
+        if marks is None:
+            level, key = 0, _logged_key(rule, row, merit, loss)
+        elif rule.answer == "last":
+            level, key = marks["level"][row], _NO_RESULT
         else:
-            keys.append((-math.inf if math.isnan(merit) else merit, -loss))
-    return keys
+            level = marks["level"][row]
+            key = _evaluation_key(marks["tier"][row], merit, loss, loss_counts=marks["loss_counts"][row])
+        if key > best.get(level, _NO_RESULT):
+            best[level], selected[level] = key, Selection(row, is_best=rule.answer == "best")
+        elif level not in best:
+            selected[level] = Selection(row, is_best=False)
+    return list(selected.values())
 
 
-def _best_row(rows: list[int], keys: list[_Key], config: Mapping[str, Any], tables: Mapping[str, Table]) -> int:
-    """Return the best of a level's rows; its last one if none counts."""
-    pruning, structure = config.get("pruning") or {}, tables.get("structure", {})
-    phases, digests = structure.get("phase", ()), structure.get("digest", ())
-    has_target = pruning.get("name") == "budget" or pruning.get("target") is not None
-    first_averaged = _first_averaged_row(rows, config, tables["epochs"])
-    selected, best_merit = None, -math.inf
-    for row in rows:
-        is_better = keys[row] > ((-math.inf, -math.inf) if selected is None else keys[selected])
-        if not len(phases):
-            is_best = is_better
-        elif has_target:  # only models of the level's size count
-            is_best = is_better and phases[row] == "fine_tuning"
-        elif "patience" in pruning or pruning.get("stopping_rule"):  # the pruner chooses, and breaks no ties
-            counts = phases[row] == "fine_tuning" or not pruning.get("fine_tuning", True)
-            is_best = counts and keys[row][0] > best_merit
-            if is_best:
-                best_merit = keys[row][0]
-        else:  # a custom pruner: only models since its last cut count
-            is_best = is_better or (row > 0 and digests[row] != digests[row - 1])
-        if not is_best and selected is not None and row >= first_averaged and math.isfinite(keys[row][1]):
-            is_best = selected < first_averaged or is_better  # an SWA average beats all epochs before it
-        if is_best:
-            selected = row
-    return rows[-1] if selected is None else selected
+def _read_column(table: Table, name: str, count: int) -> list[float]:
+    return list(map(float, table[name])) if name in table else [math.nan] * count
 
 
-def _first_averaged_row(rows: list[int], config: Mapping[str, Any], table: Table) -> float:
-    """Return the first of a level's rows whose model is an SWA average; infinity without SWA."""
-    if not config.get("swa"):
-        return math.inf
-    steps_per_epoch = config.get("evaluation", {}).get("every_steps") or int(table["step"][0])
-    steps = config.get("steps") or config["epochs"] * steps_per_epoch
-    plain_steps = min(round(config["swa"]["start"] * steps), steps - 1)
-    return int(rows[0] + plain_steps // steps_per_epoch)
+def _evaluation_key(tier: int, merit: float, loss: float, *, loss_counts: bool) -> _Key:
+    if math.isnan(merit):
+        merit = -math.inf
+    if not loss_counts:
+        return tier, merit, -math.inf
+    return (tier, -math.inf, -math.inf) if math.isnan(loss) else (tier, merit, -loss)
+
+
+def _logged_key(rule: Rule, row: int, merit: float, loss: float) -> _Key:
+    if not math.isfinite(merit):
+        return _NO_RESULT
+    if rule.answer == "last":
+        return 1, row, 0
+    return 1, merit, -math.inf if math.isnan(loss) else -loss

@@ -10,7 +10,7 @@ A run's engine, a user's loop and the ranks of `local_sgd` or `gossip` differ on
     at the end of an epoch:
         prune_after_epoch(epoch)
         with evaluation_weights(): ...
-        cuts.after_evaluation(epoch, score)
+        cuts.observe_score(epoch, score)
         adjust_strengths(score, valid_loss)
 
 All ranks make each call, with no message in flight.

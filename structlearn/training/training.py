@@ -339,7 +339,7 @@ class Training(TrainingCore):
                 return Epoch(changed=False, best=is_better, phase="")
             loop.epochs += 1
             changed = self.prune_after_epoch(loop.epochs)
-        self.cuts.after_evaluation(loop.epochs, score, is_better=is_better)
+        self.cuts.observe_score(loop.epochs, score)
         if self.cuts.warning:
             self.warn(f"{self.unit_removal.name}: {self.cuts.warning}")
         loop.record_inputs()

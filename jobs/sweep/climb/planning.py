@@ -8,6 +8,7 @@ from structlearn.arguments.tuning_messages import ALL_AT_CHANCE, ENDED_AT_LIMIT
 from structlearn.jobs.sweep.climb.axis import STEP, Axis
 from structlearn.jobs.sweep.climb.rounds import Outcome, Point, RoundOpenError, Rounds, Score, TrialLimitError, Tried
 from structlearn.jobs.sweep.climb.strategy import SIDES, Climber
+from structlearn.jobs.sweep.trial_ranking import best_trial
 
 _BASE_TRIALS: Final = 5
 _TRIALS_PER_KEY: Final = 25
@@ -93,11 +94,11 @@ def plan_climb(
             f"{ENDED_AT_LIMIT} of {limit} trials{which}, so better values may exist; "
             f"give the best values as its start, or a larger factor"
         )
-    scored = [(trial.outcome, rounds, trial.point) for rounds, trial in tried if isinstance(trial.outcome, Score)]
+    scored = {(rounds, trial.point): trial.outcome for rounds, trial in tried if isinstance(trial.outcome, Score)}
     if not scored:
         return Climb(trials, is_ended=True, notes=tuple(notes))
-    _, rounds, point = min(scored, key=lambda entry: (entry[0].value, entry[0].tie_break))
-    if all(score.at_chance for score, _, _ in scored):
+    rounds, point = best_trial({key: score.value for key, score in scored.items()}, lambda key: scored[key].tie_break)
+    if all(score.at_chance for score in scored.values()):
         notes.append(f"{ALL_AT_CHANCE}; check the other settings, or give another start")
     notes += _describe_bounds(rounds, point)
     return Climb(trials, is_ended=True, winner=rounds.values(point), notes=tuple(notes))

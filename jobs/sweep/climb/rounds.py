@@ -2,9 +2,10 @@
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from structlearn.jobs.sweep.climb.axis import Axis
+from structlearn.jobs.sweep.trial_ranking import State
 
 
 class Score(NamedTuple):
@@ -21,8 +22,8 @@ class Score(NamedTuple):
     at_chance: bool = False
 
 
-Outcome = Score | Literal["open", "skipped", "diverged"]
-"""A trial is `open` until it has a result, and `skipped` if the user has given it up."""
+Outcome = Score | State
+"""The score of a trial that is done, or else its state: `open`, `cancelled` or `diverged`."""
 Point = tuple[int, ...]
 """A position on each axis."""
 

@@ -22,6 +22,7 @@ from typing import Final
 
 from structlearn.jobs.sweep.climb.axis import STEP
 from structlearn.jobs.sweep.climb.rounds import Point, Rounds, Score
+from structlearn.jobs.sweep.trial_ranking import best_trial
 
 SIDES: Final = (-1, 1)
 _FIRST_STRIDES: Final = (1, 3)
@@ -48,7 +49,8 @@ class Climber:
     def climb(self) -> None:
         """Run rounds until the climb has ended. Raises RoundOpenError and TrialLimitError."""
         self._rounds.run([self._start, *self._neighbors(self._start)])
-        if self._rounds.trials and all(trial.outcome == "skipped" for trial in self._rounds.trials):
+        outcomes = [trial.outcome for trial in self._rounds.trials]
+        if outcomes and not any(isinstance(outcome, Score) or outcome == "diverged" for outcome in outcomes):
             return
         self._scout()
         if self._score(self._best()) is None:
@@ -138,7 +140,7 @@ class Climber:
 
     def _best_move(self, center: Point) -> Point:
         """Return the best of a point and its tried neighbors, without those in idle keys."""
-        return min([center, *self._neighbors(center, self._active_keys(center))], key=self._rank)
+        return self._best_of([center, *self._neighbors(center, self._active_keys(center))])
 
     def _active_keys(self, center: Point) -> list[int]:
         """Return the keys that are not idle. One with a neighbor that has no score is not known to be."""
@@ -165,7 +167,7 @@ class Climber:
         while True:
             points = [self._shift(origin, [multiple * step for step in move]) for multiple in multiples]
             self._rounds.run(points)
-            best = min([origin, *points], key=self._rank)
+            best = self._best_of([origin, *points])
             if best != points[-1] or best == origin:
                 return best
             origin = best
@@ -177,7 +179,7 @@ class Climber:
         groups = [*itertools.combinations(indices, 1), *itertools.combinations(indices, 2), tuple(indices)]
         points = [self._half_step(center, group) for group in groups]
         self._rounds.run(points)
-        return min([center, *points], key=self._rank)
+        return self._best_of([center, *points])
 
     def _half_step(self, center: Point, group: Sequence[int]) -> Point:
         move = [self._better_side(center, index) if index in group else 0 for index in range(len(self._axes))]
@@ -258,8 +260,9 @@ class Climber:
 
     def _better_side(self, center: Point, index: int) -> int:
         """Return the side of the better neighbor. At the end of an axis, there is only one."""
-        sides = [side for side in SIDES if self._along(center, index, side * STEP) != center]
-        return min(sides or SIDES, key=lambda side: self._rank(self._along(center, index, side * STEP)))
+        sides = [side for side in SIDES if self._along(center, index, side * STEP) != center] or list(SIDES)
+        neighbors = [self._along(center, index, side * STEP) for side in sides]
+        return sides[neighbors.index(self._best_of(neighbors))]
 
     def _neighbors(self, center: Point, indices: Sequence[int] | None = None) -> list[Point]:
         if indices is None:
@@ -274,7 +277,7 @@ class Climber:
 
     def _best(self) -> Point:
         """Return the best trial, and of equal ones the first."""
-        return min((trial.point for trial in self._rounds.trials), key=self._rank, default=self._start)
+        return self._best_of([trial.point for trial in self._rounds.trials] or [self._start])
 
     def _has_learned(self) -> bool:
         score = self._score(self._best())
@@ -288,9 +291,11 @@ class Climber:
         score = self._score(point)
         return math.inf if score is None else score.value
 
-    def _rank(self, point: Point) -> tuple[bool, float, float]:
-        score = self._score(point) or Score(math.inf, at_chance=True)
-        return score.at_chance, score.value, score.tie_break
+    def _best_of(self, points: Sequence[Point]) -> Point:
+        """Return the best of some points. One at chance wins only if none has learned."""
+        scores = {point: self._score(point) or Score(math.inf, at_chance=True) for point in points}
+        rivals = [point for point in points if not scores[point].at_chance] or points
+        return best_trial({point: scores[point].value for point in rivals}, lambda point: scores[point].tie_break)
 
 
 def _difference(point: Point, origin: Point) -> list[int]:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from structlearn.arguments.score_names import mode_by_name
+from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc import run_folder
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.config.identity import added_key_defaults, compute_run_id
@@ -27,7 +28,6 @@ from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.reporting.live_scores import live_scores
 from structlearn.jobs.sweep.planning.outdated_runs import OUTDATED_DIR
 from structlearn.jobs.sweep.state.reselection import Status, read_record, read_stored_epoch, select_for_training
-from structlearn.jobs.sweep.state.selection_rule import SelectionRule
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder, mark_replaced
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ class RunCopy:
         (unfinished / run_folder.LOGS_DIR).mkdir(parents=True)
         self._link_files(unfinished)
         record, status = self._select()
-        rule = asdict(SelectionRule(run.config.answer))
+        rule = asdict(Rule(run.config.answer))
         record.write(unfinished / run_folder.RECORD_FILE)
         texts = {
             run_folder.CONFIG_FILE: config_to_yaml(run.config),

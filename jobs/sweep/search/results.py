@@ -5,11 +5,13 @@ import math
 import re
 import statistics
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from structlearn.arguments.score_names import mode_by_name
+from structlearn.arguments.selected_epoch import Rule, implied_answer, select_rows, training_rule
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
@@ -18,19 +20,14 @@ from structlearn.jobs.sweep.file.expansion import ExpandedSweep
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.script_runs import ScriptRun
 from structlearn.jobs.sweep.state.attempts import is_cancelled, is_cancelled_by_name, needs_manual_retry, read_attempts
-from structlearn.jobs.sweep.state.script_results import read_best_value, script_answer
+from structlearn.jobs.sweep.state.script_results import script_answer
+from structlearn.jobs.sweep.trial_ranking import State
 
 
 class Progress(NamedTuple):
-    """How far a run is.
+    """How far a run is without a look at its record, and the content of its status file."""
 
-    Attributes:
-        state: "given up": the user has cancelled it by its id. "interrupted": it was cancelled with others, or its
-            folder is gone. "failed": no job will restart it. "paused": it is at a rung. "open": it has yet to train.
-        status: the content of its status file.
-    """
-
-    state: Literal["open", "paused", "done", "failed", "given up", "interrupted"]
+    state: State
     status: Mapping[str, Any]
 
 
@@ -41,7 +38,7 @@ def read_progress(run_dir: Path) -> Progress:
         return Progress("done", status)
     attempts = read_attempts(run_dir)
     if is_cancelled_by_name(attempts):
-        return Progress("given up", status)
+        return Progress("cancelled", status)
     if is_cancelled(attempts) or not (run_dir / CONFIG_FILE).exists():
         return Progress("interrupted", status)
     if needs_manual_retry(attempts):
@@ -53,13 +50,12 @@ class Result(NamedTuple):
     """What is known about a run, or about all runs of a setting.
 
     Attributes:
-        state: "open": it has no score yet. "paused": it is at a rung. "done". "failed": it has failed for good,
-            diverged, or recorded no score. "cancelled": it says nothing about its setting.
+        state: how far it is.
         epoch: the number of epochs trained.
         score: the objective if it is paused or done, negated if higher values are better.
     """
 
-    state: Literal["open", "paused", "done", "failed", "cancelled"] = "open"
+    state: State = "open"
     epoch: int = 0
     score: float | None = None
 
@@ -69,7 +65,7 @@ class Objective:
     """The score by which settings are compared.
 
     Attributes:
-        name: its name in the runs' records.
+        name: its name in the runs' records; if empty, the first script that is read gives its validation score.
         mode: "min" or "max"; empty until the first record has been read, which knows the direction of its metrics.
     """
 
@@ -79,64 +75,75 @@ class Objective:
     def read_result(self, run_dir: Path) -> Result:
         """Return a run's result: the score of its selected model if it is done, or that at its rung."""
         state, status = read_progress(run_dir)
-        if state in {"given up", "interrupted"}:
-            return Result("cancelled")
-        if state == "failed":
-            return Result("failed")
-        if state == "open":
-            return Result("open")
-        done, epoch = state == "done", int(status.get("epoch", 0))
+        if state not in {"done", "paused"}:
+            return Result(state)
+        epoch = int(status.get("epoch", 0))
+        if not self.name:
+            self.name, self.mode = _find_validation_score(status.get("logged", {}))
+        if not self.name or "diverged" in {status.get("ended_by"), status.get("failed")}:
+            return Result("diverged", epoch)
         try:
-            score = self.read_score(run_dir, status)
-        except (OSError, RuntimeError):  # the next job reads it again
-            score = None
-        if score is None:
-            return Result("failed", epoch)
-        return Result("done" if done else "paused", epoch, self.signed(score))
-
-    def read_score(self, run_dir: Path, status: Mapping[str, Any]) -> float | None:
-        """Return the score of a run that is done or paused; None if it has diverged, or has no finite one.
-
-        Raises:
-            OSError, RuntimeError: its record cannot be read.
-        """
-        from structlearn.hpc.script.script_record import has_diverged  # loads h5py
-
-        done = status.get("state") == "done"
-        if "diverged" in {status.get("ended_by"), status.get("failed")}:
-            return None
-        if "logged" not in status:
-            score = self._read_epoch(run_dir, 0 if done else int(status.get("epoch", 0)))
-        elif has_diverged(status["logged"], self.name) or self.name not in status["logged"]:
-            return None
-        elif done and script_answer(run_dir, self.name) == "best":
-            score = read_best_value(run_dir, self.name, self.mode, default=status["logged"][self.name])
-        else:
-            score = status["logged"][self.name]
-        return score if math.isfinite(score) else None
+            if "logged" in status:
+                score = self._read_logged(run_dir, status["logged"], is_done=state == "done")
+            else:
+                score = self._read_epoch(run_dir, 0 if state == "done" else epoch)
+        except (OSError, RuntimeError):
+            return Result("unread", epoch)
+        return Result(state, epoch, self.signed(score)) if math.isfinite(score) else Result("diverged", epoch)
 
     def signed(self, score: float) -> float:
         """Negate a score if higher values are better."""
         return score if self.mode == "min" else -score
 
+    def _read_logged(self, run_dir: Path, last: Mapping[str, Any], *, is_done: bool) -> float:
+        """Return a script's result by epoch or else by step, or at a rung its last value; NaN if it has none."""
+        from structlearn.hpc.script.script_record import dataset_name, has_diverged  # loads h5py
+
+        if self.name not in last or has_diverged(last, self.name):
+            return math.nan
+        rule = Rule(script_answer(run_dir, self.name), dataset_name(self.name), self.mode)
+        if is_done and rule.answer == "best":
+            for group in ("epochs", "steps"):
+                table, _ = _read_table(run_dir, group, [rule.monitor])
+                for selection in select_rows(rule, table):
+                    if selection.is_best:
+                        return table[rule.monitor][selection.row]
+        return float(last[self.name])
+
     def _read_epoch(self, run_dir: Path, epoch: int) -> float:
         """Return the score after an epoch, or for 0 that of the selected model; NaN if the record has none."""
-        try:
-            with open_unlocked(run_dir / RECORD_FILE) as file:
-                table = file["epochs"]
-                epochs = table["epoch"][()].tolist()
-                row = epochs.index(epoch or file.attrs.get("answer_epoch", max(epochs)))
-                names = (self.name, "valid_loss")
-                score, loss = (float(table[name][row]) if name in table else math.nan for name in names)
-                modes = json.loads(file.attrs.get("metrics", "{}"))
-        except (KeyError, ValueError):
+        table, attributes = _read_table(run_dir, "epochs", ["epoch", self.name, "valid_loss"])
+        epoch = epoch or _selected_epoch(table, attributes)
+        if epoch not in table["epoch"]:
             return math.nan
+        score, loss = (table[name][table["epoch"].index(epoch)] for name in (self.name, "valid_loss"))
         if self.name == "valid_accuracy" and math.isnan(score) and math.isfinite(loss) and not self.mode:
             self.name, score = "valid_loss", loss  # custom data have turned out to be a regression
         if not self.mode and math.isfinite(score):
-            short = self.name.removeprefix("valid_")
-            self.mode = modes.get(short) or mode_by_name(short) or "max"
+            self.mode = _read_mode(attributes, self.name) or "max"
         return score
+
+
+def _read_table(run_dir: Path, group: str, names: Sequence[str]) -> tuple[dict[str, list[float]], dict[str, Any]]:
+    """Return some columns of a record's group, and the attributes that searches need. A missing column is NaN.
+
+    Raises:
+        OSError, RuntimeError: the record cannot be read.
+    """
+    found, attributes = {}, {}
+    with suppress(KeyError, ValueError), open_unlocked(run_dir / RECORD_FILE) as file:
+        attributes = {name: file.attrs[name] for name in ("answer_epoch", "metrics") if name in file.attrs}
+        found = {name: file[group][name][()].tolist() for name in names if name in file[group]}
+    count = min(map(len, found.values()), default=0)
+    return {name: found.get(name, [math.nan] * count)[:count] for name in names}, attributes
+
+
+def _selected_epoch(table: Mapping[str, list[float]], attributes: Mapping[str, Any]) -> int:
+    return int(attributes.get("answer_epoch", max(table["epoch"], default=0)))
+
+
+def _read_mode(attributes: Mapping[str, Any], column: str) -> str:
+    return training_rule("best", column, json.loads(attributes.get("metrics", "{}"))).mode
 
 
 def choose_objective(sample: ExpandedSweep, user: str) -> Objective:
@@ -184,16 +191,14 @@ def check_objective(name: str, user: str, *, begun_with: str = "") -> list[str]:
     return [f"{problem}; this sweep began so and continues, but its test scores are too good"]
 
 
-def find_validation_score(logged: Mapping[str, Any]) -> Objective:
-    """Return a validation score that a script has logged, a maximized one first; its name is empty if there is none."""
-    from structlearn.hpc.script.script_record import implied_answer  # loads h5py
-
+def _find_validation_score(logged: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the name and the mode of a validation score that a script has logged, a maximized one first."""
     names = [name for name in logged if implied_answer(name) == "best" and not is_test_score(name)]
     for mode in ("max", "min"):
         for name in names:
             if mode_by_name(name) == mode:
-                return Objective(name, mode)
-    return Objective("")
+                return name, mode
+    return "", ""
 
 
 def mean_result(results: Sequence[Result]) -> Result:
@@ -201,11 +206,13 @@ def mean_result(results: Sequence[Result]) -> Result:
 
     If some runs have failed, it counts as paused before the first epoch: behind all settings without such a run.
     """
-    counted = [each for each in results if each.state != "cancelled"]
+    counted = [each for each in results if each.state not in {"cancelled", "interrupted"}]
     states, scores = {each.state for each in counted}, [each.score for each in counted if each.score is not None]
-    if "open" in states or not scores:
-        return Result("open" if "open" in states else "failed" if counted else "cancelled")
-    epoch = 0 if "failed" in states else round(statistics.fmean(each.epoch for each in counted))
+    if states & {"open", "unread"}:
+        return Result("open")
+    if not scores:
+        return Result("failed" if counted else "cancelled")
+    epoch = 0 if states & {"failed", "diverged"} else round(statistics.fmean(each.epoch for each in counted))
     return Result("done" if states == {"done"} else "paused", epoch, statistics.fmean(scores))
 
 
@@ -231,52 +238,29 @@ class EpochScores(NamedTuple):
 
 def read_epoch_scores(run_dir: Path, loss_column: str, rule: Halving) -> EpochScores:
     """Return a run's scores under a halving rule."""
-    read = _read_script_scores if rule.mode else _read_scores
-    return read(run_dir / RECORD_FILE, loss_column, rule)
+    from structlearn.hpc.script.script_record import dataset_name  # loads h5py
 
-
-def _read_scores(record: Path, loss_column: str, rule: Halving) -> EpochScores:
+    column = dataset_name(rule.column) if rule.mode else rule.column
     try:
-        with open_unlocked(record) as file:
-            table = file["epochs"]
-            epochs, valid_losses = (table[name][()].tolist() for name in ("epoch", "valid_loss"))
-            values, losses = (
-                table[name][()].tolist() if name in table else [math.nan] * len(epochs)
-                for name in (rule.column, loss_column)
-            )
-            name = rule.column.removeprefix("valid_")
-            mode = json.loads(file.attrs.get("metrics", "{}")).get(name) or mode_by_name(name)
-            selected_epoch = int(file.attrs.get("answer_epoch", max(epochs, default=0)))
-        rows = list(zip(epochs, values, valid_losses, losses, strict=True))
-    except (OSError, KeyError, ValueError, RuntimeError):
-        return EpochScores({})
+        table, attributes = _read_table(run_dir, "epochs", ["epoch", column, "valid_loss", loss_column])
+    except (OSError, RuntimeError):
+        return EpochScores({}, minimized=rule.mode == "min")
+    epochs, selected_epoch = list(map(int, table["epoch"])), _selected_epoch(table, attributes)
+    rows = zip(epochs, table[column], table["valid_loss"], table[loss_column], strict=True)
     scores: dict[int, Score] = dict.fromkeys(epochs)
     lacking = False
     for epoch, value, valid_loss, loss in rows:
-        if math.isfinite(valid_loss) and (math.isfinite(value) or rule.column == "valid_accuracy"):
+        if rule.mode:  # a script, which may log no loss
+            if math.isfinite(value):
+                scores[epoch] = [value, loss if math.isfinite(loss) else 0.0]
+        elif math.isfinite(valid_loss) and (math.isfinite(value) or column == "valid_accuracy"):
             scores[epoch] = [value if math.isfinite(value) else 0.0, math.inf if math.isnan(loss) else loss]
             lacking |= math.isnan(loss) and (rule.metric == "valid_loss" or math.isnan(value))
-    return EpochScores(scores, selected_epoch, lacking, mode == "min")
-
-
-def _read_script_scores(record: Path, loss_column: str, rule: Halving) -> EpochScores:
-    """Read a script, which may log no loss. A rung that it has skipped gets the next epoch's score."""
-    from structlearn.hpc.script.script_record import dataset_name
-
-    try:
-        with open_unlocked(record) as file:
-            names = ("epoch", dataset_name(rule.column), loss_column)
-            rows = list(zip(*(file["epochs"][name][()].tolist() for name in names), strict=True))
-            selected_epoch = int(file.attrs["answer_epoch"])
-    except (OSError, KeyError, ValueError, RuntimeError):
-        return EpochScores({}, minimized=rule.mode == "min")
-    scores: dict[int, Score] = {
-        epoch: [value, loss if math.isfinite(loss) else 0.0] if math.isfinite(value) else None
-        for epoch, value, loss in rows
-    }
-    if scores.get(selected_epoch) and script_answer(record.parent, rule.column) == "best":
-        values = {epoch: score[0] for epoch, score in scores.items() if score}
-        selected_epoch = (min if rule.mode == "min" else max)(values, key=values.__getitem__)
-    for rung in rule.rungs(max(scores, default=0)):
+    if not rule.mode:
+        return EpochScores(scores, selected_epoch, lacking, _read_mode(attributes, column) == "min")
+    if scores.get(selected_epoch):  # otherwise it has diverged
+        (selection,) = select_rows(Rule(script_answer(run_dir, rule.column), column, rule.mode), table)
+        selected_epoch = epochs[selection.row]
+    for rung in rule.rungs(max(scores, default=0)):  # one that the script has skipped gets the next epoch's score
         scores[rung] = scores[min(epoch for epoch in scores if epoch >= rung)]
     return EpochScores(scores, selected_epoch, minimized=rule.mode == "min")

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from structlearn.arguments.selected_epoch import select_epochs
+from structlearn._compat.unmarked_records import read_marks
+from structlearn.arguments.selected_epoch import Rule, select_rows, training_rule
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
@@ -56,12 +57,13 @@ def select_for_training(
     """Return the record and the status of a configured run with the epochs that `answer` selects."""
     attributes, groups = dict(record.attributes), dict(record.groups)
     config = yaml_io.parse_yaml(attributes["config"], str(run_dir))
-    tables = {name: {key: _to_list(array) for key, array in columns.items()} for name, columns in groups.items()}
-    epochs = select_epochs(answer, config, tables, json.loads(attributes.get("metrics", "{}")))
-    if not epochs:
+    rule = training_rule(answer, attributes.get("monitor", ""), json.loads(attributes.get("metrics", "{}")))
+    table = groups["epochs"]
+    selections = select_rows(rule, table, read_marks(config, groups))
+    if not selections:
         return record._replace(attributes=attributes, groups=groups), status
-    table = tables["epochs"]
-    rows = [{name: column[table["epoch"].index(epoch)] for name, column in table.items()} for epoch in epochs]
+    rows = [{name: column[selection.row].item() for name, column in table.items()} for selection in selections]
+    epochs = [row["epoch"] for row in rows]
     attributes["answer_epoch"] = epochs[-1]
     status = _with_scores(status, rows[-1])
     status.pop("answer_epoch", None)
@@ -81,10 +83,6 @@ def select_for_training(
         if attributes["failed"]:
             status["failed"] = attributes["failed"]
     return record._replace(attributes=attributes, groups=groups), status
-
-
-def _to_list(array: np.ndarray[Any, Any]) -> list[Any]:
-    return [value.decode() if isinstance(value, bytes) else value for value in array.tolist()]
 
 
 def _with_scores(summary: Status, row: Mapping[str, float]) -> Status:
@@ -141,11 +139,9 @@ def _plain_value(skeleton: Mapping[str, Any]) -> Any:
     return skeleton["value"]
 
 
-def select_for_script(
-    record: RecordContents, status: Status, monitor: str, mode: str, answer: str
-) -> tuple[RecordContents, Status]:
+def select_for_script(record: RecordContents, status: Status, rule: Rule) -> tuple[RecordContents, Status]:
     """Return the record and the status of a script run under another monitor, as `ScriptRecord` writes them."""
-    from structlearn.hpc.script.script_record import dataset_name, has_diverged  # loads h5py
+    from structlearn.hpc.script.script_record import dataset_name, selection_attributes  # loads h5py
 
     logged = json.loads(record.attributes["logged"])
     series = {}
@@ -155,17 +151,7 @@ def select_for_script(
             series[name] = [value for value in values if not math.isnan(value)]  # NaN fills the rows without a value
             if logged["last"][name] is None and math.isnan(values[-1]):
                 series[name].append(math.nan)
-    epochs = record.groups["epochs"]["epoch"]
-    if monitor in logged["epochs"] and logged["last"][monitor] is not None:
-        epochs = epochs[~np.isnan(record.groups["epochs"][dataset_name(monitor)])]
-    has_failed = record.attributes["state"] == "done" and has_diverged(logged["last"], monitor)
-    attributes = record.attributes | {
-        "answer_epoch": max(epochs.tolist(), default=0),
-        "failed": "diverged" if has_failed else "",
-        "monitor": monitor,
-        "monitor_mode": mode,
-        "monitor_answer": answer,
-    }
+    selected = selection_attributes(rule, record.groups["epochs"], logged["last"], record.attributes["state"])
     if series:
-        status = status | live_scores(series, monitor)
-    return record._replace(attributes=attributes), status
+        status = status | live_scores(series, rule.monitor)
+    return record._replace(attributes=record.attributes | selected), status

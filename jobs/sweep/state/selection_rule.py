@@ -16,10 +16,11 @@ import os
 import re
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -48,25 +49,6 @@ _WARNING_START: Final = "it keeps its earlier rule"
 _ANSWER_LINE: Final = re.compile(r"^answer: (best|last)$", re.MULTILINE)
 FILE_ERRORS: Final = (OSError, ValueError, LookupError, TypeError, RuntimeError, ConfigError, RunError)
 """What a damaged or unwritable folder raises. One such run must not hold up a sweep."""
-
-
-@dataclass(frozen=True)
-class SelectionRule:
-    """How a run's result is chosen among its epochs. A configured run has only an `answer`.
-
-    For a script, the attributes are those of :class:`ScriptLaunch`, and each may be empty.
-    """
-
-    answer: str
-    monitor: str = ""
-    mode: str = ""
-
-    def describe(self) -> str:
-        """Return the rule as a sweep file has it."""
-        if not self.monitor:
-            return f"answer: {self.answer}" if self.answer else "the default monitor"
-        answer = f", answer: {self.answer}" if self.answer else ""
-        return f"monitor: {{name: {self.monitor}, mode: {self.mode}{answer}}}"
 
 
 def request_rule(run: Run, run_dir: Path) -> bool:
@@ -121,7 +103,7 @@ class RuleChanges:
     """Counts the finished runs that get another rule, and those that cannot. It writes nothing."""
 
     def __init__(self) -> None:
-        self._following, self._refusing = Counter[SelectionRule](), dict[str, list[str]]()
+        self._following, self._refusing = Counter[Rule](), dict[str, list[str]]()
 
     def note(self, run: Run, run_dir: Path) -> None:
         """Count a run if the file changes its rule. Call this before `request_rule`."""
@@ -144,17 +126,17 @@ class RuleChanges:
         return sentences
 
 
-def _changed_rule(run: Run, run_dir: Path, requested: SelectionRule | None) -> SelectionRule | None:
+def _changed_rule(run: Run, run_dir: Path, requested: Rule | None) -> Rule | None:
     """Return the file's rule for a run; None if the run has never had another. It opens no HDF5 file."""
     stored = _stored_rule(run_dir)
     if isinstance(run, ScriptRun):
-        rule = SelectionRule(run.launch.answer, run.launch.monitor, run.launch.mode)
+        rule = Rule(run.launch.answer, run.launch.monitor, run.launch.mode)
     else:
         assert isinstance(run, SweepRun)
-        rule = SelectionRule(run.config.answer)
+        rule = Rule(run.config.answer)
         if stored not in {None, rule}:  # the run may have begun with other defaults than its sweep
             try:
-                rule = SelectionRule(keep_begun_defaults(run.config, run.values, run_dir).answer)
+                rule = Rule(keep_begun_defaults(run.config, run.values, run_dir).answer)
             except ConfigError:  # freezing the run reports its damaged folder
                 return None
     if requested is None and stored in {None, rule}:
@@ -162,24 +144,24 @@ def _changed_rule(run: Run, run_dir: Path, requested: SelectionRule | None) -> S
     return rule
 
 
-def _stored_rule(run_dir: Path) -> SelectionRule | None:
+def _stored_rule(run_dir: Path) -> Rule | None:
     """Return the rule with which a run would start; None if its folder does not say."""
     try:
         if is_script_run(run_dir):
             launch = ScriptLaunch.read(run_dir)
-            return SelectionRule(launch.answer, launch.monitor, launch.mode)
+            return Rule(launch.answer, launch.monitor, launch.mode)
         # Parsing the whole file would take seconds for a large sweep.
         if (run_dir / CONFIG_FILE).exists():
             line = _ANSWER_LINE.search((run_dir / CONFIG_FILE).read_text(encoding="utf-8"))
             if line:
-                return SelectionRule(line[1])
+                return Rule(line[1])
         config = load_frozen_config(run_dir)
     except FILE_ERRORS:
         return None
-    return None if config is None else SelectionRule(config.answer)
+    return None if config is None else Rule(config.answer)
 
 
-def _store_rule(run_dir: Path, rule: SelectionRule) -> None:
+def _store_rule(run_dir: Path, rule: Rule) -> None:
     """Put a rule into the file from which the run starts."""
     if _stored_rule(run_dir) == rule:
         return
@@ -196,9 +178,9 @@ def _with_answer(config: str, answer: str) -> str:
     return text if count else f"{config.rstrip()}\nanswer: {answer}\n"
 
 
-def _read_request(run_dir: Path) -> SelectionRule | None:
+def _read_request(run_dir: Path) -> Rule | None:
     try:
-        return SelectionRule(**json.loads((run_dir / RULE_FILE).read_bytes()))
+        return Rule(**json.loads((run_dir / RULE_FILE).read_bytes()))
     except (OSError, ValueError, TypeError):
         return None
 
@@ -208,7 +190,7 @@ def has_result(status: Mapping[str, Any]) -> bool:
     return status.get("state") == "done" or (status.get("state") == "stopped" and paused_epoch(status) > 0)
 
 
-def _is_due(rule: SelectionRule | None, run_dir: Path) -> bool:
+def _is_due(rule: Rule | None, run_dir: Path) -> bool:
     """Return whether a run has a result that this rule has not selected yet."""
     if rule is None:
         return False
@@ -216,7 +198,7 @@ def _is_due(rule: SelectionRule | None, run_dir: Path) -> bool:
     return has_result(status) and status.get("rule") != asdict(rule)
 
 
-def _find_obstacle(rule: SelectionRule, status: Mapping[str, Any]) -> str:
+def _find_obstacle(rule: Rule, status: Mapping[str, Any]) -> str:
     """Return why a run cannot follow a rule, and what to do; nothing if it can."""
     logged = status.get("logged", {})
     if not rule.monitor or rule.monitor in logged:
@@ -227,12 +209,12 @@ def _find_obstacle(rule: SelectionRule, status: Mapping[str, Any]) -> str:
     )
 
 
-def _file_problem(rule: SelectionRule | None, error: Exception) -> str:
+def _file_problem(rule: Rule | None, error: Exception) -> str:
     name = rule.describe() if rule else "the file's rule"
     return f"{name} could not be applied ({error}); repair the run's folder, and submit again"
 
 
-def _apply(rule: SelectionRule, run_dir: Path) -> bool:
+def _apply(rule: Rule, run_dir: Path) -> bool:
     """Rewrite the files of a run whose lock the caller holds, and return whether its result has changed."""
     from structlearn.jobs.sweep.state import reselection  # loads h5py
 
@@ -247,7 +229,7 @@ def _apply(rule: SelectionRule, run_dir: Path) -> bool:
         return False
     record = reselection.read_record(run_dir / RECORD_FILE)
     if "logged" in record.attributes:
-        selected, new_status = reselection.select_for_script(record, status, rule.monitor, rule.mode, rule.answer)
+        selected, new_status = reselection.select_for_script(record, status, rule)
     else:
         selected, new_status = reselection.select_for_training(record, status, rule.answer, run_dir)
         selected.attributes["config"] = _with_answer(record.attributes["config"], rule.answer)

@@ -32,6 +32,10 @@ class Cuts:
     """Phase of the last epoch: ``pruning`` or ``fine_tuning``; empty without a pruner."""
     warning = ""
     """What the user should know after the last epoch; on rank 0 only."""
+    replaces_earlier = False
+    """Whether the last epoch's cut rules out all earlier models as the result."""
+    has_stopping_rule = False
+    """Whether the pruner ends its phases by the score alone. The loss then has no say in the result either."""
     final_fraction: float | None = None
     """The fraction of the model that will be left in the end, if it is pruned to a size."""
 
@@ -93,15 +97,18 @@ class Cuts:
         """Return the cut that is due at the end of an epoch, counted from 1."""
         return None
 
-    def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
-        """Update the phase, and return whether the epoch's model is the one to keep.
+    def observe_score(self, epoch: int, score: float) -> None:
+        """Update the phase after an epoch. Its validation score is the same on all ranks, and higher is better."""
 
-        Args:
-            epoch: The epoch, counted from 1.
-            score: Its validation score, the same on all ranks; higher is better.
-            is_better: Whether it beats the model that the caller has kept in this level.
-        """
-        return is_better
+    @property
+    def can_be_result(self) -> bool:
+        """Whether the last epoch's model may be the result of its level."""
+        return self.phase != "pruning"
+
+    def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
+        """Observe a score, and return whether to keep its model. `is_better`: it beats the one kept so far."""
+        self.observe_score(epoch, score)
+        return self.can_be_result and (is_better or self.replaces_earlier)
 
     def reopen(self) -> None:
         """Allow a training that the pruner had ended to continue."""

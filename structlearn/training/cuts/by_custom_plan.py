@@ -26,7 +26,7 @@ class CustomCuts(Cuts):
 
     def __init__(self, pruner: PrunerAdapter, samples: Callable[[], Example]) -> None:
         self.pruner, self._samples = pruner, samples
-        self.phase, self._has_cut = pruner.phase, False
+        self.phase = pruner.phase
 
     @property
     def needs_inputs(self) -> bool:
@@ -49,7 +49,7 @@ class CustomCuts(Cuts):
             raise replicas.error(f"pruning: after epoch {epoch}, {error}") from error
         proposals = replicas.to("hear what is cut").all_gather(proposal)
         decision = next((Decision.from_dict(proposal) for proposal in proposals if proposal), Decision())
-        self._has_cut = bool(decision)
+        self.replaces_earlier = bool(decision) and not self.has_stopping_rule
         self.phase = "pruning" if decision else pruner.phase
         return decision
 
@@ -58,10 +58,14 @@ class CustomCuts(Cuts):
         if not inputs.replay(model):
             call_with_arguments(model, example_arguments(model, self._samples()))
 
-    def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
-        """Keep the best model of the present size."""
+    def observe_score(self, epoch: int, score: float) -> None:
+        """Give the score to the pruner."""
         self.pruner.after_epoch(score)
-        return is_better or self._has_cut
+
+    @property
+    def can_be_result(self) -> bool:
+        """Whether fine-tuning has begun. Without a stopping rule, any cut may be the last, so all epochs count."""
+        return self.phase != "pruning" or not self.has_stopping_rule
 
     def state_dict(self) -> dict[str, Any]:
         """Return the pruner's state."""
@@ -77,17 +81,17 @@ class PhasedCustomCuts(CustomCuts):
     """Asks the pruner until its stopping rule begins fine-tuning."""
 
     pruner: PhasedAdapter
+    has_stopping_rule = True
 
     def at_epoch_end(self, epoch: int, replicas: Replicas, inputs: TrainingInputs) -> Decision | None:
         """Return the pruner's cut; None in fine-tuning."""
         self.phase = self.pruner.phase
         return super().at_epoch_end(epoch, replicas, inputs) if self.phase == "pruning" else None
 
-    def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
-        """Keep the best model of fine-tuning."""
+    def observe_score(self, epoch: int, score: float) -> None:
+        """Give the score to the stopping rule."""
         if epoch >= self.pruner.patience_from_epoch:
             self.pruner.after_epoch(score)
-        return self.pruner.best
 
     def reopen(self) -> None:
         """Continue with fine-tuning."""

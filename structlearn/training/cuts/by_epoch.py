@@ -36,6 +36,8 @@ class EpochCuts(Cuts):
         floor: The number of layers that have kept a unit in the last epoch only because it was their last one.
     """
 
+    has_stopping_rule = True
+
     def __init__(
         self,
         pruner: Pruner,
@@ -90,13 +92,17 @@ class EpochCuts(Cuts):
         decision, floor = decide_cut(self.pruner, self._samples() if self.method.absorb else None, run_model)
         return [decision.as_dict(), floor]
 
-    def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
-        """Let the pruner choose: if there is fine-tuning, the best epoch is one of its."""
+    def observe_score(self, epoch: int, score: float) -> None:
+        """Give the score to the pruner's stopping rule."""
         if self.pruner.phase != "pruning" or epoch >= (self.method.patience_from_epoch or 0):
             self.pruner.after_epoch(score)
         if epoch == self.method.until_epoch:
             self.pruner.fine_tune()
-        return self.pruner.best
+
+    @property
+    def can_be_result(self) -> bool:
+        """Whether the last epoch was one of fine-tuning, if there is any."""
+        return self.phase != "pruning" or not self.pruner.fine_tunes
 
     def reopen(self) -> None:
         """Continue with fine-tuning."""

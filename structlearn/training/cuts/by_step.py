@@ -170,11 +170,10 @@ class StepCuts(Cuts):
             text += f"; it still has about {fraction:.2g} of its uncut size"
         return text
 
-    def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
-        """Keep the best model that has the level's size. The epoch that reaches it counts as fine-tuning."""
+    def observe_score(self, epoch: int, score: float) -> None:
+        """Update the phase. The epoch that reaches it counts as fine-tuning."""
         self.phase = "pruning" if self.is_above_size else "fine_tuning"
         self.pruner.after_epoch(score)
-        return is_better and not self.is_above_size
 
     @property
     def next_level(self) -> int | None:

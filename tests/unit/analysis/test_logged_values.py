@@ -17,7 +17,6 @@ from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.report import report
 from structlearn.analysis.report_options import OptionError, read_options
 from structlearn.analysis.script_scores import select_best_scores
-from structlearn.hpc.script import script_record
 from structlearn.hpc.script.protocol import ScriptLog
 from structlearn.hpc.script.script_record import ScriptRecord
 
@@ -190,13 +189,9 @@ def test_the_report_says_which_values_it_compares(tmp_path, unrendered, name, an
     assert f"Run: {winner}. Each run counts with its {counted}." in page
 
 
-def test_a_name_implies_the_same_answer_in_sweeps_and_in_the_report():
+def test_a_name_implies_its_answer():
     names = ["val/acc", "eval_loss", "Dev F1", "train_loss", "test_acc", "value_loss", "reward"]
-    assert (
-        list(map(implied_answer, names))
-        == list(map(script_record.implied_answer, names))
-        == ["best"] * 3 + ["last"] * 4
-    )
+    assert list(map(implied_answer, names)) == ["best"] * 3 + ["last"] * 4
 
 
 def tuned_script(folder):

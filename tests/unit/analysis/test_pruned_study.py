@@ -31,9 +31,15 @@ def study(tmp_path, write_run, config_of, columns_of):
     return build
 
 
-def with_cuts(records, phases, digests):
-    rows = {"run": "Cut", "epoch": [1, 2, 3, 4], "phase": map(PHASES.get, phases), "digest": list(digests)}
-    return replace(records, pruning=pd.DataFrame(rows)) if phases else records
+def with_cuts(tmp_path, phases, digests):
+    with h5py.File(tmp_path / "runs" / "Cut" / "record.h5", "a") as record:
+        if phases:
+            record["structure/layers"] = np.array([b"hidden"])
+            record["structure/widths"] = np.array([[8], [4], [2], [2]])
+            record["structure/phase"] = np.array([PHASES[letter].encode() for letter in phases])
+            record["structure/digest"] = np.array([letter.encode() for letter in digests])
+            record["structure/floor"] = np.zeros(4, int)
+    return load(tmp_path / "runs")
 
 
 def first_steps(records):
@@ -41,7 +47,8 @@ def first_steps(records):
 
 
 def test_a_model_above_its_budget_reaches_no_score(study, tmp_path) -> None:
-    records = with_cuts(study({"name": "budget"}), "ppff", "abcc")
+    study({"name": "budget"})
+    records = with_cuts(tmp_path, "ppff", "abcc")
     cells = paper.table(records, tmp_path / "t.tex", reach=0.8, x="steps", baseline="variant=Dense")
     assert cells["Steps to 80 %"].astype(float).tolist() == [40, 30]
     assert pd.read_csv(tmp_path / "t_speedup.csv")["speedup"].tolist() == pytest.approx([1, 40 / 30])
@@ -51,26 +58,27 @@ def test_a_model_above_its_budget_reaches_no_score(study, tmp_path) -> None:
     ("pruning", "phases", "digests", "step"),
     [
         ({"name": "budget"}, "pppf", "abcd", 40),
-        ({"name": "budget", "sizes": [0.5, 0.1]}, "fpff", "abcc", 30),
-        ({"name": "scalp"}, "ppff", "abbb", 30),
-        ({"name": "scalp"}, "pppp", "abcc", 30),
-        ({"name": "scalp", "fine_tuning": False}, "pppp", "abcd", 10),
+        ({"name": "scalp", "patience": 9}, "ppff", "abbb", 30),
+        ({"name": "scalp", "patience": 9}, "pppp", "abcc", 40),
+        ({"name": "scalp", "patience": 9, "fine_tuning": False}, "pppp", "abcd", 10),
         ({"name": "own:Pruner"}, "ffff", "abbb", 20),
         ({"name": "scalp"}, "", "", 10),
     ],
 )
-def test_only_a_possible_result_counts(study, pruning, phases, digests, step) -> None:
-    assert first_steps(with_cuts(study(pruning), phases, digests)) == {"Dense": 10, "Cut": step}
+def test_only_a_possible_result_counts(study, tmp_path, pruning, phases, digests, step) -> None:
+    study(pruning)
+    assert first_steps(with_cuts(tmp_path, phases, digests)) == {"Dense": 10, "Cut": step}
 
 
-def test_only_the_last_level_of_sparsity_counts(study) -> None:
-    levels = pd.DataFrame({"run": "Cut", "level": [0, 1], "epoch": [1, 3]})
-    assert first_steps(replace(study(None), sparsity=levels)) == {"Dense": 10, "Cut": 30}
+@pytest.mark.parametrize(("tiers", "step"), [([1, 1, 1, 1], 30), ([1, 1, 0, 1], 40), ([1, 2, 1, 2], 40)])
+def test_only_the_last_tier_of_the_last_level_counts(study, tiers, step) -> None:
+    marks = pd.DataFrame({"run": "Cut", "epoch": [1, 2, 3, 4], "level": [0, 0, 1, 1], "tier": tiers})
+    assert first_steps(replace(study(None), marks=marks)) == {"Dense": 10, "Cut": step}
 
 
-@pytest.mark.parametrize(("answer", "epoch"), [("best", 3), ("last", 1)])
-def test_the_best_epoch_of_a_pruned_run_is_the_one_that_it_has_selected(
-    tmp_path, write_run, config_of, columns_of, answer, epoch
+@pytest.mark.parametrize("answer", ["best", "last"])
+def test_the_best_epoch_of_a_pruned_run_is_one_that_can_be_its_result(
+    tmp_path, write_run, config_of, columns_of, answer
 ) -> None:
     columns = columns_of(4, 0, 0.4, 2)
     columns["epochs"]["valid_accuracy"] = np.array([0.9, 0.8, 0.7, 0.6])
@@ -82,7 +90,7 @@ def test_the_best_epoch_of_a_pruned_run_is_the_one_that_it_has_selected(
         record["structure/phase"] = np.array([PHASES[letter].encode() for letter in "ppff"])
         record["structure/digest"] = np.array([letter.encode() for letter in "abcc"])
         record["structure/floor"] = np.zeros(4, int)
-    assert load(file.parent).runs["best_epoch"].tolist() == [epoch]
+    assert load(file.parent).runs["best_epoch"].tolist() == [3]
 
 
 def test_the_appendix_has_pruning_as_it_is_written(study) -> None:

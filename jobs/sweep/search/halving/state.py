@@ -101,7 +101,7 @@ class HalvingState:
         run_dir = self.folder.run_dir(trial.id)
         progress, status = read_progress(run_dir)
         done, paused = progress == "done", paused_epoch(status)
-        trial.done, trial.out = done, progress in {"failed", "given up", "interrupted"}
+        trial.done, trial.out = done, progress in {"failed", "cancelled", "interrupted"}
         if done or trial.out or paused >= trial.until:
             scores, selected_epoch, trial.incomparable, trial.minimized = read_epoch_scores(
                 run_dir, trial.loss_column, self.rule

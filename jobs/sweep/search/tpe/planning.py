@@ -113,7 +113,9 @@ def plan_search(search: SearchState, adopt: Callable[[Run], object]) -> tuple[Ex
     halving = HalvingState.read(search.folder) if search.halved else None
     promoted = halving.decide().due if halving else {}
     # The submission restarts cancelled runs.
-    search.results |= {run: Result() for run, result in search.results.items() if result.state == "cancelled"}
+    for run, result in search.results.items():
+        if result.state in {"cancelled", "interrupted"}:
+            search.results[run] = Result()
     unfinished = sum(
         state == "open" or (state == "paused" and (run in promoted or not search.halved))
         for run, (state, _, _) in search.results.items()

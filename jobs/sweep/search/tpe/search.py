@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.resources import Resources
@@ -14,6 +14,9 @@ from structlearn.jobs.sweep.search.tpe.sampler import check_optuna_installed
 from structlearn.jobs.sweep.search.tpe.state import SearchState
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.script_results import script_answer
+from structlearn.jobs.sweep.trial_ranking import best_trial
+
+_UNSCORED: Final = ("failed", "diverged", "unread")
 
 
 class TpeSearch(Search):
@@ -111,16 +114,18 @@ def _summarize_search(search: SearchState, states: Sequence[RunStatus]) -> dict[
     labels = {state.id: state.label.removeprefix(state.variant) for state in states}  # a draw counts for all variants
     done = {state.id for state in states if state.kind == "done"}
     results = [(search.result_of(setting), setting.runs) for setting in search.settings if setting.runs]
-    scored = [(result.score, runs) for result, runs in results if result.state == "done" and result.score is not None]
+    scores = {
+        tuple(runs): result.score for result, runs in results if result.state == "done" and result.score is not None
+    }
     best = None
-    if scored:
-        score, runs = min(scored)
+    if scores:
+        runs = best_trial(scores, sorted(scores).index)
         shared = [set(labels.get(run, "").split()) for run in runs]
         words = [word for word in labels.get(runs[0], "").split() if all(word in each for each in shared)]
-        best = {"label": " ".join(words), "runs": runs, "score": search.objective.signed(score)}
+        best = {"label": " ".join(words), "runs": list(runs), "score": search.objective.signed(scores[runs])}
         if search.script:
             best["answer"] = script_answer(search.folder.run_dir(runs[0]), search.objective.name)
-    unscored = [run for run, result in search.results.items() if run in done and result.state == "failed"]
+    unscored = [run for run, result in search.results.items() if run in done and result.state in _UNSCORED]
     return search.describe() | {
         "exhausted": search.exhausted,
         "error": search.error,

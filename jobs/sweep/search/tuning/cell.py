@@ -6,16 +6,17 @@ import statistics
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from structlearn.jobs.sweep.climb import Outcome, Score
-from structlearn.jobs.sweep.search.results import Objective, find_validation_score, read_progress
+from structlearn.jobs.sweep.search.results import Objective, Result, read_progress
 from structlearn.jobs.sweep.state.selection_rule import apply_requested_rule
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.trial_ranking import State, best_trial
 
-TrialState = Literal["open", "failed", "cancelled", "diverged", "done"]
-_BY_PRECEDENCE: Final[tuple[TrialState, ...]] = ("cancelled", "open", "failed", "diverged", "done")
-"""A trial has the first of these states that one of its runs has."""
+_BY_PRECEDENCE: Final[tuple[State, ...]] = ("cancelled", "open", "failed", "diverged", "done")
+"""A trial has the first of these states that one of its runs has. A run in any other state counts as open."""
+_TIE_TOLERANCE: Final = 1e-12
 
 
 @dataclass
@@ -34,7 +35,7 @@ class Trial:
     values: dict[str, Any]
     combination: int
     runs: list[str] = field(default_factory=list)
-    state: TrialState = "open"
+    state: State = "open"
     score: float | None = None
     round: int = 0
 
@@ -164,60 +165,48 @@ class Cell:
     def read_trial(self, trial: Trial, folder: SweepFolder, restarting: Collection[str] = ()) -> None:
         """Update a trial from the folders of its runs. Those that are `restarting` count as open."""
         before = trial.state, trial.score
-        results = [("open", 0.0) if run in restarting else self._read_run(folder.run_dir(run)) for run in trial.runs]
-        states = {state for state, _ in results}
+        results = [Result() if run in restarting else self._read_run(folder.run_dir(run)) for run in trial.runs]
+        states = {result.state if result.state in _BY_PRECEDENCE else "open" for result in results}
         trial.state = next(state for state in _BY_PRECEDENCE if state in states)
-        trial.score = statistics.fmean(score for _, score in results) if trial.state == "done" else None
+        scores = [self._signed(result.score) for result in results if result.score is not None]
+        trial.score = statistics.fmean(scores) if trial.state == "done" else None
         if (trial.state, trial.score) != before:
             self.decided = False
 
     def best_trial(self, folder: SweepFolder) -> int | None:
         """Return the position of the best trial; None if none has a score."""
-        scores = {index: trial.score for index, trial in enumerate(self.trials) if trial.score is not None}
+        scores = {
+            index: self._signed(trial.score) for index, trial in enumerate(self.trials) if trial.score is not None
+        }
         if not scores:
             return None
-        best = min(scores.values()) if self.mode == "min" else max(scores.values())
-        tied = [index for index, score in scores.items() if math.isclose(score, best, rel_tol=1e-12)]
-        if len(tied) == 1 or not self.has_one_loss:
-            return tied[0]
-        return min(tied, key=lambda index: _mean_loss(self.trials[index], folder))
+        return best_trial(scores, lambda index: self._tie_break(self.trials[index], folder), _TIE_TOLERANCE)
 
     def outcome(self, trial: Trial, folder: SweepFolder) -> Outcome:
         """Return what a climb learns from a trial."""
         if trial.holds_cell:
             return "open"
         if trial.score is None:
-            return "skipped" if trial.state == "cancelled" else "diverged"
+            return "cancelled" if trial.state == "cancelled" else "diverged"
         at_chance = all(read_progress(folder.run_dir(run)).status.get("failed") == "chance" for run in trial.runs)
-        tie_break = _mean_loss(trial, folder) if self.has_one_loss else 0.0
-        return Score(Objective(self.objective, self.mode).signed(trial.score), tie_break, at_chance)
+        return Score(self._signed(trial.score), self._tie_break(trial, folder), at_chance)
 
-    def _read_run(self, run_dir: Path) -> tuple[TrialState, float]:
+    def _read_run(self, run_dir: Path) -> Result:
         apply_requested_rule(run_dir)  # its job may have died before it did that
-        progress, status = read_progress(run_dir)
-        if progress == "given up":
-            return "cancelled", math.nan
-        if progress != "done":
-            return "failed" if progress == "failed" else "open", math.nan
-        if not self.objective:
-            found = find_validation_score(status.get("logged", {}))
-            self.objective, self.mode = found.name, found.mode
-        if not self.objective:
-            return "diverged", math.nan
         objective = Objective(self.objective, self.mode)
-        try:
-            score = objective.read_score(run_dir, status)
-        except (OSError, RuntimeError):  # a file server's error must not decide the cell
-            return "open", math.nan
-        if score is None:
-            return "diverged", math.nan
+        result = objective.read_result(run_dir)
         self.objective, self.mode = objective.name, objective.mode  # the record knows the task and the direction
-        return "done", score
+        return result
 
+    def _signed(self, score: float) -> float:
+        return Objective(self.objective, self.mode).signed(score)
 
-def _mean_loss(trial: Trial, folder: SweepFolder) -> float:
-    losses = [Objective("valid_loss", "min").read_result(folder.run_dir(run)).score for run in trial.runs]
-    return statistics.fmean(math.inf if loss is None else loss for loss in losses)
+    def _tie_break(self, trial: Trial, folder: SweepFolder) -> float:
+        """Return a trial's mean validation loss; 0 if the losses of the trials cannot be compared."""
+        if not self.has_one_loss:
+            return 0.0
+        losses = [Objective("valid_loss", "min").read_result(folder.run_dir(run)).score for run in trial.runs]
+        return statistics.fmean(math.inf if loss is None else loss for loss in losses)
 
 
 def cell_key(variant: str, point: object) -> str:

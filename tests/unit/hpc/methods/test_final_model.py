@@ -12,6 +12,7 @@ import pytest
 import torch
 from devices import DEVICE
 
+from structlearn.arguments.selected_epoch import Rule, select_rows
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config, resolve_run_config
 from structlearn.hpc.config.identity import compute_run_id
@@ -200,7 +201,7 @@ def test_a_rank_keeps_a_copy_where_it_writes_it_or_may_have_to(rank, tolerance, 
     components = replace(components, config=config, comm=SimpleNamespace(rank=rank, size=2))
     state = RunState.new(components)
     state.progress.epoch = 1
-    state.select_model(components, best=True)
+    state.select_model(components, Score(0.5, 0.9))
     assert state.record.selected_epoch == 1
     assert (state.selected_weights is not None) == keeps
 
@@ -240,13 +241,19 @@ SCORES = [
 ]
 
 
+def beats(score, other):
+    rows = [other.by_name("valid_"), score.by_name("valid_")]
+    table = {name: [row[name] for row in rows] for name in rows[0]}
+    return select_rows(Rule("best"), table, {"level": [0, 0], "tier": [1, 1], "loss_counts": [1, 1]}) == [(1, True)]
+
+
 @pytest.mark.parametrize(("better", "worse"), SCORES)
 def test_which_score_is_better(better, worse):
-    assert better.beats(worse)
-    assert not worse.beats(better)
-    assert not better.beats(better)
+    assert beats(better, worse)
+    assert not beats(worse, better)
+    assert not beats(better, better)
 
 
 @pytest.mark.parametrize("score", [UNKNOWN_SCORE, Score(math.inf, math.nan), Score(math.nan, 0.1)])
 def test_what_is_no_number_is_no_score(score):
-    assert not score.beats(UNKNOWN_SCORE)
+    assert not beats(score, UNKNOWN_SCORE)

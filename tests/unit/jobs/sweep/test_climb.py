@@ -63,7 +63,7 @@ def test_neither_the_order_of_results_nor_further_ones_change_the_trials(seed):
     listed = [{"name": "a"}, {"name": "b"}]
 
     def truth(values):
-        return "skipped" if noise(-seed - 1, values) > 1.5 else training(seed)(values)
+        return "cancelled" if noise(-seed - 1, values) > 1.5 else training(seed)(values)
 
     whole = climb(axes, truth, listed)
     known = [trial.values for trial in whole.trials if generator.random() < 0.3]
@@ -220,12 +220,12 @@ def test_a_search_that_ends_at_its_limit_says_so():
     assert "limit" in result.notes[0]
 
 
-@pytest.mark.parametrize("outcome", ["diverged", "skipped", Score(math.nan)])
+@pytest.mark.parametrize("outcome", ["diverged", "cancelled", Score(math.nan)])
 def test_a_search_without_any_score_ends_without_a_winner(outcome):
     result = climb([axis(0.1), axis(32, "n")], lambda _: outcome)
     assert result.winner is None
     assert max(trial.values["n"] for trial in result.trials) <= 128
-    assert (len(result.trials) == 5) == (outcome == "skipped")
+    assert (len(result.trials) == 5) == (outcome == "cancelled")
 
 
 def test_a_search_without_valid_values_has_no_trial():

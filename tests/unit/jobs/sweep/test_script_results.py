@@ -13,9 +13,11 @@ from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.halving.state import HalvingState
-from structlearn.jobs.sweep.search.results import Objective
+from structlearn.jobs.sweep.search.results import Objective, mean_result
 from structlearn.jobs.sweep.search.tpe.sampler import Result
 from structlearn.jobs.sweep.search.tpe.state import SearchState
+from structlearn.jobs.sweep.search.tuning import cell
+from structlearn.jobs.sweep.state.reselection import read_record
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -39,6 +41,9 @@ def test_the_result_of_a_finished_script(tmp_path, name, mode, answer, last, res
     record.write(run_dir, run_id="run", world_size=1, state="done")
     (run_dir / "status.json").write_text(json.dumps({"state": "done", **record.status_entries()}))
 
+    if not answer:  # the record is written with the answer that the name implies
+        assert read_record(run_dir / "record.h5").attributes["answer_epoch"] == (2 if result == 0.2 else 3)
+
     objective = Objective(name, mode)
     assert objective.read_result(run_dir).score == (result and objective.signed(result))
     trial = Trial("run", "setting", 9)
@@ -56,3 +61,16 @@ def test_the_result_of_a_finished_script(tmp_path, name, mode, answer, last, res
     ).save()
     folder.search_file.write_text(folder.search_file.read_text().replace(',"follows_answer":true', ""))
     assert SearchState.read(folder).results == {"run": objective.read_result(run_dir)}
+
+
+def test_a_record_that_cannot_be_read_decides_no_search(tmp_path):
+    folder = SweepFolder(tmp_path)
+    run_dir = folder.run_dir("run")
+    run_dir.mkdir()
+    (run_dir / "status.json").write_text(json.dumps({"state": "done", "epoch": 3}))
+    (run_dir / "record.h5").write_text("damaged")
+    result = Objective("valid_loss", "min").read_result(run_dir)
+    assert (result.state, mean_result([result, Result("done", 3, 0.5)]).state) == ("unread", "open")
+    trial = cell.Trial({}, 0, ["run"], "done", 0.5)
+    cell.Cell("A", "A", {}, {}, objective="valid_loss", mode="min").read_trial(trial, folder)
+    assert (trial.state, trial.score) == ("open", None)

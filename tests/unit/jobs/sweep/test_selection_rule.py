@@ -14,10 +14,12 @@ import torch
 
 import structlearn
 from structlearn import analysis
+from structlearn._compat.unmarked_records import read_marks
 from structlearn.analysis.html_report.figure_sections import ReportData
 from structlearn.analysis.html_report.page_content import template_context
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.report_options import read_options
 from structlearn.analysis.run_selection import arrange_records
 from structlearn.analysis.script_scores import select_best_scores
@@ -28,6 +30,7 @@ from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.state import selection_rule
+from structlearn.jobs.sweep.state.reselection import read_record
 from tests.support.stepped_cluster import KilledError, SteppedCluster
 
 ADAMW = {"name": "adamw", "lr": 0.1}
@@ -126,6 +129,7 @@ CASES = {
     "batch_norm": {"model": {"name": "mlp", "widths": [32], "norm": "batch"}},
     "sizes": {"pruning": {"name": "budget", "sizes": [0.7, 0.5]}},
     "phases": {"pruning": {"name": "norm", "strength": 0.01, "until_epoch": 2, "patience": 2}},
+    "target": {"pruning": {"name": "norm", "target": {"parameters": 0.7}}, "epochs": 12},
     "no_fine_tuning": {
         "pruning": {"name": "norm", "strength": 0.01, "fine_tuning": False, "patience": 30},
         "epochs": 20,
@@ -144,6 +148,9 @@ def test_a_finished_run_follows_the_answer_both_ways(case, capsys):
     values = TRAINING | CASES[case]
     for answer in ("best", "last"):
         submit(values, answer, answer=answer)
+        record = read_record(only_run(answer) / "record.h5")
+        recorded = {name: column.tolist() for name, column in record.groups.pop("marks").items()}
+        assert recorded == read_marks(parse_yaml(record.attributes["config"]), record.groups)
     fresh = {answer: results(answer) for answer in ("best", "last")}
     assert fresh["best"]["statuses"][0]["test_loss"] != fresh["last"]["statuses"][0]["test_loss"]
 
