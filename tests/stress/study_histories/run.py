@@ -1,13 +1,14 @@
 """Play random histories of a study on a simulated cluster, and print those that end wrong.
 
-    python tests/stress/study_histories/run.py 0-999 --processes 2
+    python tests/stress/study_histories/run.py 0-999 --processes 2 --results runs/study_histories
     python tests/stress/study_histories/run.py 17 --events end_runs:3 cancel_all:0
 
-The exit code is 1 if a sequence fails.
+With --results, the same command resumes. The exit code is 1 if a sequence fails.
 """
 
 import argparse
 import gc
+import json
 import multiprocessing
 import sys
 import time
@@ -16,6 +17,7 @@ from collections import defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[3]))
 
@@ -40,6 +42,36 @@ def try_seed(seed: int, *, with_fresh_folder: bool) -> tuple[dict[str, str], flo
     return dict(reversed(faults)), time.process_time() - began
 
 
+def read_results(file: Path) -> dict[int, dict[str, Any]]:
+    """Return the stored results by seed, and drop a last line that a kill has cut short."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    whole, newline, _ = (file.read_bytes() if file.exists() else b"").rpartition(b"\n")
+    with file.open("ab") as stream:
+        stream.truncate(len(whole + newline))
+    return {result["seed"]: result for result in map(json.loads, whole.splitlines())}
+
+
+def play_seeds(seeds: range, processes: int, folder: Path | None, *, with_fresh_folder: bool) -> list[dict[str, Any]]:
+    """Return the result of each seed. Those that the folder has are not played again, and the others are added."""
+    file = folder / ("sequences.jsonl" if with_fresh_folder else "sequences-no-fresh.jsonl") if folder else None
+    results = read_results(file) if file else {}
+    missing = [seed for seed in seeds if seed not in results]
+    if missing:
+        play(0, [], with_fresh_folder=False)  # imports what the processes need
+    gc.freeze()
+    gc.set_threshold(50_000)
+    trying = partial(try_seed, with_fresh_folder=with_fresh_folder)
+    with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
+        for seed, (faults, seconds) in zip(missing, pool.map(trying, missing), strict=True):
+            results[seed] = {"seed": seed, "faults": faults, "cpu_s": round(seconds, 3)}
+            if file:
+                with file.open("a") as stream:
+                    stream.write(json.dumps(results[seed]) + "\n")
+            for kind, description in faults.items():
+                print(f"seed {seed}: {kind}: {' '.join(description.split())[:200]}", flush=True)
+    return [results[seed] for seed in seeds]
+
+
 def show(seed: int, events: list[str]) -> bool:
     """Print a sequence with all output, and return whether it fails."""
     world = play(seed, events)
@@ -53,22 +85,19 @@ def main() -> int:
     parser.add_argument("seeds", type=parse_seeds, help="a seed, or FIRST-LAST")
     parser.add_argument("--processes", type=int, default=1)
     parser.add_argument("--events", nargs="*", help="play these after the seed's first file, and print all output")
+    parser.add_argument("--results", type=Path, help="store each result in this folder, and skip the seeds that it has")
     parser.add_argument("--no-shrink", action="store_true", help="only list the sequences that fail")
     parser.add_argument("--no-fresh", action="store_true", help="compare only with the closed form")
     arguments = parser.parse_args()
     if arguments.events is not None:
         return show(arguments.seeds[0], arguments.events)
-    play(0, [])  # imports what the processes need
-    gc.freeze()
-    gc.set_threshold(50_000)
-    trying = partial(try_seed, with_fresh_folder=not arguments.no_fresh)
-    seeds_by_kind, cpu_s = defaultdict(list), 0.0
-    with ProcessPoolExecutor(arguments.processes, multiprocessing.get_context("fork")) as pool:
-        for seed, (faults, seconds) in zip(arguments.seeds, pool.map(trying, arguments.seeds), strict=True):
-            cpu_s += seconds
-            for kind, description in faults.items():
-                seeds_by_kind[kind].append(seed)
-                print(f"seed {seed}: {kind}: {' '.join(description.split())[:200]}", flush=True)
+    results = play_seeds(
+        arguments.seeds, arguments.processes, arguments.results, with_fresh_folder=not arguments.no_fresh
+    )
+    seeds_by_kind, cpu_s = defaultdict(list), sum(result["cpu_s"] for result in results)
+    for result in results:
+        for kind in result["faults"]:
+            seeds_by_kind[kind].append(result["seed"])
     for kind, seeds in seeds_by_kind.items():
         if not arguments.no_shrink and kind != "error":
             seed = min(seeds, key=lambda seed: len(draw_events(seed)))

@@ -1,10 +1,10 @@
 """The trials and the winner of a cell in closed form. Only the choice of a climb's next trials is the product's."""
 
-import functools
 import itertools
 import math
 from typing import NamedTuple
 
+from tests.support.histories.product import follow_climb
 from tests.support.histories.study import Setting, result
 
 
@@ -33,32 +33,29 @@ def follow_course(variant, inherited, rule, outcome):
     if not variant.is_tuned:
         return Course(frozenset(), own)
     sign = 1 if rule.monitor == "valid_loss" else -1
+
+    def signed(x):
+        score = outcome(x)
+        return score if isinstance(score, str) else sign * score
+
     if variant.climbs:
-        return Course(frozenset(), None) if own is None else _follow_climb(own, variant.bounds, sign, outcome)
-    outcomes = {x: outcome(x) for x in variant.values}
-    scores = {x: sign * score for x, score in outcomes.items() if not isinstance(score, str) and math.isfinite(score)}
+        return Course(frozenset(), None) if own is None else Course(*follow_climb(own, variant.bounds, signed))
+    outcomes = {x: signed(x) for x in variant.values}
+    scores = {x: score for x, score in outcomes.items() if not isinstance(score, str) and math.isfinite(score)}
     winner = None if "open" in outcomes.values() else min(scores, key=scores.get, default=None)
     return Course(frozenset(outcomes), winner)
 
 
-def _follow_climb(start, bounds, sign, outcome):
-    from structlearn.jobs.sweep.climb import Score, plan_climb  # version 0.3 plays the sequences without climbs
+def undisturbed_course(file, variant, point, version=1):
+    """Return the course that a cell has in a fresh folder."""
 
-    def as_outcome(values):
-        score = outcome(values["x"])
-        if isinstance(score, str):
-            return score
-        return Score(sign * score) if math.isfinite(score) else "diverged"
+    def outcome(x):
+        runs = trial_runs(file, variant, point, x)
+        return mean_score(runs, [version] * len(runs), file.rule)
 
-    climb = plan_climb([_make_axis(start, *bounds)], [{}], as_outcome, lambda _: True)
-    return Course(frozenset(trial.values["x"] for trial in climb.trials), climb.winner and climb.winner["x"])
-
-
-@functools.cache
-def _make_axis(start, low, high):
-    from structlearn.jobs.sweep.climb import make_axis
-
-    return make_axis("tune", "x", int(start), None, low, high)
+    parents = file.lineage(variant.extends)
+    inherited = undisturbed_course(file, parents[0], point, version).winner if parents else None
+    return follow_course(variant, inherited, file.rule, outcome)
 
 
 class _UnchosenError(Exception):

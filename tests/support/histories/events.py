@@ -11,8 +11,9 @@ from dataclasses import replace
 from unittest import mock
 
 from structlearn.hpc.run_folder import read_status
-from tests.support.histories.study import DIVERGING, FOLDER, MAX_SEEDS, RULES, VALUES, StudyFile, Variant
-from tests.support.histories.training import read_setting
+from tests.support.histories.courses import undisturbed_course
+from tests.support.histories.product import read_setting
+from tests.support.histories.study import DIVERGING, FOLDER, MAX_SEEDS, METRICS, VALUES, Rule, StudyFile, Variant
 from tests.support.histories.world import LOCK_TOKENS
 
 MAX_EVENTS = 15
@@ -21,14 +22,20 @@ _NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 
 def first_file(seed):
-    """Return the file that a sequence begins with. One in five has halving or TPE."""
+    """Return a sequence's first file. One in five has halving or TPE, and a third of the others are configured."""
     draw = random.Random(f"file {seed}")
     resources = {"parallel": draw.choice([1, 2, 8, 8]), "pack": draw.choice([1, 1, 1, 2])}
     if seed % 5 == 4:
         return StudyFile(draw.choice(["halving", "tpe", "tpe+halving"]), **resources)
-    variants = [_new_variant(draw, "A", "a", is_tuned=True), _new_variant(draw, "B", "b", is_tuned=draw.random() < 0.6)]
+    variants = [
+        _new_variant(draw, "A", "a", is_tuned=True),
+        _new_variant(draw, "B", "a" if draw.random() < 0.15 else "b", is_tuned=draw.random() < 0.6),
+    ]
     seeds = {"seeds": draw.choice([1, 2, 2]), "trial_seeds": draw.choice([1, 1, 1, 1, 2])}
     file = StudyFile(variants=tuple(variants), **seeds, **resources)
+    if seed % 3 == 0:
+        rule = Rule(draw.choice(["valid_loss", "valid_acc"]), steers=draw.random() < 0.25)
+        file = replace(file, is_configured=True, rule=rule, metrics=draw.choice([(), (), *zip(METRICS)]))
     if not _has_links(seed):
         return file
     first = replace(variants[0], climbs=draw.random() < 0.6)
@@ -37,18 +44,24 @@ def first_file(seed):
 
 
 def _has_links(seed):
-    """Return whether a sequence may have climbs, `extends`, a proxy and `--only`. Version 0.3 can play the others."""
+    """Return whether a sequence may have climbs, `extends`, a proxy and `--only`."""
     return seed % 5 in {1, 2, 3}
 
 
 def draw_events(seed):
-    """Return a sequence. As in a real study, some runs often end first, and an edit often follows a cancellation."""
-    draw = random.Random(f"events {seed}")
-    edits = _TUNING if first_file(seed).search == "tune" else _SEARCH
-    if _has_links(seed):
-        edits = edits | _LINKS
-    length, chosen = draw.randint(3, MAX_EVENTS), [end_runs] if draw.random() < 0.5 else []
+    """Return a sequence. As in a real study, some runs often end first, and an edit often follows a cancellation.
+
+    A seed is often added after a change of the rule or the metrics, so that a row has runs from before and after it.
+    """
+    draw, file = random.Random(f"events {seed}"), first_file(seed)
+    edits = _SEARCH
+    if file.search == "tune":
+        edits = _TUNING | (_CONFIGURED if file.is_configured else _SCRIPT) | (_LINKS if _has_links(seed) else {})
+    length, chosen = draw.randint(3, MAX_EVENTS), draw.choice([[], [], [], [end_runs], [end_runs], [drain]])
     while len(chosen) < length:
+        if chosen[-1:] in ([change_rule], [change_metrics]) and draw.random() < 0.4:
+            chosen.append(add_seed)
+            continue
         weights = edits if chosen[-1:] == [cancel_all] and draw.random() < 0.6 else _ANY_SWEEP | edits
         chosen += draw.choices(list(weights), list(weights.values()))
     return [f"{event.__name__}:{draw.randrange(100)}" for event in chosen]
@@ -101,6 +114,44 @@ def delete_variant(world, draw):
 
 def rename_variant(world, draw):
     _edit_variant(world, draw, lambda variant: replace(variant, name=_unused_name(world)))
+
+
+def swap_names(world, draw):
+    file = world.project.file
+    if len(file.variants) > 1:
+        world.submit(file.with_swapped_names(*draw.sample([variant.name for variant in file.variants], 2)))
+
+
+def _add_twin(world, draw, make):
+    """Add a variant with the method of another. `make` gets one with that one's winner, and the values it tries."""
+    project, file = world.project, world.project.file
+    other = draw.choice([variant for variant in file.variants if variant.is_tuned] or file.variants)
+    course = undisturbed_course(file, other, draw.choice(file.points), project.version)
+    if course.winner is not None:
+        twin = Variant(_unused_name(world), other.method, (course.winner,))
+        shared = sorted(course.tried.intersection(VALUES) or {course.winner})
+        twin = make(twin, shared)
+        _edit(world, variants=draw.choice([(*file.variants, twin), (twin, *file.variants)]))
+
+
+def share_list(world, draw):
+    """Add a variant whose list has a value that another tries."""
+    _add_twin(world, draw, lambda twin, tried: replace(twin, values=tuple({draw.choice(tried), draw.choice(VALUES)})))
+
+
+def share_climb(world, draw):
+    """Add a variant that climbs from a value that another tries."""
+    _add_twin(world, draw, lambda twin, tried: replace(twin, values=(draw.choice(tried),), climbs=True))
+
+
+def share_winner(world, draw):
+    """Add a tuned variant that gets the winner of another, and so all its final runs."""
+    _add_twin(world, draw, lambda twin, tried: replace(twin, values=tuple({*twin.values, draw.choice(tried)})))
+
+
+def fix_winner(world, draw):
+    """Add a plain variant with the value of another's winner."""
+    _add_twin(world, draw, lambda twin, _: replace(twin, is_tuned=False))
 
 
 def reorder_variants(world, _draw):
@@ -163,7 +214,8 @@ def submit_only(world, draw):
         draw.choice(_PARTIAL_EDITS)(world, draw)
     file = files[0] if files else world.project.file
     variant, point = draw.choice(file.variants).name, draw.choice(file.points)
-    world.submit(file, "--only", draw.choice([f"variant={variant}", f"variant={variant}", f"point={point}", "seed=0"]))
+    ((key, value),) = file.spell({"point": point}).items()
+    world.submit(file, "--only", draw.choice([f"variant={variant}", f"variant={variant}", f"{key}={value}", "seed=0"]))
 
 
 def toggle_fixed_setting(world, _draw):
@@ -174,12 +226,21 @@ def change_seeds(world, draw):
     _edit(world, seeds=draw.choice([count for count in range(1, MAX_SEEDS + 1) if count != world.project.file.seeds]))
 
 
+def add_seed(world, _draw):
+    _edit(world, seeds=min(world.project.file.seeds + 1, MAX_SEEDS))
+
+
+def change_metrics(world, draw):
+    """Add a metric, or remove one."""
+    _edit(world, metrics=tuple(sorted({*world.project.file.metrics} ^ {draw.choice(METRICS)})))
+
+
 def change_grid(world, draw):
     _edit(world, points=draw.choice([each for each in ((1,), (2,), (1, 2)) if each != world.project.file.points]))
 
 
 def change_rule(world, draw):
-    _edit(world, rule=draw.choice([rule for rule in RULES if rule != world.project.file.rule]))
+    _edit(world, rule=draw.choice([rule for rule in world.project.file.rules if rule != world.project.file.rule]))
 
 
 def change_resources(world, draw):
@@ -330,15 +391,9 @@ def _follow_project(world, old, new):
 
 def purge(world, draw):
     """Delete the HDF5 files of some finished runs."""
-    project = world.project
-    for run, setting, *_ in list(project.results):
-        run_dir = project.folder / run
-        if read_status(run_dir).get("state") == "done" and draw.random() < 0.5:
-            world.transcript.append(f"    {run} loses its record")
-            for file in run_dir.rglob("*.h5"):
-                file.unlink()
-            project.purged.add(setting)
-            project.results = [result for result in project.results if result[0] != run]
+    for training in list(world.project.results):
+        if read_status(world.project.folder / training.run).get("state") == "done" and draw.random() < 0.5:
+            world.purge(training)
 
 
 _ANY_SWEEP = {
@@ -349,12 +404,18 @@ _ANY_SWEEP = {
 _TUNING = {
     add_variant: 2, delete_variant: 5, rename_variant: 2, reorder_variants: 1, extend_list: 3, shrink_list: 3,
     add_diverging_trial: 1, toggle_tuning: 3, toggle_fixed_setting: 2, change_seeds: 3, change_grid: 2, change_rule: 3,
-    undo_edit: 3, fix_code: 1, fix_code_outdated: 2,
+    undo_edit: 3, swap_names: 3, share_list: 1, share_winner: 1, fix_winner: 1,
 }  # fmt: skip
-_LINKS = {toggle_climb: 4, add_extension: 3, change_parent: 2, change_proxy: 3, submit_only: 5, rename_variant: 4}
+_SCRIPT = {fix_code: 1, fix_code_outdated: 2}
+_CONFIGURED = {change_metrics: 9, change_rule: 9}
+_LINKS = {
+    toggle_climb: 4, add_extension: 3, change_parent: 2, change_proxy: 3, submit_only: 5, rename_variant: 4,
+    share_climb: 2,
+}  # fmt: skip
 _SEARCH = {extend_search: 3}
 """The events with their relative frequencies."""
-_BY_NAME = {event.__name__: event for event in (*_ANY_SWEEP, *_TUNING, *_LINKS, *_SEARCH)}
+_EVENTS = (*_ANY_SWEEP, *_TUNING, *_SCRIPT, *_CONFIGURED, *_LINKS, *_SEARCH, add_seed)
+_BY_NAME = {event.__name__: event for event in _EVENTS}
 _PARTIAL_EDITS = (
     submit, add_variant, add_extension, delete_variant, rename_variant, extend_list, toggle_tuning, toggle_climb,
     toggle_fixed_setting, change_seeds, change_grid,

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import os
+import pickle
 import runpy
 import shutil
 import signal
@@ -16,7 +17,9 @@ from importlib import import_module, metadata
 from unittest import mock
 
 import typer.main
+import yaml
 
+from structlearn.hpc.config import yaml_io
 from structlearn.jobs.ranks import job_controller
 from structlearn.jobs.sweep.state import provenance
 from tests.support.histories.cluster import as_process
@@ -28,6 +31,23 @@ _PROMOTE = "structlearn.jobs.commands.promote"
 _get_command = functools.cache(typer.main.get_command)
 _package_version = functools.cache(metadata.version)
 _installed_packages = functools.cache(provenance.installed_packages)
+_verify_structure = functools.lru_cache(1000)(yaml_io.verify_structure)
+_parse_yaml = yaml.load
+
+
+@functools.lru_cache(1000)
+def _pickle_yaml(text, loader):
+    return pickle.dumps(_parse_yaml(text, loader))
+
+
+def _load_yaml(stream, Loader):  # noqa: N803 - PyYAML's name
+    """Parse each text once. Every caller gets its own values."""
+    return pickle.loads(_pickle_yaml(stream, Loader)) if isinstance(stream, str) else _parse_yaml(stream, Loader)
+
+
+def begin_process():
+    """Forget what a real process would have to find out for itself."""
+    provenance.collect_provenance.cache_clear()
 
 
 class Clock:
@@ -84,7 +104,7 @@ class FakeProcess:
     poll = wait
 
     def _promote(self):
-        provenance.collect_provenance.cache_clear()
+        begin_process()
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", ".*found in sys.modules", RuntimeWarning)
@@ -127,13 +147,16 @@ def simulating(world):
         (ThreadPoolExecutor, "map", lambda _, call, *items: map(call, *items)),  # quicker, and in one order
         (os, "fsync", lambda _: None),
         (typer.main, "get_command", _get_command),
+        (yaml, "load", _load_yaml),
+        (yaml_io, "verify_structure", _verify_structure),
         (metadata, "version", _package_version),
         (provenance, "installed_packages", _installed_packages),
     ]
     with contextlib.ExitStack() as stack:
         for owner, name, replacement in replacements:
             stack.enter_context(mock.patch.object(owner, name, replacement))
-        stack.callback(provenance.collect_provenance.cache_clear)
+        stack.enter_context(mock.patch.dict(os.environ, clear=True))  # each step replaces all variables, and back
+        stack.callback(begin_process)
         try:
             yield
         finally:

@@ -1,5 +1,6 @@
 """Play a sequence of events, follow the advice, and compare with a fresh folder; shrink a sequence that fails."""
 
+import contextlib
 import os
 import random
 import tempfile
@@ -7,6 +8,7 @@ from pathlib import Path
 
 from tests.support.histories.advice import follow_advice
 from tests.support.histories.events import apply_event, first_file
+from tests.support.histories.repeats import REPEAT
 from tests.support.histories.seams import simulating
 from tests.support.histories.tables import check_search, check_study
 from tests.support.histories.world import World
@@ -15,14 +17,17 @@ _MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """Where files cost the least."""
 
 
-def play(seed, events, *, with_fresh_folder=True):
-    """Return the world after a sequence. Its `faults` are empty if all is right."""
+@contextlib.contextmanager
+def history(file, *, order="", with_fresh_folder=True):
+    """Submit a file, and yield the world. Afterwards follow the advice, and note all that is wrong in its `faults`.
+
+    `order` seeds the order in which jobs take their steps at the end.
+    """
     with tempfile.TemporaryDirectory(prefix="history-", dir=_MEMORY) as root:
-        world, draw = World(Path(root).resolve()), random.Random(f"cluster {seed}")
+        world, draw = World(Path(root).resolve()), random.Random(f"cluster {order}")
         with simulating(world):
-            world.begin_project("project", first_file(seed))
-            for event in events:
-                apply_event(world, event)
+            world.begin_project("project", file)
+            yield world
             if len(world.project.files_in_force) > 1:
                 world.submit(world.project.file)
             follow_advice(world, draw)
@@ -32,21 +37,29 @@ def play(seed, events, *, with_fresh_folder=True):
                 _compare_with_fresh_folder(world, draw)
             else:
                 check_study(world)
+
+
+def play(seed, events, *, with_fresh_folder=True):
+    """Return the world after a sequence. Its `faults` are empty if all is right."""
+    with history(first_file(seed), order=seed, with_fresh_folder=with_fresh_folder) as world:
+        for event in events:
+            apply_event(world, event)
     return world
 
 
 def _compare_with_fresh_folder(world, draw):
     rows, project = check_study(world), world.project
-    if world.faults:
+    if set(kinds_of_faults(world)) - {REPEAT}:
         return
     world.transcript.append("--- a fresh folder")
     world.cluster.limit, world.originals = None, []
     world.begin_project("fresh", project.file, project.version)
     world.drain(draw)
-    for key, fresh in check_study(world).items():
+    for key, fresh in check_study(world, as_paper=False).items():
         # A cell with a trial that the user has given up has only the closed form to compare with.
         if key in rows and not rows[key].get("left_out") and rows[key] != fresh:
             world.fail("wrong row", f"{key} has {rows[key]}, but a fresh folder has {fresh}")
+    world.project = project
 
 
 def kinds_of_faults(world):

@@ -1,9 +1,9 @@
-"""The file of a simulated study, the scores of its script, and the result of a run in closed form."""
+"""The file of a simulated study, the scores of its runs, and the result of a run in closed form."""
 
 import functools
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import yaml
@@ -19,6 +19,16 @@ DIVERGING = 9
 """A value of `x` with which the script logs NaN, as it does with all above `VALUES`."""
 MAX_SEEDS = 3
 """The seeds of trials are larger."""
+METRICS = ("f1", "recall")
+CONFIGURED_KEYS = {
+    "method": "optimizer.lr",
+    "x": "data.batch_size",
+    "fixed": "optimizer.weight_decay",
+    "point": "optimizer.momentum",
+    "seed": "seed",
+}
+"""The keys of a configured run that stand for the arguments of the script."""
+_SCORES = ("valid_loss", "valid_acc", "test_loss", "valid_f1", "test_f1", "valid_recall", "test_recall")
 _DUMPER = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 
 
@@ -36,12 +46,47 @@ class Setting(NamedTuple):
         return self.seed >= MAX_SEEDS
 
 
+def to_configured(values):
+    """Return values of a `Setting` as the keys of a configured run. Other keys, and all values of `x`, stay."""
+    converted = {}
+    for name, value in values.items():
+        if name == "method":
+            converted[CONFIGURED_KEYS[name]] = (ord(value) - ord("a") + 1) / 100
+        elif name in {"fixed", "point"}:
+            converted[CONFIGURED_KEYS[name]] = value / 100
+        else:
+            converted[CONFIGURED_KEYS.get(name, name)] = value
+    return converted
+
+
+def from_configured(values):
+    """Undo `to_configured`. The keys of a script stay."""
+    names, converted = {key: name for name, key in CONFIGURED_KEYS.items()}, {}
+    for key, value in values.items():
+        if key == CONFIGURED_KEYS["method"]:
+            converted["method"] = chr(ord("a") + round(100 * value) - 1)
+        elif names.get(key) in {"fixed", "point"}:
+            converted[names[key]] = round(100 * value)
+        else:
+            converted[names.get(key, key)] = value
+    return converted
+
+
 class Rule(NamedTuple):
+    """What selects a run's epoch. If it `steers`, a configured run has early stopping, which watches the monitor."""
+
     monitor: str = "valid_loss"
     answer: str = "best"
+    steers: bool = False
+
+    @property
+    def steered_by(self):
+        return self.monitor if self.steers else ""
 
 
 RULES = [Rule(monitor, answer) for monitor in ("valid_loss", "valid_acc") for answer in ("best", "last")]
+METRIC_RULES = [Rule("valid_f1", answer) for answer in ("best", "last")]
+"""Only configured runs have these, and record their monitor only if they have that metric."""
 
 
 @dataclass(frozen=True)
@@ -64,18 +109,19 @@ class Variant:
             return None, None
         return min(self.values), max(self.values)
 
-    def section(self):
-        section = {"method": self.method}
+    def section(self, spell):
+        """Return the variant's part of the file. `spell` converts a mapping with the names of a `Setting`."""
+        section = spell({"method": self.method})
         if self.extends:
             section["extends"] = self.extends
         low, high = self.bounds
         if self.is_tuned and not self.climbs:
-            return section | {"tune": {"x": list(self.values)}}
+            return section | {"tune": spell({"x": list(self.values)})}
         if self.is_tuned and low:
-            return section | {"tune": {"x": {"start": self.values[0], "min": low, "max": high}}}
+            return section | {"tune": spell({"x": {"start": self.values[0], "min": low, "max": high}})}
         if not self.extends:
-            section["x"] = self.values[0]
-        return section | {"tune": ["x"]} if self.is_tuned else section
+            section |= spell({"x": self.values[0]})
+        return section | {"tune": list(spell({"x": None}))} if self.is_tuned else section
 
 
 @dataclass(frozen=True)
@@ -83,6 +129,7 @@ class StudyFile:
     """A sweep file. `search` is "tune", or else "halving", "tpe" or "tpe+halving" over `settings` values of `x`.
 
     `proxy` names a key that the trials change. With "point", the cells of a variant share their trials.
+    A file that `is_configured` has no script, and always has "tune". Only such a file has `metrics`.
     """
 
     search: str = "tune"
@@ -96,6 +143,14 @@ class StudyFile:
     pack: int = 1
     settings: int = 5
     proxy: str = ""
+    is_configured: bool = False
+    metrics: tuple[str, ...] = ()
+
+    @property
+    def rules(self):
+        """The rules to which an edit may change."""
+        rules = [*RULES, *METRIC_RULES] if self.is_configured else RULES
+        return [rule._replace(steers=self.rule.steers) for rule in rules]
 
     @functools.cached_property
     def seeds_of_trials(self):
@@ -115,6 +170,15 @@ class StudyFile:
     def descends(self, name, ancestor):
         return any(variant.name == ancestor for variant in self.lineage(name))
 
+    def with_swapped_names(self, first, second):
+        """Return the file in which two variants have each other's name. Each variant extends what it did before."""
+        names = {first: second, second: first}
+        variants = (
+            replace(each, name=names.get(each.name, each.name), extends=names.get(each.extends, each.extends))
+            for each in self.variants
+        )
+        return replace(self, variants=tuple(variants))
+
     def is_plain(self, variant):
         """Return whether the file itself lists a variant's final runs."""
         return not any(each.is_tuned for each in self.lineage(variant.name))
@@ -126,30 +190,46 @@ class StudyFile:
         return len(set(plain)) == len(plain)
 
     def text(self):
-        monitor = {"name": self.rule.monitor}
-        if self.rule.answer == "last":
-            monitor["answer"] = "last"
-        values = {
-            "run_dir": FOLDER,
-            "command": f"python {SCRIPT} {{method}} {{x}} {{fixed}} {{point}} {{seed}}",
-            "monitor": monitor,
-            "epochs": EPOCHS,
-            "fixed": self.fixed,
-            "resources": {"mpi": "none", "timeout_min": 10_000, "parallel": self.parallel, "pack": self.pack},
-        }
+        resources = {"mpi": "none", "timeout_min": 10_000, "parallel": self.parallel, "pack": self.pack}
+        values = {"run_dir": FOLDER, "epochs": EPOCHS, "resources": resources}
+        values |= self._configured_values() if self.is_configured else self._script_values()
         if self.search == "tune":
             values["sweep"] = self._tuning_section()
         else:
             values |= {"method": "a", "point": 1, "seed": 0, "sweep": self._search_section()}
         return yaml.dump(values, Dumper=_DUMPER, sort_keys=False, default_flow_style=None)
 
+    def _script_values(self):
+        monitor = {"name": self.rule.monitor}
+        if self.rule.answer == "last":
+            monitor["answer"] = "last"
+        command = f"python {SCRIPT} {{method}} {{x}} {{fixed}} {{point}} {{seed}}"
+        return {"command": command, "monitor": monitor, "fixed": self.fixed}
+
+    def _configured_values(self):
+        optimizer = {"name": "sgd", "weight_decay": self.spell({"fixed": self.fixed})[CONFIGURED_KEYS["fixed"]]}
+        values = {"data": {"name": "digits"}, "optimizer": optimizer, "answer": self.rule.answer}
+        if self.rule.steers:
+            values["early_stopping"] = {"patience": EPOCHS - 1}
+        if self.rule.steers or self.rule.monitor != "valid_acc":  # else it is the default
+            values["monitor"] = self.rule.monitor.replace("acc", "accuracy")
+        if metrics := [name for name in METRICS if name in self.metrics or self.rule.monitor == f"valid_{name}"]:
+            values["metrics"] = metrics
+        return values
+
+    def spell(self, values):
+        """Return values of a `Setting` with this file's keys."""
+        return to_configured(values) if self.is_configured else dict(values)
+
     def _tuning_section(self):
-        variants = {variant.name: variant.section() for variant in self.variants}
-        section = {"seeds": self.seeds, "grid": {"point": list(self.points)}, "variants": variants}
+        variants = {variant.name: variant.section(self.spell) for variant in self.variants}
+        points = [self.spell({"point": point}) for point in self.points]
+        grid = {key: [point[key] for point in points] for key in points[0]}
+        section = {"seeds": self.seeds, "grid": grid, "variants": variants}
         if any(variant.is_tuned for variant in self.variants):
             section["tuning"] = {"seeds": self.trial_seeds}
             if self.proxy:
-                section["tuning"]["proxy"] = self.proxy_values
+                section["tuning"]["proxy"] = self.spell(self.proxy_values)
         return section
 
     def _search_section(self):
@@ -166,18 +246,22 @@ def script_text(version):
     return f"VERSION = {version}\n"
 
 
-def scores(setting, version, epoch):
-    """Return what the script logs. Any change of an argument gives unrelated scores, so no mix-up goes unseen."""
-    draw = random.Random(repr([setting.method, *map(float, setting[1:]), version, epoch]))
-    names = ("valid_loss", "valid_acc", "test_loss")
-    return {name: math.nan if setting.x > max(VALUES) else draw.uniform(0.1, 0.9) for name in names}
+@functools.lru_cache(10_000)
+def scores(setting, version, epoch, steered_by=""):
+    """Return an epoch's scores. Any change of an argument gives unrelated scores, so no mix-up goes unseen."""
+    draw = random.Random(repr([setting.method, *map(float, setting[1:]), version, epoch]) + steered_by)
+    return {name: math.nan if setting.x > max(VALUES) else draw.uniform(0.1, 0.9) for name in _SCORES}
 
 
 @functools.lru_cache(10_000)
-def result(setting, version, rule):
-    """Return the scores of the epoch with which a finished run counts."""
-    epochs = [scores(setting, version, epoch) for epoch in range(1, EPOCHS + 1)]
-    if rule.answer == "last":
-        return epochs[-1]
+def selected_epoch(setting, version, rule):
+    """Return the epoch with which a finished run counts."""
+    if rule.answer == "last" or setting.x > max(VALUES):
+        return EPOCHS
     choose = min if rule.monitor == "valid_loss" else max
-    return choose(epochs, key=lambda row: row[rule.monitor])
+    return choose(range(1, EPOCHS + 1), key=lambda n: scores(setting, version, n, rule.steered_by)[rule.monitor])
+
+
+def result(setting, version, rule):
+    """Return the scores of that epoch."""
+    return scores(setting, version, selected_epoch(setting, version, rule), rule.steered_by)

@@ -4,56 +4,19 @@ import itertools
 import json
 import math
 from collections import Counter, defaultdict
-from typing import NamedTuple
 
-from structlearn.analysis import RecordError
-from structlearn.analysis.load import load
-from structlearn.analysis.paper.comparison import load_comparison
-from structlearn.analysis.report_options import OptionError
+from structlearn.analysis import RecordError, load
 from tests.support.histories.courses import find_earning, follow_course, mean_score, trial_runs
-from tests.support.histories.study import EPOCHS, FOLDER, RULES, Setting, result, scores
+from tests.support.histories.product import read_settings, read_table
+from tests.support.histories.study import EPOCHS, FOLDER, Setting, result, scores
 
 
-class Shown(NamedTuple):
-    """A finished run in the table."""
-
-    variant: str
-    setting: Setting
-    test_loss: float
-    row: str
-
-
-class Table(NamedTuple):
-    runs: list[Shown]
-    cells: list
-    notes: str
-
-
-def read_table(folder):
-    records = load(folder)
-    try:
-        comparison = load_comparison(records)
-    except OptionError as error:  # no final run
-        return Table([], records.study.cells, str(error))
-    # The table hides the values that tuning has chosen.
-    settings = {run["run"]: _setting_of(run) for run in records.runs.to_dict("records")}
-    runs = [
-        Shown(run.get("variant", ""), settings[run["run"]], run["test_loss"], run["config:row"])
-        for run in comparison.finished.to_dict("records")
-    ]
-    return Table(runs, comparison.cells, " ".join(note.text for note in comparison.notes))
-
-
-def _setting_of(run):
-    return Setting(*(run.get(f"config.{key}", run.get(key)) for key in Setting._fields))
-
-
-def check_study(world):
-    """Check the rows of the project; return those of the present file, by variant and point."""
+def check_study(world, *, as_paper=True):
+    """Check the rows of the project; return those of the present file, by variant and point, without ids."""
     project = world.project
     code, output = world.command("collect", FOLDER)
     try:
-        table = read_table(project.folder)
+        table = read_table(project.folder, as_paper=as_paper)
     except RecordError as error:
         if not project.cancelled:
             world.fail("dead end", str(error))
@@ -64,7 +27,7 @@ def check_study(world):
         for point in file.points:
             rows[variant.name, point] = _check_present_row(world, table, variant, point, rows)
         points = {run.setting.point for run in table.runs if run.variant == variant.name}
-        points.update(cell.point["point"] for cell in table.cells if cell.variant == variant.name and cell.point)
+        points.update(cell.point for cell in table.cells if cell.variant == variant.name and cell.point)
         if not points.issubset(file.points):
             world.fail("wrong row", f"{variant.name} has the points {sorted(points)}, not {file.points}")
     _check_earlier_rows(world, table)
@@ -77,7 +40,7 @@ def check_study(world):
 def _check_present_row(world, table, variant, point, rows):
     """Check that a variant has exactly the runs of the present file. `rows` has the one that it extends."""
     project, file, where = world.project, world.project.file, f"{variant.name} at point {point}"
-    cells = [cell for cell in table.cells if cell.variant == variant.name and cell.point.get("point", point) == point]
+    cells = [cell for cell in table.cells if cell.variant == variant.name and cell.point in {None, point}]
     cells = [cell for cell in cells if cell.trials]
     shown = [run for run in table.runs if run.variant == variant.name and run.setting.point == point]
     parent = rows[variant.extends, point] if variant.extends else {"x": variant.values[0]}
@@ -105,39 +68,38 @@ def _check_present_row(world, table, variant, point, rows):
 def _check_cell(world, cell, variant, point, inherited):
     """Check the trials and the winner of a cell. A trial that the user has cancelled by its id may be left out."""
     project, file = world.project, world.project.file
-    tried = sorted(trial.setting["x"] for trial in cell.trials)
-    left_out = [
-        trial.setting["x"] for trial in cell.trials if trial.state == "cancelled" and project.cancelled & {*trial.runs}
-    ]
+    tried = sorted(trial.x for trial in cell.trials)
+    left_out = [trial.x for trial in cell.trials if trial.state == "cancelled" and project.cancelled & {*trial.runs}]
 
     def outcome(x):
         runs = trial_runs(file, variant, point, x)
         return "skipped" if x in left_out else mean_score(runs, [project.version] * len(runs), file.rule)
 
-    competing = [trial for trial in cell.trials if trial.setting["x"] not in left_out]
+    competing = [trial for trial in cell.trials if trial.x not in left_out]
     course = follow_course(variant, inherited, file.rule, outcome)
-    winner = cell.winner.setting["x"] if cell.winner else None
-    if not cell.decided or any(trial.state not in {"done", "diverged"} for trial in competing):
+    if not cell.is_decided or any(trial.state not in {"done", "diverged"} for trial in competing):
         world.fail("dead end", f"{cell.label} is left with the trials {[trial.state for trial in cell.trials]}")
     elif tried != sorted(course.tried):
         world.fail("wrong row", f"{cell.label} has tried {tried}, not {sorted(course.tried)}")
-    elif winner != course.winner:
-        world.fail("wrong winner", f"{cell.label} has the winner {winner}, not {course.winner}")
+    elif cell.winner != course.winner:
+        world.fail("wrong winner", f"{cell.label} has the winner {cell.winner}, not {course.winner}")
     else:
         for trial in competing:
-            score = outcome(trial.setting["x"])
+            score = outcome(trial.x)
             if not (math.isclose(trial.score, score, rel_tol=1e-6) or (math.isnan(trial.score) and math.isnan(score))):
-                world.fail("wrong score", f"{cell.label}: the trial {trial.setting} has {trial.score}, not {score}")
+                world.fail("wrong score", f"{cell.label}: the trial {trial.x} has {trial.score}, not {score}")
     return {"x": course.winner, "trials": tried, "left_out": left_out}
 
 
 def _has_score(run, versions, rules):
-    expected = (result(run.setting, version, rule)["test_loss"] for version in versions for rule in rules)
-    return any(math.isclose(run.test_loss, value, rel_tol=1e-6) for value in expected)
+    """Return whether a run has the scores of one of these versions and rules. It may lack a metric."""
+    shown = {f"test_{name}": value for name, value in {"loss": run.test_loss, **run.metrics}.items()}
+    expected = (result(run.setting, version, rule) for version in versions for rule in rules)
+    return any(all(math.isclose(shown[name], each[name], rel_tol=1e-6) for name in shown) for each in expected)
 
 
 def _explain(project, run):
-    for version, rule in itertools.product(range(project.version, 0, -1), [project.file.rule, *RULES]):
+    for version, rule in itertools.product(range(project.version, 0, -1), [project.file.rule, *project.file.rules]):
         if _has_score(run, [version], [rule]):
             return f"the score of version {version} and {rule}, not of {project.version} and {project.file.rule}"
     return "a score that it has never logged"
@@ -178,11 +140,11 @@ def check_search(world):
         world.fail("dead end", f"the search has not ended: {open_runs} {output}")
         return
     records = load(project.folder)
-    settings = {run["run"]: _setting_of(run) for run in records.runs.to_dict("records")}
+    settings = read_settings(records)
     counts = Counter(settings.values())
     if len(status["runs"]) != file.settings or max(counts.values()) > 1:
         world.fail("run lost or counted twice", f"{len(status['runs'])} runs for {file.settings} settings")
-    if lost := {result[0] for result in project.results} - settings.keys():
+    if lost := {each.run for each in project.results} - settings.keys():
         world.fail("run lost or counted twice", f"the results of {sorted(lost)} are gone")
     for row in records.epochs.to_dict("records"):
         if not math.isclose(

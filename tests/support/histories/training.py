@@ -1,30 +1,32 @@
-"""The process of a run: the product's supervisor writes status and record, for a script that is only a formula."""
+"""The process of a run whose scores are only a formula. The product's own code writes its status and its record."""
 
+import math
 import os
+import time
 from pathlib import Path
 
 from structlearn.hpc.code_copy.overlay import Journal
 from structlearn.hpc.code_copy.run_code import submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.config.halving_rung import requested_rung
-from structlearn.hpc.run_folder import CODE_READS_LOG, STOP_FILE, read_status, try_lock_folder
+from structlearn.hpc.files.heartbeat import Heartbeat
+from structlearn.hpc.run_folder import CODE_READS_LOG, STOP_FILE, read_status, try_lock_folder, write_final_status
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, append_entries
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import PAUSED, Outcome, failure
 from structlearn.jobs.scripts.supervisor import Layout, Supervisor
-from structlearn.jobs.sweep.state.attempts import is_cancelled, read_attempts
 from tests.support.histories.cluster import KilledError, set_environment
-from tests.support.histories.study import EPOCHS, SCRIPT, Setting, scores
+from tests.support.histories.product import is_cancelled, read_order, read_record_attributes, write_record
+from tests.support.histories.repeats import Training
+from tests.support.histories.study import EPOCHS, SCRIPT, scores, selected_epoch
+
+_LOGGED = ("valid_loss", "valid_acc", "test_loss")
+_FAILURE = "the data cannot be read"
 
 
 class FolderTakenError(BaseException):
     """A supervisor exits without writing, because its folder has been set aside."""
-
-
-def read_setting(run_dir):
-    method, x, fixed, point, seed = ScriptLaunch.read(run_dir).words[2:]
-    return Setting(method, float(x), int(fixed), int(point), int(seed))
 
 
 class FormulaSupervisor(Supervisor):
@@ -41,7 +43,7 @@ class FormulaSupervisor(Supervisor):
 
 
 class FabricatedRun:
-    """A `RunProcess`. Its script logs one epoch, waits for its job's next step, and logs the others."""
+    """A `RunProcess`. It begins, waits for its job's next step, and then trains all its epochs."""
 
     def __init__(self, world, run_dir, _began, _line, env):
         self._world, self._run_dir, self._env = world, run_dir, env
@@ -51,7 +53,8 @@ class FabricatedRun:
         job, before, self._stop = self._job, dict(os.environ), stop
         while job.helpers:
             job.helpers.pop(0)()
-        self._world.note_start(job, self._run_dir, read_setting(self._run_dir))
+        order = read_order(self._run_dir)
+        self._world.note_start(job, self._run_dir, order.setting)
         job.run_dir = self._run_dir
         set_environment(self._env)
         try:
@@ -60,7 +63,10 @@ class FabricatedRun:
                     return 1
                 if read_status(self._run_dir).get("state") == "done":
                     return 0
-                code = FormulaSupervisor(self._run_dir, stop, self._script).run(["srun"])
+                if order.rule:
+                    code = self._train_configured(order)
+                else:
+                    code = FormulaSupervisor(self._run_dir, stop, lambda: self._script(order)).run(["srun"])
         except FolderTakenError:
             return 1
         finally:
@@ -70,31 +76,59 @@ class FabricatedRun:
             raise KilledError
         return code
 
-    def _script(self):
+    def _script(self, order):
         run_dir, job = self._run_dir, self._job
         directory = Path(ScriptLaunch.read(run_dir).working_dir)
         if not directory.is_dir():
             return failure(1, "the script was not started", f"{directory}: No such file or directory")
         self._world.note_use(job, directory)
-        setting, version = read_setting(run_dir), self._read_version(directory)
-        last_epoch, inode = min(requested_rung() or EPOCHS, EPOCHS), run_dir.stat().st_ino
-        rows = [{"epoch": n, "seconds": n, "values": scores(setting, version, n)} for n in range(1, last_epoch + 1)]
+        version, last_epoch = self._read_version(directory), min(requested_rung() or EPOCHS, EPOCHS)
+        training, rows = Training(run_dir.name, order, version, last_epoch), []
+        for epoch in range(1, last_epoch + 1):
+            values = scores(order.setting, version, epoch)
+            rows.append({"epoch": epoch, "seconds": epoch, "values": {name: values[name] for name in _LOGGED}})
         append_entries(run_dir, [{"event": "listening"}, rows[0]])
+        code = self._train(training)
+        if code == EXIT_STOPPED:
+            return Outcome("stopped", code, ENDED_BY_SIGNAL)
+        if code:
+            return failure(code, f"the script exited with code {code}", _FAILURE)
+        append_entries(run_dir, rows[1:])
+        return PAUSED if last_epoch < EPOCHS else Outcome("done", 0, "exit")
+
+    def _train_configured(self, order):
+        """Act as the rank of a configured run that saves no checkpoint, and return its exit code."""
+        run_dir, attributes = self._run_dir, read_record_attributes(self._run_dir)
+        heartbeat = Heartbeat(run_dir, 0, 1, {"run_id": attributes["run_id"], "epochs": EPOCHS})
+        heartbeat.write_status("running", heartbeat=time.time(), epoch=0, step=0)
+        code = self._train(Training(run_dir.name, order, 1, EPOCHS))
+        if code == EXIT_STOPPED:
+            heartbeat.write_status("stopped", heartbeat=time.time(), epoch=0, step=0, ended_by=ENDED_BY_SIGNAL)
+        elif code:
+            write_final_status(run_dir, "failed", _FAILURE, code)
+        else:
+            _write_result(run_dir, order, attributes, heartbeat)
+        return code
+
+    def _train(self, training):
+        """Wait for the job's next step. Return 0 if the training has then ended, or else the exit code."""
+        world, run_dir, job = self._world, self._run_dir, self._job
+        inode = run_dir.stat().st_ino
+        world.check_repeat(run_dir, training)
         while True:
-            self._world.cluster.wait_for_turn()
+            world.cluster.wait_for_turn()
             if not run_dir.exists() or run_dir.stat().st_ino != inode:
                 raise FolderTakenError
-            if self._stop.requested or is_cancelled(read_attempts(run_dir)) or (run_dir / STOP_FILE).exists():
+            if self._stop.requested or is_cancelled(run_dir) or (run_dir / STOP_FILE).exists():
                 self.stop_sent = True
-                return Outcome("stopped", EXIT_STOPPED, ENDED_BY_SIGNAL)
-            if not self._world.clock.in_command:  # training takes longer than any command
+                return EXIT_STOPPED
+            if not world.clock.in_command:  # training takes longer than any command
                 break
         if job.fate in {"crashes", "fails"}:
             code, job.fate = 1 if job.fate == "crashes" else 2, ""  # after the first, the job restarts it
-            return failure(code, f"the script exited with code {code}", "the data cannot be read")
-        append_entries(run_dir, rows[1:])
-        self._world.note_result(run_dir, setting, version, last_epoch)
-        return PAUSED if last_epoch < EPOCHS else Outcome("done", 0, "exit")
+            return code
+        world.note_result(run_dir, training)
+        return 0
 
     def _read_version(self, directory):
         """Read the script as Python would under the overlay: the submitted copy, if there is one."""
@@ -104,3 +138,35 @@ class FabricatedRun:
         if copy:
             Journal(str(self._run_dir / CODE_READS_LOG)).add("copy", file=SCRIPT)
         return int((copy or directory / SCRIPT).read_text().split()[-1])
+
+
+def _write_result(run_dir, order, attributes, heartbeat):
+    """Write the record and the status of a configured run, with the metrics and the rule that it began with."""
+    rows = [_make_row(order, epoch) for epoch in range(1, EPOCHS + 1)]
+    epoch = selected_epoch(order.setting, 1, order.rule)
+    failed = "diverged" if math.isnan(rows[-1]["valid_loss"]) else ""
+    ending = {"ended_by": failed or "epochs", "failed": failed, "answer_epoch": epoch}
+    write_record(run_dir, attributes | ending | {"state": "done"}, rows)
+    status = {name: rows[-1][name] for name in ("epoch", "step", "seconds", "parameters")}
+    for name, value in rows[epoch - 1].items():
+        if name.startswith(("valid_", "test_")):
+            status[name] = None if failed else value
+    optional = ending | {"answer_epoch": epoch if epoch < EPOCHS else 0, "monitor": attributes.get("monitor")}
+    status |= {name: value for name, value in optional.items() if value}
+    heartbeat.write_status("done", heartbeat=time.time(), **status)
+
+
+def _make_row(order, epoch):
+    values = scores(order.setting, 1, epoch, order.rule.steered_by)
+    names = ["valid_loss", "test_loss", *(f"{part}_{name}" for name in order.metrics for part in ("valid", "test"))]
+    return {
+        "epoch": epoch,
+        "step": 10 * epoch,
+        "seconds": float(epoch),
+        "parameters": 100,
+        "lr": 0.1,
+        "train_loss": values["valid_loss"] / 2,
+        "valid_accuracy": values["valid_acc"],
+        "test_accuracy": 1 - values["test_loss"],
+        **{name: values[name] for name in names},
+    }

@@ -11,13 +11,12 @@ from unittest import mock
 
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.cli import main
-from structlearn.jobs.sweep.state.attempts import needs_manual_retry, read_attempts
-from structlearn.jobs.sweep.state.provenance import collect_provenance
 from tests.support.histories.cluster import Cluster, as_process
 from tests.support.histories.courses import find_earning, is_wanted_trial
-from tests.support.histories.seams import Clock
+from tests.support.histories.product import needs_manual_retry, read_order, read_setting
+from tests.support.histories.repeats import REPEAT, find_repeated
+from tests.support.histories.seams import Clock, begin_process
 from tests.support.histories.study import FILE, FOLDER, SCRIPT, StudyFile, script_text
-from tests.support.histories.training import read_setting
 
 _MAX_STEPS = 2000
 LOCK_TOKENS = "*.owner"
@@ -35,10 +34,11 @@ class Project:
         partial_files: those that were submitted with `--only`.
         version: the version of the script.
         versions: for each setting, the versions of the script with which it has ever ended.
-        results: the id and the setting of each run that has ended, with its version of the script and last epoch.
+        results: the `Training` of each run that has ended, unless it was purged.
         cancelled: the ids of the runs that the user has cancelled one by one, and not submitted again.
         ever_cancelled: the settings of all runs that the user has cancelled one by one.
         purged: the settings of the runs whose records were deleted.
+        awaiting_repeat: the ids of those that have not trained again since.
     """
 
     path: Path
@@ -51,6 +51,7 @@ class Project:
     cancelled: set = field(default_factory=set)
     ever_cancelled: set = field(default_factory=set)
     purged: set = field(default_factory=set)
+    awaiting_repeat: set = field(default_factory=set)
 
     @property
     def file(self):
@@ -59,11 +60,6 @@ class Project:
     @property
     def folder(self):
         return self.path / FOLDER
-
-    @property
-    def has_had_twins(self):
-        """Whether two variants of a file had one method. Then a setting may train once for each."""
-        return any(len({variant.method for variant in file.variants}) < len(file.variants) for file in self.files)
 
 
 class World:
@@ -102,7 +98,7 @@ class World:
             "STRUCTLEARN_SITE": "",
             "COLUMNS": "200",
         }
-        collect_provenance.cache_clear()
+        begin_process()
         with self._guarding_originals(), as_process(self.project.path, environment, output):
             self.clock.in_command = True
             try:
@@ -136,11 +132,12 @@ class World:
 
     def submit(self, file, *flags):
         """Write the file and the script, and submit them."""
-        project = self.project
+        project, text = self.project, file.text()
         if not project.files or file != project.file:
-            self.transcript.extend(f"  | {line}" for line in file.text().splitlines())
-        (project.path / FILE).write_text(file.text())
-        (project.path / SCRIPT).write_text(script_text(project.version))
+            self.transcript.extend(f"  | {line}" for line in text.splitlines())
+        (project.path / FILE).write_text(text)
+        if not file.is_configured:
+            (project.path / SCRIPT).write_text(script_text(project.version))
         if not file.is_valid:
             self._expect_refusal(flags)
             return
@@ -157,8 +154,19 @@ class World:
         code, output = self.command("submit", FILE, "--cluster", "slurm", *flags)
         if code and "SubmitJobLimit" not in output:
             self.fail("refused submission", output)
-        for run_dir in sorted(plain - self._queued_runs()) if plain else ():
-            self.fail("plain run loses its job", f"{run_dir.name}, {read_setting(run_dir)}")
+        if plain:
+            for setting in sorted(plain - set(map(read_setting, self._queued_runs()))):
+                self.fail("plain run loses its job", str(setting))
+
+    def purge(self, training):
+        """Delete the HDF5 files of a finished run."""
+        project = self.project
+        self.transcript.append(f"    {training.run} loses its record")
+        for file in (project.folder / training.run).rglob("*.h5"):
+            file.unlink()
+        project.purged.add(training.setting)
+        project.awaiting_repeat.add(training.run)
+        project.results = [result for result in project.results if result.run != training.run]
 
     def _expect_refusal(self, flags):
         """Submit an invalid file, and then undo the edit."""
@@ -174,15 +182,23 @@ class World:
         calls = [job.load() for job in self.cluster.jobs.values() if job.directory == self.project.path]
         run_dirs = {run_dir for call in calls if call for run_dir in call.run_dirs if run_dir.is_dir()}
         unfinished = {run_dir for run_dir in run_dirs if read_status(run_dir).get("state") != "done"}
-        return {run_dir for run_dir in unfinished if not needs_manual_retry(read_attempts(run_dir))}
+        return {run_dir for run_dir in unfinished if not needs_manual_retry(run_dir)}
 
     def _queued_plain_runs(self, new_file):
-        """Return the queued runs of untuned variants. Those of a method that is or was tuned may be replaced."""
+        """Return the settings of the queued runs of untuned variants that must keep their jobs.
+
+        A run may be replaced if its method is or was tuned, if it cannot follow the monitor, or if its setting is done.
+        """
         files = [*self.project.files, new_file]
         tuned = {variant.method for file in files for variant in file.variants if not file.is_plain(variant)}
         plain = {variant.method for file in files for variant in file.variants} - tuned
-        runs = self._queued_runs() if plain else ()
-        return {run_dir for run_dir in runs if read_setting(run_dir).method in plain}
+        ended, rule, settings = {result.setting for result in self.project.results}, new_file.rule, set()
+        for order in map(read_order, self._queued_runs() if plain else ()):
+            if order.rule and (order.lacks(rule.monitor) or order.rule.steered_by != rule.steered_by):
+                continue
+            if order.setting.method in plain and order.setting not in ended:
+                settings.add(order.setting)
+        return settings
 
     def advance(self, draw):
         """Start a job, or end the run of one; return whether there was any."""
@@ -193,7 +209,7 @@ class World:
 
     def step(self, job):
         self.clock.skipped_s += 1
-        collect_provenance.cache_clear()
+        begin_process()
         self.cluster.step(job)
         self.cluster.end_cancelled_jobs()
 
@@ -221,11 +237,14 @@ class World:
         if project.file.search == "tune" and not setting.is_trial and not any(find_earning(project, setting)):
             self.fail("winner from part of the trials", f"{run_dir.name} starts, with {setting}")
 
-    def note_result(self, run_dir, setting, version, epoch):
+    def check_repeat(self, run_dir, training):
+        """Check a training that begins or ends, so that a repeat is a fault in the very event in which it happens."""
+        if earlier := find_repeated(self._project_of(run_dir), training):
+            self.fail(REPEAT, f"{training.run} repeats {earlier.run}, {training.setting}")
+
+    def note_result(self, run_dir, training):
+        self.check_repeat(run_dir, training)
         project = self._project_of(run_dir)
-        for earlier_id, earlier_setting, *rest in project.results:
-            is_same = earlier_id == run_dir.name or (earlier_setting == setting and not project.has_had_twins)
-            if is_same and rest == [version, epoch]:
-                self.fail("run trains twice", f"{run_dir.name}, {setting}")
-        project.versions.setdefault(setting, set()).add(version)
-        project.results.append((run_dir.name, setting, version, epoch))
+        project.awaiting_repeat.discard(training.run)
+        project.versions.setdefault(training.setting, set()).add(training.version)
+        project.results.append(training)
