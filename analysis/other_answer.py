@@ -20,7 +20,7 @@ from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR,
 from structlearn.analysis.records.stored_scores import fill_evaluated_scores
 from structlearn.analysis.report_options import unknown_value_error
 from structlearn.analysis.what_ran import list_names
-from structlearn.arguments.selected_epoch import select_rows, training_rule
+from structlearn.arguments.selected_epoch import Table, select_rows, training_rule
 
 if TYPE_CHECKING:
     from structlearn.analysis.load import Records
@@ -106,11 +106,14 @@ def _find_level_epochs(records: Records, runs: pd.DataFrame, answer: str) -> dic
     epochs, marks = records.epochs.filter(regex="^(run$|valid_)").groupby("run"), records.marks.groupby("run")
     levels = {}
     for run in runs.filter(["run", MONITOR, METRICS]).to_dict("records"):
-        table = dict(epochs.get_group(run["run"]).items())
-        marked = marks.get_group(run["run"]).to_dict("list")
+        table, marked = (_to_columns(groups.get_group(run["run"])) for groups in (epochs, marks))
         rule = training_rule(answer, run.get(MONITOR, ""), json.loads(run.get(METRICS) or "{}"))
         levels[run["run"]] = [marked["epoch"][selection.row] for selection in select_rows(rule, table, marked)]
     return levels
+
+
+def _to_columns(frame: pd.DataFrame) -> Table:
+    return {str(name): column.tolist() for name, column in frame.items()}
 
 
 def _select_for_scripts(records: Records, chosen: pd.Series[bool], answer: str) -> tuple[Records, list[str]]:

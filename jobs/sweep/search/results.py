@@ -130,7 +130,7 @@ def _read_table(run_dir: Path, group: str, names: Sequence[str]) -> tuple[dict[s
     Raises:
         OSError, RuntimeError: the record cannot be read.
     """
-    found, attributes = {}, {}
+    found, attributes = dict[str, list[float]](), dict[str, Any]()
     with suppress(KeyError, ValueError), open_unlocked(run_dir / RECORD_FILE) as file:
         attributes = {name: file.attrs[name] for name in ("answer_epoch", "metrics") if name in file.attrs}
         found = {name: file[group][name][()].tolist() for name in names if name in file[group]}

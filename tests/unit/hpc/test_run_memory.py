@@ -53,7 +53,7 @@ def test_a_better_model_writes_only_those_frozen_weights_that_have_changed(tmp_p
             next(engine.components.model.parameters()).zero_()
         return train_epoch(engine)
 
-    monkeypatch.setattr("structlearn.hpc.task.score.Score.beats", lambda *_: True)
+    monkeypatch.setattr("structlearn.hpc.state.run_state.RunState._is_best", lambda *_: True)
     monkeypatch.setattr(Engine, "_train_epoch", spoil_and_train)
     train_steps(tmp_path, 6, model=FROZEN)
     _, first, second = copies
@@ -75,7 +75,7 @@ def test_the_best_model_is_in_a_file_and_survives_a_change_of_frozen_weights(res
             name, weight = next(engine.components.model.named_parameters())
             assert mapping_of(engine.state.selected_weights[name]).path.startswith(str(tmp_path))
             weight.zero_()
-            monkeypatch.setattr("structlearn.hpc.task.score.Score.beats", lambda *_: False)
+            monkeypatch.setattr("structlearn.hpc.state.run_state.RunState._is_best", lambda *_: False)
         return train_epoch(engine)
 
     monkeypatch.setattr(Engine, "_train_epoch", spoil_and_train)
