@@ -119,7 +119,7 @@ class _Hider:
             space=self.value(cell.space),
             proxy=self.value(cell.proxy),
             inherited=self.value(cell.inherited),
-            edges=list(map(self.text, cell.edges)),
+            edge_facts=[replace(edge, text=self.text(edge.describe())) for edge in cell.edge_facts],
             trials=trials,
             winner=winner,
         )

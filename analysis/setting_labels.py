@@ -19,7 +19,7 @@ _SPELLINGS: Final = (
     "reversed group lasso", "sparse group lasso", "label smoothing", "input noise", "weight noise", "label noise",
     "MLP", "CNN", "CVNN", "LSTM", "LeNet", "AlexNet", "VGG-11", "VGG-16", "VGG-19", "GoogLeNet", "MobileNetV1",
     "MobileNetV2", "ResNet-18", "ResNet-50", "ResNet-101", "WideResNet-28-10", "DenseNet-121", "ViT", "GPT",
-    "Small Inception",
+    "Llama", "Small Inception",
     "MNIST", "MNIST-M", "Fashion-MNIST", "CIFAR-10", "CIFAR-100", "SVHN", "ImageNet",
     "ReLU", "leaky ReLU", "ELU", "SELU", "GELU", "SiLU", "MaxMin",
 )  # fmt: skip

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -194,12 +193,11 @@ def _describe_winner(study: TunedMethods, cell: TunedCell) -> str:
 def _edge_marks(cell: TunedCell, key: str) -> list[str]:
     """Return the marks of a winner's value. If that is a section or a list, they say which part is at an edge."""
     marks = []
-    for edge in cell.value_edges:
-        at_edge = re.split("[= ]", edge)[0]
-        if at_edge == key:
+    for edge in cell.edge_facts:
+        if edge.name == key:
             marks.append("edge")
-        elif at_edge.startswith(f"{key}.") and at_edge not in cell.space:
-            marks.append(f"edge in {at_edge}")
+        elif edge.name.startswith(f"{key}.") and edge.name not in cell.space:
+            marks.append(f"edge in {edge.name}")
     return list(dict.fromkeys(marks))
 
 

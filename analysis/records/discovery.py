@@ -32,7 +32,8 @@ from structlearn.analysis.records.record_schema import (
 )
 from structlearn.analysis.records.storage import PackedRecord, read_packed_copy, to_python_value, unpack_entries
 from structlearn.analysis.records.stored_scores import add_stored_scores
-from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, REPLACED, STAGE, TUNING_FILE, one_line
+from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, REPLACED, STAGE, one_line
+from structlearn.arguments.tuning_file import TUNING_FILE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

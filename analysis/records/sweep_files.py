@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import math
-from dataclasses import dataclass, field
-from typing import Any, Final
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final
 
-from structlearn.arguments.tuning_messages import ALL_AT_CHANCE, ENDED_AT_LIMIT
+from structlearn.arguments.tuning_file import TUNING_FILE, TuningFile
 
-TUNING_FILE: Final = "tuning.json"
+if TYPE_CHECKING:
+    from structlearn.arguments.tuning_file import StoredCell
+    from structlearn.arguments.tuning_messages import Edge
+
 PUBLISHED_FILE: Final = "published.json"
 STAGE: Final = "stage"
 TUNED_KEYS: Final = "tuned_keys"
@@ -50,8 +53,7 @@ class TunedCell:
         winner: The chosen trial. While the cell is not `decided`, it is an earlier choice, if any.
         decided: Whether no trial is open or has failed.
         final: The runs of the winner's fresh seeds.
-        edges: A sentence for each of the winner's values that lies at the edge of its range, and on how a climb
-            has ended.
+        edge_facts: The winner's values that lie at the edge of their range, and how a climb has ended.
         proxy: What its trials set beyond their values.
         extends: The variant from whose winner it takes values; empty if there is none.
         inherited: Those values, without the ones that it tunes again.
@@ -70,7 +72,7 @@ class TunedCell:
     winner: Trial | None
     decided: bool
     final: list[str]
-    edges: list[str]
+    edge_facts: list[Edge]
     proxy: dict[str, Any] = field(default_factory=dict)
     extends: str = ""
     inherited: dict[str, Any] = field(default_factory=dict)
@@ -106,19 +108,24 @@ class TunedCell:
         return bool(self.builds_on) and not (self.decided or self.trials or self.final)
 
     @property
+    def edges(self) -> list[str]:
+        """A sentence for each of the `edge_facts`."""
+        return [edge.describe() for edge in self.edge_facts]
+
+    @property
     def value_edges(self) -> list[str]:
         """Those of the `edges` that are about a value of the winner."""
-        return [edge for edge in self.edges if not edge.startswith((ENDED_AT_LIMIT, ALL_AT_CHANCE))]
+        return [edge.describe() for edge in self.edge_facts if edge.name]
 
     @property
     def ended_at_limit(self) -> bool:
         """Whether its climb has used all the trials that it may have."""
-        return any(edge.startswith(ENDED_AT_LIMIT) for edge in self.edges)
+        return any(edge.kind == "limit" for edge in self.edge_facts)
 
     @property
     def is_at_chance(self) -> bool:
         """Whether no trial of its climb did better than chance."""
-        return any(edge.startswith(ALL_AT_CHANCE) for edge in self.edges)
+        return any(edge.kind == "chance" for edge in self.edge_facts)
 
     def count(self, state: str) -> int:
         """Return the number of trials in one of `TRIAL_STATES`."""
@@ -175,7 +182,7 @@ def parse_study(sweeps: dict[str, dict[str, bytes]], replaced: list[str]) -> Stu
         for name, content in files.items():
             try:
                 if name == TUNING_FILE:
-                    study.cells.extend([_parse_cell(cell, prefix) for cell in json.loads(content)["cells"]])
+                    study.cells.extend([_show_cell(cell, prefix) for cell in TuningFile.parse(content).cells])
                 else:
                     study.published.extend([_parse_published(row, prefix) for row in json.loads(content)["rows"]])
             except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # the records may be whole
@@ -188,34 +195,37 @@ def one_line(text: object) -> str:
     return "".join(filter(str.isprintable, " ".join(str(text).split())))
 
 
-def _parse_cell(cell: dict[str, Any], prefix: str) -> TunedCell:
+def _show_cell(cell: StoredCell, prefix: str) -> TunedCell:
+    """Return a cell with printable texts, and with the names that its runs have in the frames."""
     trials = [
         Trial(
-            setting={key: trial["values"][key] for key in cell["space"]},
-            runs=[prefix + run for run in trial["runs"]],
-            state=one_line(trial["state"]),
-            score=math.nan if trial["score"] is None else float(trial["score"]),
-            round=int(trial.get("round", 0)),
+            setting={key: trial.values[key] for key in cell.space},
+            runs=[prefix + run for run in trial.runs],
+            state=one_line(trial.state),
+            score=math.nan if trial.score is None else float(trial.score),
+            round=int(trial.round),
         )
-        for trial in cell["trials"]
+        for trial in cell.trials
     ]
     return TunedCell(
-        variant=one_line(cell["variant"]),
-        label=one_line(cell["label"]),
-        point=dict(cell["point"]),
-        space=dict(cell["space"]),
-        objective=one_line(cell["objective"]),
-        high=cell["mode"] != "min",
+        variant=one_line(cell.variant),
+        label=one_line(cell.label),
+        point=dict(cell.point),
+        space=dict(cell.space),
+        objective=one_line(cell.objective),
+        high=cell.mode != "min",
         trials=trials,
-        winner=None if cell["winner"] is None else trials[cell["winner"]],
-        decided=bool(cell["decided"]),
-        final=[prefix + run for run in cell["final"]],
-        edges=[one_line(edge) for edge in cell["edges"]],
-        proxy=dict(cell.get("proxy", {})),
-        extends=one_line(cell.get("extends", "")),
-        inherited={key: value for key, value in cell.get("inherited", {}).items() if key not in cell["space"]},
-        starts_from=one_line(cell.get("starts_from", "")),
-        sources={prefix + run: prefix + source for run, source in cell.get("sources", {}).items()},
+        winner=None if cell.winner is None else trials[cell.winner],
+        decided=bool(cell.decided),
+        final=[prefix + run for run in cell.final],
+        edge_facts=[
+            replace(edge, name=one_line(edge.name), text=one_line(edge.describe())) for edge in cell.edge_facts
+        ],
+        proxy=dict(cell.proxy),
+        extends=one_line(cell.extends),
+        inherited={key: value for key, value in cell.inherited.items() if key not in cell.space},
+        starts_from=one_line(cell.starts_from),
+        sources={prefix + run: prefix + source for run, source in cell.sources.items()},
         prefix=prefix,
     )
 

@@ -29,8 +29,12 @@ SOURCES: Final = (
     "hpc/state/run_state.py",
     "jobs/sweep/state/sweep_folder.py",
     "jobs/sweep/state/sweep_folder.py:Submission",
-    "jobs/sweep/search/tuning/state.py",
-    "jobs/sweep/search/tuning/cell.py:Cell",
+    "structlearn/arguments/tuning_file.py",
+    "structlearn/arguments/tuning_file.py:TuningFile",
+    "structlearn/arguments/tuning_file.py:CellDefinition",
+    "structlearn/arguments/tuning_file.py:StoredCell",
+    "structlearn/arguments/tuning_file.py:Trial",
+    "structlearn/arguments/tuning_messages.py:Edge",
     "jobs/sweep/state/attempts.py",
     "jobs/sweep/state/attempts.py:Attempt",
     "jobs/sweep/published_values/published.py",
@@ -92,7 +96,7 @@ def _field_docs(node: ast.ClassDef) -> dict[str, str]:
         if isinstance(field, ast.AnnAssign) and isinstance(below, ast.Expr):
             texts[ast.unparse(field.target)] = ast.literal_eval(below.value)
     names = [ast.unparse(each.target) for each in node.body if isinstance(each, ast.AnnAssign)]
-    return {name: " ".join(texts[name].split()) for name in names}
+    return {name: " ".join(texts[name].split()) for name in names if name != "_"}
 
 
 def _table(header: tuple[str, ...], rows: "list[tuple[str, str]] | list[tuple[str, str, str]]") -> str:

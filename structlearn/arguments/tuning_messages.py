@@ -1,10 +1,75 @@
 """Sentences on a study's tuning that both `status` and the analysis use."""
 
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
 
-ENDED_AT_LIMIT: Final = "the search ended at its limit"
-ALL_AT_CHANCE: Final = "no trial did better than chance"
-"""These two begin those of a cell's stored `edges` that are about no single value. The analysis knows them by that."""
+EdgeKind = Literal[
+    "limit", "chance", "only_draw", "list", "cancelled", "draws", "range", "near_range", "bound", "reach", "fraction",
+    "invalid", "value",
+]  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Edge:
+    """A reason why better values than a winner's may exist. Each field has its key in ``tuning.json``.
+
+    Attributes:
+        kind: for a whole climb, `limit` (it has used all its trials) or `chance` (none has learned). For a listed
+            value, `list` or `cancelled`. For a drawn one, `only_draw`, `draws`, `range` or `near_range`. For one of a
+            climb, `bound`, `reach`, `fraction` or `invalid`. `value` stands for any of these in a file of version 0.4.
+        name: the dotted key of the winner's value; empty for a whole climb.
+        value: that value, if it is a number.
+        is_low: whether the edge is on the side of the smaller values.
+        numbers: the values that lie beyond the edge, or the ends of a wider range. For `limit`: the limit, how many
+            listed settings have reached it, and how many there are.
+        text: the sentence, if it does not follow from the other fields.
+    """
+
+    kind: Annotated[EdgeKind, "kind"]
+    name: Annotated[str, "name"] = ""
+    value: Annotated[float, "value"] = 0
+    is_low: Annotated[bool, "is_low"] = False
+    numbers: Annotated[list[float], "numbers"] = field(default_factory=list)
+    text: Annotated[str, "text"] = ""
+
+    def describe(self) -> str:
+        """Return the sentence, with what to do."""
+        if self.text:
+            return self.text
+        if self.kind == "limit":
+            limit, reached, listed = self.numbers
+            which = f" for {reached} of {listed} listed settings" if listed > 1 else ""
+            return (
+                f"the search ended at its limit of {limit} trials{which}, so better values may exist; "
+                f"give the best values as its start, or a larger factor"
+            )
+        if self.kind == "chance":
+            return "no trial did better than chance; check the other settings, or give another start"
+        if self.kind == "only_draw":
+            return f"{self.name} is at the edge, as the only draw of its option; give more sweep.tuning.trials"
+        option, further, furthest = ("min", "smaller", "smallest") if self.is_low else ("max", "larger", "largest")
+        numbers, tried = [f"{number:g}" for number in self.numbers], f"as the {furthest} value that was tried"
+        listed_numbers = ", ".join(numbers)
+        reasons = {
+            "list": f"{tried}; add {' and '.join(numbers)}",
+            "cancelled": f"{tried}; the trial of {listed_numbers} was cancelled",
+            "draws": f"{tried}; add draws toward {listed_numbers} with more sweep.tuning.trials",
+            "range": f"{tried}; widen its range to [{listed_numbers}]",
+            "near_range": f"among the {furthest} draws; widen its range to [{listed_numbers}]",
+            "bound": f"as its {option}; allow {further} values to search further",
+            "reach": f"as far as the search can go; give a {further} start to search further",
+            "fraction": f"as far as the search can go; {describe_fraction_scale(self.name)}",
+            "invalid": f"as the next {further} value, {listed_numbers}, is invalid or excluded",
+        }
+        return f"{self.name}={self.value:g} is at the edge, {reasons[self.kind]}"
+
+
+def describe_fraction_scale(key: str) -> str:
+    """Return what a climb assumes of a key that stays below 1, and how to change that."""
+    return (
+        f"{key} stays below 1 and climbs in its distance from 1, as a momentum does; "
+        f"to multiply the value itself, give a max above 1"
+    )
 
 
 def advise_on_diverged_seeds(*, is_tuned: bool) -> str:

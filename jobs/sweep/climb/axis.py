@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, Literal
 
+from structlearn.arguments.tuning_messages import describe_fraction_scale
 from structlearn.hpc.runtime.errors import ConfigError
 
 STEP: Final = 2
@@ -189,10 +190,7 @@ def _choose_scale(key: str, start: float, high: float | None) -> tuple[Scale, st
         return "plain", ""
     is_momentum = _MOMENTUM_NAME.search(key) is not None
     if is_momentum or start >= 0.9 or (start > 0.5 and high is not None):
-        return "fraction", (
-            f"{key} stays below 1 and climbs in its distance from 1, as a momentum does; "
-            f"to multiply the value itself, give a max above 1"
-        )
+        return "fraction", describe_fraction_scale(key)
     if start > 0.5:
         return "plain", f"{key} may climb above 1; to climb in its distance from 1, as for a momentum, give max: 1"
     return "plain", ""

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from structlearn.arguments.tuning_messages import ALL_AT_CHANCE, ENDED_AT_LIMIT
+from structlearn.arguments.tuning_messages import Edge
 from structlearn.jobs.sweep.climb.axis import STEP, Axis
 from structlearn.jobs.sweep.climb.rounds import Outcome, Point, RoundOpenError, Rounds, Score, TrialLimitError, Tried
 from structlearn.jobs.sweep.climb.strategy import SIDES, Climber
@@ -37,14 +37,14 @@ class Climb:
             side. A listed setting does not wait for the others, so a later call may insert trials before the end.
         is_ended: whether all trials have a result, and no further one will follow.
         winner: once it has ended, the values of the best trial; None if no trial has a score.
-        notes: once it has ended, a sentence for each key whose winner lies at a bound, one if it ended at the limit,
-            and one if nothing has learned.
+        edges: once it has ended, one if it ended at the limit, one if nothing has learned, and one for each key whose
+            winner lies at a bound.
     """
 
     trials: tuple[ClimbTrial, ...]
     is_ended: bool
     winner: dict[str, Any] | None = None
-    notes: tuple[str, ...] = ()
+    edges: tuple[Edge, ...] = ()
 
 
 def trial_limit(keys: int, listed_count: int) -> int:
@@ -87,44 +87,33 @@ def plan_climb(
     if not is_ended:
         return Climb(trials, is_ended=False)
 
-    notes = []
-    if at_limit:
-        which = f" for {at_limit} of {len(listed)} listed settings" if len(listed) > 1 else ""
-        notes.append(
-            f"{ENDED_AT_LIMIT} of {limit} trials{which}, so better values may exist; "
-            f"give the best values as its start, or a larger factor"
-        )
+    edges = [Edge("limit", numbers=[limit, at_limit, len(listed)])] if at_limit else []
     scored = {(rounds, trial.point): trial.outcome for rounds, trial in tried if isinstance(trial.outcome, Score)}
     if not scored:
-        return Climb(trials, is_ended=True, notes=tuple(notes))
+        return Climb(trials, is_ended=True, edges=tuple(edges))
     rounds, point = best_trial({key: score.value for key, score in scored.items()}, lambda key: scored[key].tie_break)
     if all(score.at_chance for score in scored.values()):
-        notes.append(f"{ALL_AT_CHANCE}; check the other settings, or give another start")
-    notes += _describe_bounds(rounds, point)
-    return Climb(trials, is_ended=True, winner=rounds.values(point), notes=tuple(notes))
+        edges.append(Edge("chance"))
+    edges += _find_bounds(rounds, point)
+    return Climb(trials, is_ended=True, winner=rounds.values(point), edges=tuple(edges))
 
 
-def _describe_bounds(rounds: Rounds, winner: Point) -> Iterator[str]:
-    """Yield a sentence for each key in which the search could not go beyond the winner."""
+def _find_bounds(rounds: Rounds, winner: Point) -> Iterator[Edge]:
+    """Yield an edge for each key in which the search could not go beyond the winner."""
     for index, axis in enumerate(rounds.axes):
         value = axis.value_at(winner[index])
         for side in SIDES:
             if any(side * (axis.value_at(trial.point[index]) - value) > 0 for trial in _in_line(rounds, winner, index)):
                 continue
-            option, bound, word = ("min", axis.low, "smaller") if side < 0 else ("max", axis.high, "larger")
-            position = axis.clamp(winner[index] + side * STEP)
-            if axis.scale == "integer" and value == 1 and side < 0:
+            position, is_low = axis.clamp(winner[index] + side * STEP), side < 0
+            if axis.scale == "integer" and value == 1 and is_low:
                 continue
-            if value == bound:
-                yield f"{axis.key}={value:g} is at the edge, as its {option}; allow {word} values to search further"
+            if value == (axis.low if is_low else axis.high):
+                yield Edge("bound", axis.key, value, is_low)
             elif axis.value_at(position) == value:
-                advice = axis.assumption if axis.scale == "fraction" else f"give a {word} start to search further"
-                yield f"{axis.key}={value:g} is at the edge, as far as the search can go; {advice}"
+                yield Edge("fraction" if axis.scale == "fraction" else "reach", axis.key, value, is_low)
             elif not rounds.allows((*winner[:index], position, *winner[index + 1 :])):
-                yield (
-                    f"{axis.key}={value:g} is at the edge, as the next {word} value, {axis.value_at(position):g}, "
-                    f"is invalid or excluded"
-                )
+                yield Edge("invalid", axis.key, value, is_low, [axis.value_at(position)])
 
 
 def _in_line(rounds: Rounds, winner: Point, index: int) -> Iterator[Tried]:

@@ -24,10 +24,11 @@ from structlearn.analysis.records.sweep_files import Study, Trial, TunedCell
 from structlearn.analysis.report import report
 from structlearn.analysis.report_options import read_options
 from structlearn.analysis.run_selection import arrange_records
+from structlearn.arguments.tuning_messages import Edge
 from structlearn.hpc.script.protocol import ScriptLog
 from structlearn.hpc.script.script_record import ScriptRecord
 
-EDGE = "lr=1 is the largest value that was tried"
+EDGE = Edge("list", "lr", 1, numbers=[3])
 
 
 @pytest.fixture(scope="module")
@@ -95,7 +96,7 @@ def script(folder, config, scores, *, variant="", batch=0):
 
 @pytest.mark.parametrize(("at_edge", "baseline"), [("Old", "Old"), ("Old", "New"), ("New", "Old")])
 def test_captions_name_an_edge_only_if_it_favors_the_leader(records, at_edge, baseline) -> None:
-    cells = [cell(variant, 3, edges=[EDGE] * (variant == at_edge)) for variant in ("Old", "New")]
+    cells = [cell(variant, 3, edge_facts=[EDGE] * (variant == at_edge)) for variant in ("Old", "New")]
     found = tables(tuned(records, *cells), f"variant={baseline}")
     assert naming(found, "edge") == (list(found) if at_edge == "Old" else [])
     for place in (Place.APPENDIX, Place.TERMINAL):
@@ -168,7 +169,9 @@ def test_many_doubts_are_all_named_within_sixty_words(records) -> None:
         "config.model.weights": "model.pt",
     }
     records = with_batch(records, "New", 128)
-    changed = tuned(change(records, "New", values), cell("Old", 2, edges=[EDGE], proxy={"steps": 9}), cell("New", 12))
+    changed = tuned(
+        change(records, "New", values), cell("Old", 2, edge_facts=[EDGE], proxy={"steps": 9}), cell("New", 12)
+    )
     for table in tables(changed, label="variant:New=Our new method with a rather long name").values():
         assert len(table.caption.split()) <= 60
         for word in ("edge", "tun", "batch", "passes", "teacher", "proxy"):
@@ -190,7 +193,7 @@ def test_a_caption_has_all_optimizers_of_a_row_or_none(records, name, is_named) 
 def test_the_report_has_the_stars_and_the_doubts_of_paper(records) -> None:
     # The interval excludes 0, but the test does not survive the correction for two scores.
     runs = records.runs.assign(test_accuracy=[0.5, 0.5, 0.5, 0.564, 0.6, 0.636], test_loss=[1, 1, 1, 0.9, 1.1, 1])
-    changed = tuned(replace(records, runs=runs), cell("Old", 3, edges=[EDGE]))
+    changed = tuned(replace(records, runs=runs), cell("Old", 3, edge_facts=[EDGE]))
     for score, verdict in (("test_accuracy", "better"), ("test_accuracy,test_loss", "unclear")):
         options = read_options(baseline="variant=Old", score=score)
         section = build_sections(ReportData(*arrange_records(changed, options), options, changed))["differences"]

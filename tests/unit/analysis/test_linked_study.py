@@ -141,7 +141,7 @@ def test_the_end_of_a_real_climb_is_told(records, monkeypatch, options, at_chanc
         monkeypatch.setattr("structlearn.jobs.sweep.climb.planning.trial_limit", lambda *_: 3)
     axis = make_axis("tune", "optimizer.lr", 0.1, **options)
     climb = plan_climb([axis], [{}], lambda values: Score(-values["optimizer.lr"], 0, at_chance), lambda _: True)
-    ended = change_cells(records, "SGD", edges=list(climb.notes[:1]))
+    ended = change_cells(records, "SGD", edge_facts=list(climb.edges[:1]))
     notes = " ".join(doubt.text for doubt in load_comparison(ended).doubts)
     assert [word for word in ("at the edge", "limit", "chance") if word in notes] == [caption]
     choice = choices(build_tuning_table(methods(ended)))["SGD"]

@@ -224,7 +224,7 @@ def test_values_may_be_texts_lists_and_sections_and_scores_may_be_minimized(reco
 
 
 def test_a_variant_without_a_winner_keeps_its_row_and_is_named(records, caplog) -> None:
-    first, second = (replace(cell, winner=None, final=[], edges=[]) for cell in records.study.cells)
+    first, second = (replace(cell, winner=None, final=[], edge_facts=[]) for cell in records.study.cells)
     states = ["failed", "cancelled", "done"]
     trials = [replace(trial, state=state) for trial, state in zip(second.trials, states, strict=True)]
     waiting = with_cells(records, [first, replace(second, decided=False, trials=trials)])

@@ -4,10 +4,10 @@ import json
 import math
 import statistics
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.arguments.tuning_file import StoredCell, Trial
 from structlearn.jobs.sweep.climb import Outcome, Score
 from structlearn.jobs.sweep.search.results import Objective, Result, read_progress
 from structlearn.jobs.sweep.state.selection_rule import apply_requested_rule
@@ -19,108 +19,8 @@ _BY_PRECEDENCE: Final[tuple[State, ...]] = ("cancelled", "open", "failed", "dive
 _TIE_TOLERANCE: Final = 1e-12
 
 
-@dataclass
-class Trial:
-    """One combination of a cell's tuned values.
-
-    Attributes:
-        values: its value for each tuned key.
-        combination: the position of its first run among the combinations of the cell's sweep file.
-        runs: the ids of its runs, one for each seed.
-        state: as it was last read. A finished trial without a score counts as diverged.
-        score: the mean score of its runs, if it is done.
-        round: the round of the climb that has chosen it, from 1; 0 if the file lists or draws it.
-    """
-
-    values: dict[str, Any]
-    combination: int
-    runs: list[str] = field(default_factory=list)
-    state: State = "open"
-    score: float | None = None
-    round: int = 0
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether all its runs have trained to their end."""
-        return self.state in {"done", "diverged"}
-
-    @property
-    def holds_cell(self) -> bool:
-        """Whether no winner may be chosen without it."""
-        return self.state in {"open", "failed"}
-
-
-@dataclass
-class Cell:
-    """A variant at one point of the sweep, if it is tuned or builds on another variant's results.
-
-    Attributes:
-        variant: the variant's name.
-        label: that name, and the point.
-        point: the values of the keys that tell the variant's cells apart.
-        space: the variant's `tune`, which may be empty. A key without a range has its options under `climb`.
-        trials: each has its `values`, the ids of its `runs`, their mean `score`, and a `state`, which is `open`,
-            `failed`, `cancelled` (by a run's id), `diverged` or `done`. The `round` of a climb's trial is from 1.
-        objective: the score by which trials are compared; for a script without a monitor, empty until one has ended.
-        mode: `min` or `max`; empty until it is known.
-        has_one_loss: whether the trials' validation losses can be compared, to break ties.
-        seeds: the number of runs that the winner gets.
-        winner: the winner's position among the trials; null if there is none yet, or if no trial has a score.
-        decided: whether the trials have ended, and the winner's runs exist. Until then, an earlier winner stays.
-        final: the ids of the winner's runs.
-        edges: a sentence for each value of the winner that lies at the edge of its range, and on how a climb
-            has ended.
-        error: why the winner's runs could not be created.
-        file: the position of its sweep file among the study's.
-        defaults_version: the set of defaults of its trials; 0 for a script.
-        only_seeds: the seeds to which `submit --only` has limited the winner's runs; null: all.
-        sweep_file: the path of the file that it comes from, relative to the directory of the submission.
-        combination: the position of its template among that file's combinations; null if the file lists its trials.
-        definition: a hash of what that file says of it, without its name and seeds; empty in version 0.3.
-        starts: the value from which each key without a range climbs.
-        trial_limit: the most trials that it can have; 0 if the file lists them.
-        proxy: what its trials set beyond their values.
-        extends: the variant from whose winner it takes values; empty if there is none.
-        inherited: those values.
-        starts_from: the variant from whose models its runs start; empty if there is none.
-        sources: for each of its runs, the id of the run whose model it starts from.
-        waits_for: the unfinished runs of that variant, for which it waits.
-        setting: a hash of the values of its final runs, without their seeds.
-        final_by_seed: the id of each seed's final run.
-        is_frozen: whether its variant is deleted, so that it only keeps its row.
-    """
-
-    variant: str
-    label: str
-    point: dict[str, Any]
-    space: dict[str, Any]
-    trials: list[Trial] = field(default_factory=list)
-    objective: str = ""
-    mode: str = ""
-    has_one_loss: bool = True
-    seeds: int = 1
-    winner: int | None = None
-    decided: bool = False
-    final: list[str] = field(default_factory=list)
-    edges: list[str] = field(default_factory=list)
-    error: str = ""
-    file: int = 0
-    defaults_version: int = 0
-    only_seeds: list[int | None] | None = None
-    sweep_file: str = ""
-    combination: int | None = None
-    definition: str = ""
-    starts: dict[str, Any] = field(default_factory=dict)
-    trial_limit: int = 0
-    proxy: dict[str, Any] = field(default_factory=dict)
-    extends: str = ""
-    inherited: dict[str, Any] = field(default_factory=dict)
-    starts_from: str = ""
-    sources: dict[str, str] = field(default_factory=dict)
-    waits_for: list[str] = field(default_factory=list)
-    setting: str = ""
-    final_by_seed: dict[str, str] = field(default_factory=dict)
-    is_frozen: bool = False
+class Cell(StoredCell):
+    """A cell that can read the results of its trials."""
 
     @property
     def key(self) -> str:

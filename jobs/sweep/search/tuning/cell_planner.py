@@ -5,6 +5,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from structlearn.arguments.tuning_file import Trial
+from structlearn.arguments.tuning_messages import Edge
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.climb import Axis, Outcome, make_axis, plan_climb
 from structlearn.jobs.sweep.file.combinations import Combination, combine, final_combinations, is_excluded
@@ -14,8 +16,8 @@ from structlearn.jobs.sweep.file.run_kind import Run, all_dotted_values
 from structlearn.jobs.sweep.file.run_labels import make_labels
 from structlearn.jobs.sweep.file.sweep_section import Tuning
 from structlearn.jobs.sweep.file.variant_search import CLIMB
-from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial, stored_text
-from structlearn.jobs.sweep.search.tuning.edges import describe_edges
+from structlearn.jobs.sweep.search.tuning.cell import Cell, stored_text
+from structlearn.jobs.sweep.search.tuning.edges import find_edges
 from structlearn.jobs.sweep.search.tuning.links import LinkFinder, Links, setting_of
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun
@@ -54,7 +56,7 @@ class CellPlanner:
 
         The trials that it has must have been read. Raises ConfigError.
         """
-        links, trial_runs, notes = Links(), list[Run](), list[str]()
+        links, trial_runs, ends = Links(), list[Run](), list[Edge]()
         if cell.combination is not None:
             build = functools.partial(build_run, self._source, defaults_version=cell.defaults_version)
             resolved = self._finder.resolve(cell, self._study, build, self._around.restarting)
@@ -64,13 +66,13 @@ class CellPlanner:
             links = resolved
         winner = None
         if cell.combination is not None and cell.space:
-            winner, trial_runs, notes = self._replay_trials(cell, links)
+            winner, trial_runs, ends = self._replay_trials(cell, links)
         elif not any(trial.holds_cell for trial in cell.trials):
             winner = cell.best_trial(self._study.folder)
         if any(trial.holds_cell for trial in cell.trials):
             cell.decided = False
             return trial_runs
-        return [*trial_runs, *self._decide(cell, winner, links, notes)]
+        return [*trial_runs, *self._decide(cell, winner, links, ends)]
 
     def final_runs(self, cell: Cell, winner: int) -> list[Run]:
         """Return the runs that a listed trial gets if it wins. Raises ConfigError."""
@@ -83,12 +85,12 @@ class CellPlanner:
         is_same = links is not None and stored_text(links.inherited) == stored_text(cell.inherited)
         if not is_same or not models.issuperset(cell.sources.values()):
             cell.trials, cell.winner, cell.final, cell.decided = [], None, [], False
-            cell.edges, cell.sources, cell.final_by_seed = [], {}, {}
+            cell.edge_facts, cell.sources, cell.final_by_seed = [], {}, {}
         cell.inherited = links.inherited if links else {}
 
-    def _decide(self, cell: Cell, winner: int | None, links: Links, notes: list[str]) -> list[Run]:
+    def _decide(self, cell: Cell, winner: int | None, links: Links, ends: list[Edge]) -> list[Run]:
         finals = self._build_finals(cell, winner, links) if winner is not None or not cell.space else {}
-        edges = [*self._describe_edges(cell, winner, links), *notes] if winner is not None else notes
+        edges = [*self._find_edges(cell, winner, links), *ends] if winner is not None else ends
         # A winner keeps the runs that it has: the seeds that `--only` does not name, or that version 0.3 has left it.
         kept = [run for run in cell.final if run not in self._untuned] if winner == cell.winner else []
         runs = [run for seed, run in finals.items() if cell.only_seeds is None or seed in cell.only_seeds]
@@ -98,7 +100,7 @@ class CellPlanner:
         cell.final = list(dict.fromkeys([*(run.id for run in runs), *kept]))
         cell.final_by_seed = {str(seed): run.id for seed, run in finals.items() if run.id in cell.final}
         cell.setting = setting_of(next(iter(finals.values()))) if finals else ""
-        cell.winner, cell.decided, cell.error, cell.edges = winner, True, "", edges
+        cell.winner, cell.decided, cell.error, cell.edge_facts = winner, True, "", edges
         cell.sources = {run: origin for run, origin in cell.sources.items() if run in cell.runs}
         return runs
 
@@ -137,8 +139,8 @@ class CellPlanner:
             finals[final.chosen["seed"]] = run.with_resources(resources)
         return finals
 
-    def _replay_trials(self, cell: Cell, links: Links) -> tuple[int | None, list[Run], list[str]]:
-        """Give a cell the trials that its results lead to; return the winner, the new runs, and notes on the end."""
+    def _replay_trials(self, cell: Cell, links: Links) -> tuple[int | None, list[Run], list[Edge]]:
+        """Give a cell the trials that its results lead to; return the winner, the new runs, and how it has ended."""
         search, folder = self._source.searches[cell.variant], self._study.folder
         known = {stored_text(trial.values): trial for trial in cell.trials}
         earlier_winner = None if cell.winner is None else cell.trials[cell.winner]
@@ -170,7 +172,7 @@ class CellPlanner:
         cell.final = [] if cell.winner is None else cell.final
         runs = [run for trial in cell.trials for run in built.get(stored_text(trial.values), ())]
         winner = None if climb.winner is None else cell.trials.index(known[self._key(cell, climb.winner)])
-        return winner, runs, list(climb.notes)
+        return winner, runs, list(climb.edges)
 
     def _check_untried(
         self, cell: Cell, axes: Sequence[Axis], tried: Sequence[Mapping[str, Any]], links: Links
@@ -251,8 +253,8 @@ class CellPlanner:
             return False
         return True
 
-    def _describe_edges(self, cell: Cell, winner: int, links: Links) -> list[str]:
-        """Return the sentences on the winner's listed and drawn values. A climb has its own."""
+    def _find_edges(self, cell: Cell, winner: int, links: Links) -> list[Edge]:
+        """Return the edges of the winner's listed and drawn values. A climb has its own."""
         trial, climbed = cell.trials[winner], self._source.searches[cell.variant].climbed
 
         def is_valid(key: str, value: Any) -> bool:
@@ -262,7 +264,7 @@ class CellPlanner:
             return self._can_build(cell, listed._replace(values=listed.values | {key: value}))
 
         space = {key: given for key, given in cell.space.items() if key not in climbed}
-        return list(describe_edges(replace(cell, space=space), trial, is_valid))
+        return list(find_edges(replace(cell, space=space), trial, is_valid))
 
     def _as_typed(self, cell: Cell, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return a trial's stored values with its listed ones as the file has them."""

@@ -6,8 +6,10 @@ from copy import copy
 from functools import partial
 from typing import Any, Final
 
+from structlearn.arguments.tuning_file import Trial
+from structlearn.arguments.tuning_messages import Edge, EdgeKind
 from structlearn.jobs.sweep.file.random_search import has_distribution, parse_distribution
-from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial
+from structlearn.jobs.sweep.search.tuning.cell import Cell
 
 EDGE_FRACTION: Final = 0.1
 """The part of a distribution's range, at each end, that counts as its edge."""
@@ -15,8 +17,8 @@ _CLOSE_TO_ONE: Final = 0.75
 """Values that rise to between this and 1, as momentums do, continue toward 1 and not beyond."""
 
 
-def describe_edges(cell: Cell, winner: Trial, is_valid: Callable[[str, Any], bool]) -> Iterator[str]:
-    """Yield a sentence for each such value. A range that ends at 0, or where valid values end, has no edge there.
+def find_edges(cell: Cell, winner: Trial, is_valid: Callable[[str, Any], bool]) -> Iterator[Edge]:
+    """Yield the edge of each such value. A range that ends at 0, or where valid values end, has no edge there.
 
     Args:
         cell: a cell whose trials have ended.
@@ -25,13 +27,13 @@ def describe_edges(cell: Cell, winner: Trial, is_valid: Callable[[str, Any], boo
     """
     for key, space in cell.space.items():
         trials = [(trial.values[key], trial.is_finished) for trial in cell.trials]
-        yield from _describe_value(key, space, winner.values[key], trials, partial(is_valid, key))
+        yield from _edges_of_value(key, space, winner.values[key], trials, partial(is_valid, key))
 
 
-def _describe_value(
+def _edges_of_value(
     key: str, space: Any, value: Any, trials: Sequence[tuple[Any, bool]], is_valid: Callable[[Any], bool]
-) -> Iterator[str]:
-    """Yield the sentences for a winner's value and those inside it. `trials` has (value, whether it has finished)."""
+) -> Iterator[Edge]:
+    """Yield the edges of a winner's value and those inside it. `trials` has (value, whether it has finished)."""
     kind, options = parse_distribution(space) or ("", ())
     if kind == "choice" and value not in options:
         # Only the trials that have drawn the winner's option say something about the ranges in it.
@@ -39,16 +41,16 @@ def _describe_value(
         if option is not None:
             alike = [trial for trial in trials if _can_give(option, trial[0])]
             if sum(is_finished for _, is_finished in alike) == 1 < len(trials):
-                yield f"{key} is at the edge, as the only draw of its option; give more sweep.tuning.trials"
-            yield from _describe_value(key, option, value, alike, is_valid)
+                yield Edge("only_draw", key)
+            yield from _edges_of_value(key, option, value, alike, is_valid)
     elif not kind and has_distribution(space):
         for name, inner in _items(space).items():
             inner_trials = [(whole[name], is_finished) for whole, is_finished in trials]
             if has_distribution(inner):
                 is_inner_valid = partial(_is_valid_inside, is_valid, value, name)
-                yield from _describe_value(f"{key}.{name}", inner, value[name], inner_trials, is_inner_valid)
+                yield from _edges_of_value(f"{key}.{name}", inner, value[name], inner_trials, is_inner_valid)
     elif _is_number(value) and value != 0:
-        yield from _describe_number(key, space, value, trials, is_valid)
+        yield from _edges_of_number(key, space, value, trials, is_valid)
 
 
 def _items(section: Any) -> Mapping[Any, Any]:
@@ -75,49 +77,50 @@ def _is_valid_inside(is_valid: Callable[[Any], bool], section: Any, name: Any, v
     return is_valid(changed)
 
 
-def _describe_number(
+def _edges_of_number(
     key: str, space: Any, value: float, trials: Sequence[tuple[Any, bool]], is_valid: Callable[[float], bool]
-) -> Iterator[str]:
+) -> Iterator[Edge]:
     listed = [number for number, _ in trials if _is_number(number)]
     tried = sorted({number for number, is_finished in trials if is_finished and _is_number(number)})
     kind, bounds = parse_distribution(space) or ("choice", space)
     if len(tried) < 2:
         return
-    for side, outward in (("smallest", tried[::-1]), ("largest", tried)):
-        is_outermost = value == outward[-1]
+    for is_low, outward in ((True, tried[::-1]), (False, tried)):
         if kind != "choice":
-            inner, outer = bounds if side == "largest" else bounds[::-1]
-            advice = _advise_range(kind, (inner, outer), value, outward[-1], is_valid)
+            inner, outer = bounds[::-1] if is_low else bounds
+            edge, beyond = _beyond_range(kind, (inner, outer), value, outward[-1], is_valid)
+        elif value == outward[-1]:
+            edge, beyond = _beyond_list(outward, listed, is_valid)
         else:
-            advice = _advise_list(outward, listed, is_valid) if is_outermost else ""
-        if advice:
-            place = f"as the {side} value that was tried" if is_outermost else f"among the {side} draws"
-            yield f"{key}={value:g} is at the edge, {place}; {advice}"
+            continue
+        if beyond:
+            yield Edge(edge, key, value, is_low, beyond)
 
 
-def _advise_list(outward: Sequence[float], listed: Sequence[float], is_valid: Callable[[float], bool]) -> str:
-    """Return what to try beyond the last of the finished values; empty if there is nothing."""
+def _beyond_list(
+    outward: Sequence[float], listed: Sequence[float], is_valid: Callable[[float], bool]
+) -> tuple[EdgeKind, list[float]]:
+    """Return what to try beyond the last of the finished values; no numbers if there is nothing."""
     cancelled = [value for value in listed if (value - outward[-1]) * (outward[-1] - outward[0]) > 0]
     if cancelled:
-        return f"the trial of {cancelled[0]:g} was cancelled"
-    further = [f"{value:g}" for value in _continue_values(outward) if is_valid(value)]
+        return "cancelled", cancelled[:1]
+    further = list(filter(is_valid, _continue_values(outward)))
     halfway = (outward[-1] + 1) / 2
     if not further and 0 <= outward[-2] < outward[-1] < 1 and is_valid(halfway):  # a rate whose next step passes 1
-        further = [f"{halfway:g}"]
-    return f"add {' and '.join(further)}" if further else ""
+        further = [halfway]
+    return "list", further
 
 
-def _advise_range(
+def _beyond_range(
     kind: str, bounds: tuple[float, float], value: float, outermost: float, is_valid: Callable[[float], bool]
-) -> str:
-    """Return what to do about a drawn winner toward the second bound; empty if it is not at that edge."""
+) -> tuple[EdgeKind, list[float]]:
+    """Return what to try for a drawn winner toward the second bound; no numbers if it is not at that edge."""
     inner, outer = bounds
     if _position(kind, inner, outer, value) < 1 - EDGE_FRACTION:
-        return f"add draws toward {outer:g} with more sweep.tuning.trials" if value == outermost else ""
+        return "draws", [outer] if value == outermost else []
     wider = _widen(kind, inner, outer)
-    if outer in {0, wider} or not is_valid(wider):
-        return ""
-    return f"widen its range to [{min(inner, wider):g}, {max(inner, wider):g}]"
+    can_widen = outer not in {0, wider} and is_valid(wider)
+    return "range" if value == outermost else "near_range", sorted([inner, wider]) if can_widen else []
 
 
 def _is_number(value: Any) -> bool:

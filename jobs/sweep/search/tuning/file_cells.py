@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from structlearn.arguments.tuning_file import Trial
 from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.runtime.errors import ConfigError
@@ -17,7 +18,7 @@ from structlearn.jobs.sweep.file.sweep_section import Tuning
 from structlearn.jobs.sweep.file.variants import VARIANT_KEY
 from structlearn.jobs.sweep.search.results import check_objective, choose_objective
 from structlearn.jobs.sweep.search.tpe.sampler import find_parameters
-from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial, cell_key, stored_text
+from structlearn.jobs.sweep.search.tuning.cell import Cell, cell_key, stored_text
 from structlearn.jobs.sweep.search.tuning.cell_planner import axis_of
 from structlearn.jobs.sweep.search.tuning.links import LinkFinder, setting_of
 from structlearn.jobs.sweep.search.tuning.state import Study

@@ -83,7 +83,7 @@ def test_it_leaves_plateaus_and_divergence_in_few_rounds(start):
         result = climb([axis(start)], training(seed))
         assert octaves(result.winner["x"], 1) < 0.8
         assert result.trials[-1].round <= 9
-        assert not result.notes
+        assert not result.edges
 
 
 def test_it_mostly_leaves_a_noisy_plateau_that_is_not_marked():
@@ -140,7 +140,7 @@ def test_a_key_with_next_to_no_effect_is_probed_but_not_followed(effect):
     result = climb([axis(1.0), axis(0.1, "y")], lambda at: Score(octaves(at["x"], 2) ** 2 + effect * at["y"], at["y"]))
     assert result.winner["x"] == 2
     assert len({trial.values["y"] for trial in result.trials}) <= 9
-    assert not result.notes
+    assert not result.edges
 
 
 def test_a_neighbor_that_passes_chance_by_luck_does_not_end_the_scouting():
@@ -162,7 +162,7 @@ def test_four_keys_reach_their_best_values():
 def test_integers_stay_whole(start, factor, best):
     result = climb([axis(start, factor=factor)], bowl(x=best))
     assert all(type(trial.values["x"]) is int and trial.values["x"] >= 1 for trial in result.trials)
-    assert (result.winner, result.notes) == ({"x": best}, ())
+    assert (result.winner, result.edges) == ({"x": best}, ())
 
 
 @pytest.mark.parametrize("best", [0.3, 0.8, 0.99, 0.9995])
@@ -210,14 +210,14 @@ def test_a_winner_at_a_bound_or_beside_invalid_values_is_noted():
     result = climb([axis(0.1, high=1), axis(1.0, "y")], bowl(x=50, y=1e-3), is_valid=lambda values: values["y"] >= 0.25)
     assert result.winner == {"x": 1, "y": 0.25}
     assert all(trial.values["x"] <= 1 and trial.values["y"] >= 0.25 for trial in result.trials)
-    assert [note.split()[0] for note in result.notes] == ["x=1", "y=0.25"]
+    assert [(edge.kind, edge.name, edge.value) for edge in result.edges] == [("bound", "x", 1), ("invalid", "y", 0.25)]
 
 
 def test_a_search_that_ends_at_its_limit_says_so():
     axes = [axis(1, factor=1.01)]
     result = climb(axes, lambda values: Score(-values["x"]))
     assert len(result.trials) == trial_limit(len(axes), 1)
-    assert "limit" in result.notes[0]
+    assert result.edges[0].kind == "limit"
 
 
 @pytest.mark.parametrize("outcome", ["diverged", "cancelled", Score(math.nan)])

@@ -3,7 +3,11 @@
 import pytest
 
 from structlearn.jobs.sweep.search.tuning.cell import Cell, Trial
-from structlearn.jobs.sweep.search.tuning.edges import describe_edges
+from structlearn.jobs.sweep.search.tuning.edges import find_edges
+
+
+def describe_edges(*arguments):
+    return [edge.describe() for edge in find_edges(*arguments)]
 
 
 def advice(space, winner, tried=None, is_valid=lambda *_: True):

@@ -1,0 +1,196 @@
+"""The content of ``tuning.json``, and its only parser. Jobs, the analysis and the artifact share it.
+
+Each field is annotated with its key in the file, so its name is no part of the format.
+
+### Tuning
+
+`sweep/tuning.json` is a JSON object. The following tables have its keys, those of a cell that its sweep file decides,
+those that follow from results, those of a trial, and those of an entry of `edge_facts`.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass, field, fields, is_dataclass
+from functools import cache
+from typing import Annotated, Any, Final, TypeVar, get_args
+
+from structlearn._compat.edge_sentences import read_edge
+from structlearn.arguments.tuning_messages import Edge
+
+TUNING_FILE: Final = "tuning.json"
+_Stored = TypeVar("_Stored")
+
+
+@dataclass
+class Trial:
+    """One combination of a cell's tuned values.
+
+    Attributes:
+        values: its value for each tuned key.
+        combination: the position of its first run among the combinations of the cell's sweep file.
+        runs: the ids of its runs, one for each seed.
+        state: as it was last read: `open`, `failed`, `cancelled` (by a run's id), `diverged` or `done`. A finished
+            trial without a score counts as diverged.
+        score: the mean score of its runs, if it is done.
+        round: the round of the climb that has chosen it, from 1; 0 if the file lists or draws it.
+    """
+
+    values: Annotated[dict[str, Any], "values"]
+    combination: Annotated[int, "combination"] = 0
+    runs: Annotated[list[str], "runs"] = field(default_factory=list)
+    state: Annotated[str, "state"] = "open"
+    score: Annotated[float | None, "score"] = None
+    round: Annotated[int, "round"] = 0
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether all its runs have trained to their end."""
+        return self.state in {"done", "diverged"}
+
+    @property
+    def holds_cell(self) -> bool:
+        """Whether no winner may be chosen without it."""
+        return self.state in {"open", "failed"}
+
+
+@dataclass
+class CellDefinition:
+    """A variant at one point of the sweep, if it is tuned or builds on another variant's results.
+
+    Attributes:
+        variant: the variant's name.
+        label: that name, and the point.
+        point: the values of the keys that tell the variant's cells apart.
+        space: the variant's `tune`, which may be empty. A key without a range has its options under `climb`.
+        objective: the score by which trials are compared; for a script without a monitor, empty until one has ended.
+        mode: `min` or `max`; empty until it is known.
+        has_one_loss: whether the trials' validation losses can be compared, to break ties.
+        seeds: the number of runs that the winner gets.
+        file: the position of its sweep file among the study's.
+        defaults_version: the set of defaults of its trials; 0 for a script.
+        only_seeds: the seeds to which `submit --only` has limited the winner's runs; null: all.
+        sweep_file: the path of the file that it comes from, relative to the directory of the submission.
+        combination: the position of its template among that file's combinations; null if the file lists its trials.
+        definition: a hash of what that file says of it, without its name and seeds; empty in version 0.3.
+        starts: the value from which each key without a range climbs.
+        trial_limit: the most trials that it can have; 0 if the file lists them.
+        proxy: what its trials set beyond their values.
+        extends: the variant from whose winner it takes values; empty if there is none.
+        starts_from: the variant from whose models its runs start; empty if there is none.
+        is_frozen: whether its variant is deleted, so that it only keeps its row.
+    """
+
+    variant: Annotated[str, "variant"]
+    label: Annotated[str, "label"]
+    point: Annotated[dict[str, Any], "point"]
+    space: Annotated[dict[str, Any], "space"]
+    _: KW_ONLY
+    objective: Annotated[str, "objective"] = ""
+    mode: Annotated[str, "mode"] = ""
+    has_one_loss: Annotated[bool, "has_one_loss"] = True
+    seeds: Annotated[int, "seeds"] = 1
+    file: Annotated[int, "file"] = 0
+    defaults_version: Annotated[int, "defaults_version"] = 0
+    only_seeds: Annotated[list[int | None] | None, "only_seeds"] = None
+    sweep_file: Annotated[str, "sweep_file"] = ""
+    combination: Annotated[int | None, "combination"] = None
+    definition: Annotated[str, "definition"] = ""
+    starts: Annotated[dict[str, Any], "starts"] = field(default_factory=dict)
+    trial_limit: Annotated[int, "trial_limit"] = 0
+    proxy: Annotated[dict[str, Any], "proxy"] = field(default_factory=dict)
+    extends: Annotated[str, "extends"] = ""
+    starts_from: Annotated[str, "starts_from"] = ""
+    is_frozen: Annotated[bool, "is_frozen"] = False
+
+
+@dataclass
+class StoredCell(CellDefinition):
+    """A cell with what follows from the results so far.
+
+    Attributes:
+        trials: the combinations of values that compete.
+        winner: the winner's position among the trials; null if there is none yet, or if no trial has a score.
+        decided: whether the trials have ended, and the winner's runs exist. Until then, an earlier winner stays.
+        final: the ids of the winner's runs.
+        edge_facts: why better values may exist. The key `edges` has a sentence for each of these.
+        error: why the winner's runs could not be created.
+        inherited: those values.
+        sources: for each of its runs, the id of the run whose model it starts from.
+        waits_for: the unfinished runs of that variant, for which it waits.
+        setting: a hash of the values of its final runs, without their seeds.
+        final_by_seed: the id of each seed's final run.
+    """
+
+    trials: Annotated[list[Trial], "trials"] = field(default_factory=list)
+    winner: Annotated[int | None, "winner"] = None
+    decided: Annotated[bool, "decided"] = False
+    final: Annotated[list[str], "final"] = field(default_factory=list)
+    edge_facts: Annotated[list[Edge], "edge_facts"] = field(default_factory=list)
+    error: Annotated[str, "error"] = ""
+    inherited: Annotated[dict[str, Any], "inherited"] = field(default_factory=dict)
+    sources: Annotated[dict[str, str], "sources"] = field(default_factory=dict)
+    waits_for: Annotated[list[str], "waits_for"] = field(default_factory=list)
+    setting: Annotated[str, "setting"] = ""
+    final_by_seed: Annotated[dict[str, str], "final_by_seed"] = field(default_factory=dict)
+
+    @property
+    def edges(self) -> list[str]:
+        """A sentence for each of the `edge_facts`."""
+        return [edge.describe() for edge in self.edge_facts]
+
+
+@dataclass
+class TuningFile:
+    """The state of a study.
+
+    Attributes:
+        cells: those of the last sweep file, and the finished ones of the variants that it no longer has.
+        files: the submitted sweep files of these cells, from which jobs create the runs of winners.
+        untuned: the ids of the runs of the variants without `tune`.
+        created: the runs that waited for a job in version 0.3, which had no backlog yet.
+        climb_version: the rule by which the study's climbs choose their trials; 1 where it is missing.
+    """
+
+    cells: Annotated[list[StoredCell], "cells"]
+    files: Annotated[list[dict[str, Any]], "files"] = field(default_factory=list)
+    untuned: Annotated[list[str], "untuned"] = field(default_factory=list)
+    created: Annotated[dict[str, int], "created"] = field(default_factory=dict)
+    climb_version: Annotated[int, "climb_version"] = 1
+
+    @classmethod
+    def parse(cls, content: bytes | str) -> "TuningFile":
+        """Read a file of any version. Raises ValueError if it is damaged."""
+        try:
+            values = json.loads(content)
+            return _from_json(cls, values | {"cells": list(map(_parse_cell, values["cells"]))})
+        except (LookupError, TypeError, AttributeError, RecursionError) as error:
+            raise ValueError(error) from None
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the file's object."""
+        values: dict[str, Any] = _to_json(self)
+        for stored, cell in zip(values["cells"], self.cells, strict=True):
+            stored["edges"] = cell.edges
+        return values
+
+
+def _parse_cell(cell: dict[str, Any]) -> StoredCell:
+    edges = cell["edge_facts"] if "edge_facts" in cell else map(read_edge, cell["edges"])
+    trials = [_from_json(Trial, trial) for trial in cell["trials"]]
+    return _from_json(StoredCell, cell | {"trials": trials, "edge_facts": [_from_json(Edge, edge) for edge in edges]})
+
+
+@cache
+def _field_names(kind: Any) -> dict[str, str]:
+    """Return the name of the field for each key of a class's object."""
+    return {get_args(each.type)[1]: each.name for each in fields(kind)}
+
+
+def _from_json(kind: type[_Stored], values: Mapping[str, Any]) -> _Stored:
+    return kind(**{name: values[key] for key, name in _field_names(kind).items() if key in values})
+
+
+def _to_json(value: Any) -> Any:
+    if is_dataclass(value):
+        return {key: _to_json(getattr(value, name)) for key, name in _field_names(type(value)).items()}
+    return list(map(_to_json, value)) if isinstance(value, list) else value
