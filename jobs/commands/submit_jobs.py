@@ -31,14 +31,16 @@ def send_jobs(
     Raises:
         RunError: the cluster rejects an array.
     """
+    planned = folder.runs() if runs else {}
     for resources, group in group_by_resources(runs):
+        file = planned[group[0]].file if group[0] in planned else ""
         size = runs_per_job(resources, cluster)
         packs = [group[start : start + size] for start in range(0, len(group), size)]
         run_dirs = [[folder.run_dir(run).absolute() for run in pack] for pack in packs]
         waiting, name = iter(packs), folder.path.absolute().name or "structlearn"
         for names in BACKENDS[cluster].submit(run_dirs, resources, folder.logs.absolute(), name):
             jobs = dict(zip(names, itertools.islice(waiting, len(names)), strict=True))
-            folder.append_submission(Submission(time.time(), cluster, jobs, collect_provenance()))
+            folder.append_submission(Submission(time.time(), cluster, jobs, collect_provenance(), file=file))
             yield jobs
 
 

@@ -33,6 +33,12 @@ class Combination(NamedTuple):
     template_salt: str = ""
     tuned: tuple[str, ...] = ()
 
+    @property
+    def shown(self) -> dict[str, Any]:
+        """The values that its label shows: those that vary, and those that it inherits."""
+        values = {key: self.values.get(key) for key in self.tuned} | self.chosen
+        return {key: value for key, value in values.items() if key != VARIANT_KEY and value is not None}
+
     def values_with_proxy(self) -> dict[str, Any]:
         """Return all that it sets in the file, in order."""
         # Another name in the proxy starts its section afresh, so the tuned keys of that section come after it.

@@ -262,7 +262,7 @@ def build_run(source: SweepSource, combination: Combination, defaults_version: i
     resources = _run_resources(source.sections, source.file, chosen)
     own = {key: value for key, value in chosen.items() if not key.startswith("resources.")}
     run = source.kind.build_run(source.values, own, combination.label, resources, defaults_version, salt=salt)
-    return cast("Run", replace(run, variant=combination.variant))
+    return cast("Run", replace(run, variant=combination.variant, shown=combination.shown))
 
 
 def _expand_runs(source: SweepSource, combinations: Sequence[Combination], defaults_version: int) -> ExpandedSweep:

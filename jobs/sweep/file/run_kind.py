@@ -37,6 +37,10 @@ class Run(Protocol):
         """Its values of the keys that vary, such as "lr=0.1 seed=2"."""
 
     @property
+    def shown(self) -> Mapping[str, Any]:
+        """The values that its label shows, by dotted key."""
+
+    @property
     def variant(self) -> Variant | None:
         """The run's variant, if the sweep has any."""
 

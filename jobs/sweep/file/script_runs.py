@@ -8,7 +8,7 @@ import json
 import os
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final, Literal, Self, cast
 
@@ -166,6 +166,7 @@ class ScriptRun:
         warnings: why the script may get other values.
         plain_words: the command as it would be without knowledge of the script.
         variant: its variant, if the sweep has any.
+        shown: the values that its label shows.
     """
 
     id: str
@@ -178,6 +179,7 @@ class ScriptRun:
     warnings: Sequence[str] = ()
     plain_words: Sequence[str] = ()
     variant: Variant | None = None
+    shown: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def epochs(self) -> int:

@@ -43,6 +43,7 @@ class SweepRun:
         resources: the run's resources.
         values: the user's values, from which the configuration was resolved.
         variant: its variant, if the sweep has any.
+        shown: the values that its label shows.
     """
 
     id: str
@@ -51,6 +52,7 @@ class SweepRun:
     resources: Resources
     values: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
     variant: Variant | None = None
+    shown: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
     launcher = ""
 
     @property

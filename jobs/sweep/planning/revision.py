@@ -25,6 +25,7 @@ from structlearn.jobs.sweep.state.backlog import Backlog
 from structlearn.jobs.sweep.state.restarts import prepare_restart, stop_obsolete_runs
 from structlearn.jobs.sweep.state.run_states import RunStatus, SchedulerState, read_run_states
 from structlearn.jobs.sweep.state.selection_rule import RuleChanges, request_rule
+from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun
 
 _NUM_THREADS: Final = 16
@@ -261,7 +262,11 @@ class Revision:
         # The list comes first, because the searches' states and the code's index refer to its runs.
         replaced = [run.id for run in self._study.replaced] if self._study else sorted(self._replaced)
         self._monitors.save(self._proposal.whole.runs)
-        folder.add_runs(self.expanded.runs, obsolete=self._obsolete, replaced=replaced, kept_names=self._kept_names)
+        source = self._proposal.source
+        file = StoredFile.of(source, self._proposal.site.place(source.file.resources)).save(folder)
+        folder.add_runs(
+            self.expanded.runs, obsolete=self._obsolete, replaced=replaced, kept_names=self._kept_names, file=file
+        )
         stop_obsolete_runs(folder, self.stopped)
         backlog = Backlog.read(folder)
         backlog.discard([*self.expanded.run_ids, *self._obsolete, *replaced])  # the caller gives the idle ones jobs

@@ -1,16 +1,20 @@
 """A sweep file as it was submitted, kept in the sweep's folder so that jobs can make further runs of it."""
 
 import contextlib
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
+from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.yaml_io import UnquotedWord
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.jobs.sweep.file.expansion import SweepSource, parse_sweep
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.script_runs import ScriptKind
 from structlearn.jobs.sweep.file.training_runs import TrainingKind
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 _WORD: Final = "!word"
 _ITEMS: Final = "!items"
@@ -43,6 +47,16 @@ class StoredFile(NamedTuple):
         return cls(
             isinstance(source.kind, ScriptKind), str(source.folder), values, resources.site, str(Path.cwd()), kept
         )
+
+    def save(self, folder: SweepFolder) -> str:
+        """Keep it in the sweep's folder, once for each content, and return its hash."""
+        text = json.dumps(encode_values(self._asdict())) + "\n"
+        name = hash_identity({"file": text})  # the order of its keys matters
+        path = folder.stored_files / f"{name}.json"
+        if not path.exists():
+            folder.stored_files.mkdir(parents=True, exist_ok=True)
+            write_atomically(path, text)
+        return name
 
     def in_directory(self) -> contextlib.AbstractContextManager[None]:
         """Change to the directory from which it was submitted."""

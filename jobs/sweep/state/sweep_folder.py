@@ -5,7 +5,8 @@
 | file | content |
 |---|---|
 | `ID/` | the [folder of a run](#run-folder), named by the ID that `status` shows |
-| `sweep/runs.json` | under `runs`, each run's `label`, `resources`, and any `variant` and `obsolete`, by id |
+| `sweep/runs.json` | under `runs`, an entry for each run, by id |
+| `sweep/files/HASH.json` | each submitted file: its `values`, and the `directory` that its relative paths refer to |
 | `sweep/submissions.jsonl` | a line for each submission |
 | `sweep/defaults.json` | the `defaults_version` that the sweep began with |
 | `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
@@ -22,6 +23,19 @@
 | `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, drawn or chosen as a winner |
 | `sweep/logs/` | the output of the jobs, and submitit's files |
 
+An entry of `runs.json` has:
+
+| key | content |
+|---|---|
+| `label`, `variant` | its row: the text that `status` shows, and any variant's `name`, `position` and `stage` |
+| `values` | the values that the label shows, with tuned and inherited ones, by dotted key |
+| `shared_with` | if further rows show the run: the `variant`, `label` and `values` of each |
+| `resources` | what its job asks for |
+| `file` | the hash of the last file that has wanted it |
+| `obsolete` | true if the submitted file no longer needs it |
+
+Versions up to 0.4 wrote only `label`, `variant`, `resources` and `obsolete`.
+
 A line of `submissions.jsonl` has:
 """
 
@@ -29,10 +43,11 @@ import contextlib
 import json
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Self
 
 from structlearn._compat.sweep_places import find_submitted_sweep_dir
 from structlearn.hpc.locks.atomic_write import append_line, write_atomically
@@ -51,20 +66,54 @@ LOCK_TIMEOUT_S: Final = 120.0
 """Seconds to wait for another command's submission. Submitting thousands of runs takes seconds."""
 
 
+class Row(NamedTuple):
+    """A run's place in the tables. `values` are those of the label; None if an earlier version has listed the run."""
+
+    label: str
+    variant: Variant | None
+    values: Mapping[str, Any] | None
+
+    @property
+    def name(self) -> str:
+        """The name of its variant; empty if it has none."""
+        return self.variant.name if self.variant else ""
+
+
 @dataclass(frozen=True)
 class PlannedRun:
-    """A run of a sweep, as listed in the sweep's folder. It is `obsolete` if the submitted file no longer needs it."""
+    """A run of a sweep, as listed in the sweep's folder. The module's docstring describes its fields."""
 
     id: str
     label: str
     resources: Resources
     variant: Variant | None = None
     obsolete: bool = False
+    values: Mapping[str, Any] | None = field(default=None, hash=False)
+    shared_with: tuple[Row, ...] = field(default=(), hash=False)
+    file: str = ""
 
     @classmethod
     def of(cls, run: Run) -> "PlannedRun":
         """Return the entry of a run of the sweep's file."""
-        return cls(run.id, run.label, run.resources, run.variant)
+        return cls(run.id, run.label, run.resources, run.variant, values=run.shown)
+
+    @property
+    def rows(self) -> tuple[Row, ...]:
+        """The rows that show it."""
+        return Row(self.label, self.variant, self.values), *self.shared_with
+
+    @property
+    def names(self) -> list[str]:
+        """The names of these rows' variants."""
+        return [row.name for row in self.rows]
+
+    def with_rows(self, rows: Iterable[Row]) -> Self:
+        """Return a copy with the first of these rows for each variant, in the order of the variants."""
+        by_name: dict[str, Row] = {}
+        for row in rows:
+            by_name.setdefault(row.name, row)
+        first, *others = sorted(by_name.values(), key=lambda row: row.variant.position if row.variant else 0)
+        return replace(self, label=first.label, variant=first.variant, values=first.values, shared_with=tuple(others))
 
     @property
     def is_trial(self) -> bool:
@@ -82,6 +131,7 @@ class Submission:
         jobs: maps each job's name in the scheduler to the ids of its runs, in order.
         origin: the code and environment that submitted them.
         sweep_dir: the sweep's folder at that time. The jobs train there, and not in a copy or after a move.
+        file: the hash of the file that has wanted its first run; empty if a job has taken runs by itself.
     """
 
     time: float
@@ -89,6 +139,7 @@ class Submission:
     jobs: dict[str, list[str]]
     origin: dict[str, Any] = field(default_factory=dict)
     sweep_dir: str = ""
+    file: str = ""
 
 
 class SweepFolder:
@@ -105,6 +156,7 @@ class SweepFolder:
         self.search_file = self.metadata / "search.json"
         self.tuning_file = self.metadata / "tuning.json"
         self.monitors_file = self.metadata / "monitors.json"
+        self.stored_files = self.metadata / "files"
         self.waiting_file = self.metadata / "waiting.json"
 
     @classmethod
@@ -196,6 +248,7 @@ class SweepFolder:
         obsolete: Collection[str] = (),
         replaced: Collection[str] = (),
         kept_names: Collection[str] = (),
+        file: str = "",
     ) -> None:
         """List or update runs, and mark others as obsolete. The `replaced` ones also leave the tables.
 
@@ -203,7 +256,7 @@ class SweepFolder:
         A study needs those, because two of its variants can reach the same values and pass single runs to each other.
         """
         earlier = self.runs()
-        added = {run.id: PlannedRun.of(run) for run in runs}
+        added = {run.id: replace(PlannedRun.of(run), file=file) for run in runs}
         known = _follow_variants(earlier, added, kept_names) | added
         for identifier in known.keys() & obsolete:
             known[identifier] = replace(known[identifier], obsolete=True)
@@ -232,13 +285,14 @@ class SweepFolder:
     def _save_runs(self, runs: Collection[PlannedRun]) -> None:
         ordered = sorted(runs, key=lambda run: run.variant.position if run.variant else math.inf)
         entries = {run.id: _write_entry(run) for run in ordered}
-        write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries}) + "\n")
+        write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries}, default=str) + "\n")
 
     def _save_variant(self, run: PlannedRun) -> None:
         """Note a run's variant in its own folder, which loggers and reports read, and which may be copied alone."""
         path = self.run_dir(run.id) / VARIANT_FILE
         if run.variant:
-            write_atomically(path, json.dumps(run.variant.to_dict()) + "\n", durable=False)
+            shared = {"shared_with": list(map(_write_row, run.shared_with))} if run.shared_with else {}
+            write_atomically(path, json.dumps(run.variant.to_dict() | shared, default=str) + "\n", durable=False)
         else:
             path.unlink(missing_ok=True)
 
@@ -255,8 +309,8 @@ class SweepFolder:
         for line in lines:
             with contextlib.suppress(ValueError, TypeError, KeyError):
                 values: dict[str, Any] = json.loads(line)
-                origin, sweep_dir = values.get("origin", {}), values.get("sweep_dir", "")
-                found.append(Submission(values["time"], values["cluster"], values["jobs"], origin, sweep_dir))
+                added = {key: values[key] for key in ("origin", "sweep_dir", "file") if key in values}
+                found.append(Submission(values["time"], values["cluster"], values["jobs"], **added))
         if unplaced := [submission for submission in found if not submission.sweep_dir]:
             sweep_dir = find_submitted_sweep_dir(self.logs, unplaced) or str(self.path.absolute())
             found = [each if each.sweep_dir else replace(each, sweep_dir=sweep_dir) for each in found]
@@ -274,19 +328,43 @@ def mark_replaced(variant: Variant | None) -> Variant:
     return (variant or Variant("", 0))._replace(stage="replaced")
 
 
-def _read_entry(identifier: str, entry: dict[str, Any]) -> PlannedRun:
-    variant = Variant(**entry["variant"]) if "variant" in entry else None
-    is_obsolete = entry.get("obsolete", variant is not None and variant.stage == "replaced")
-    return PlannedRun(identifier, entry["label"], Resources(**entry["resources"]), variant, is_obsolete)
+def _read_row(entry: Mapping[str, Any]) -> Row:
+    return Row(entry["label"], Variant(**entry["variant"]) if "variant" in entry else None, entry.get("values"))
+
+
+@cache
+def _read_resources(text: str) -> Resources:
+    """Validate each distinct set of resources once. Thousands of runs have the same."""
+    return Resources(**json.loads(text))
+
+
+def _read_entry(identifier: str, entry: Mapping[str, Any]) -> PlannedRun:
+    label, variant, values = _read_row(entry)
+    return PlannedRun(
+        identifier,
+        label,
+        _read_resources(json.dumps(entry["resources"])),
+        variant,
+        obsolete=entry.get("obsolete", variant is not None and variant.stage == "replaced"),
+        values=values,
+        shared_with=tuple(map(_read_row, entry.get("shared_with", ()))),
+        file=entry.get("file", ""),
+    )
+
+
+def _write_row(row: Row) -> dict[str, Any]:
+    entry = {"label": row.label, "variant": row.variant.to_dict() if row.variant else None, "values": row.values}
+    return {key: value for key, value in entry.items() if value is not None}
 
 
 def _write_entry(run: PlannedRun) -> dict[str, Any]:
-    entry: dict[str, Any] = {"label": run.label, "resources": vars(run.resources)}
-    if run.variant:
-        entry["variant"] = run.variant.to_dict()
-    if run.obsolete:
-        entry["obsolete"] = True
-    return entry
+    optional = {
+        "shared_with": list(map(_write_row, run.shared_with)),
+        "file": run.file,
+        "obsolete": run.obsolete,
+    }
+    entry = _write_row(run.rows[0]) | {"resources": vars(run.resources)}
+    return entry | {key: value for key, value in optional.items() if value}
 
 
 def _follow_variants(

@@ -125,7 +125,7 @@ def _create_runs(
         for run in expanded.runs:
             run.freeze()
     give_code([run.id for run in expanded.runs])
-    search.folder.add_runs(expanded.runs)
+    search.folder.add_runs(expanded.runs, file=search.stored_file.save(search.folder))
     if halving and expanded.halving:
         halving.add_trials(expanded.runs, expanded.kind.loss_columns(expanded.runs))
         halving.save()

@@ -46,7 +46,8 @@ def decide_cells(study: Study, cells: Sequence[Cell], backlog: Backlog) -> None:
     replaced = [run for run in obsolete if run in creator.listed and not creator.listed[run].is_trial]
     runs = [run for run in creator.runs.values() if run.id in wanted]
     names = {run.variant.name for run in creator.listed.values() if run.variant}  # only `submit` renames
-    study.folder.add_runs(runs, obsolete=obsolete, replaced=replaced, kept_names=names)
+    file = study.files[cell.file].save(study.folder)
+    study.folder.add_runs(runs, obsolete=obsolete, replaced=replaced, kept_names=names, file=file)
     stop_obsolete_runs(study.folder, obsolete)
     backlog.discard(obsolete)
     backlog.add(run for run in creator.untrained if run in wanted)
