@@ -15,6 +15,11 @@ if TYPE_CHECKING:
 
 def describe_evaluated_scores(records: Records, runs: pd.DataFrame) -> list[str]:
     """Return sentences on the finished runs from `group_runs` whose evaluated scores are missing or doubtful."""
+    return [text for text, _ in find_evaluation_doubts(records, runs)]
+
+
+def find_evaluation_doubts(records: Records, runs: pd.DataFrame) -> list[tuple[str, str]]:
+    """Return each sentence of `describe_evaluated_scores` with its brief form."""
     if records.evaluations.empty:
         return []
     runs = runs[(runs["state"] == "done") & runs["averaged"]]
@@ -24,21 +29,20 @@ def describe_evaluated_scores(records: Records, runs: pd.DataFrame) -> list[str]
         current = rows[rows["epoch"] == rows["run"].map(selected)]
         is_current, was_evaluated = runs["run"].isin(current["run"]), runs["run"].isin(rows["run"])
         lacks = runs[str(score)].isna() & ~is_current
-        remedy = f"repeat structlearn evaluate FOLDER{_answer_flag(runs[lacks])} with those metrics or data"
+        remedy = f"; repeat structlearn evaluate FOLDER{_answer_flag(runs[lacks])} with those metrics or data"
         is_mixed = len(set(current["definition"])) > 1
-        masks = {
-            f"Runs that were not evaluated for {{}}: {{}}; {remedy}.": lacks & ~was_evaluated,
-            f"Runs that have {{}} only of another model than they show: {{}}; {remedy}.": lacks & was_evaluated,
-            "Runs that were evaluated for {} with different options or data: {}.": is_current & is_mixed,
-            "Runs that were evaluated for {} partly on their training samples: {}.": runs["run"].isin(
-                current.loc[current["trained_on"] > 0, "run"]
-            ),
-        }
-        for sentence, mask in masks.items():
+        is_trained_on = runs["run"].isin(current.loc[current["trained_on"] > 0, "run"])
+        for brief, advice, mask in (
+            ("Runs that were not evaluated for {}", remedy, lacks & ~was_evaluated),
+            ("Runs that have {} only of another model than they show", remedy, lacks & was_evaluated),
+            ("Runs that were evaluated for {} with different options or data", "", is_current & is_mixed),
+            ("Runs that were evaluated for {} partly on their training samples", "", is_trained_on),
+        ):
             if mask.any():
-                who = f"{mask.sum()} ({list_names(runs.loc[mask, 'group'].tolist())})"
-                found.setdefault((sentence, who), []).append(str(score))
-    return [sentence.format(list_names(names), who) for (sentence, who), names in found.items()]
+                details = f"{mask.sum()} ({list_names(runs.loc[mask, 'group'].tolist())}){advice}"
+                found.setdefault((brief, details), []).append(str(score))
+    briefs = [(brief.format(list_names(names)), details) for (brief, details), names in found.items()]
+    return [(f"{brief}: {details}.", brief) for brief, details in briefs]
 
 
 def advise_on_absent_score(records: Records, runs: pd.DataFrame, score: str) -> str:

@@ -184,6 +184,11 @@ def group_all_runs(runs: pd.DataFrame, groups: Sequence[str] | None = None) -> p
     return frame
 
 
+def distinct_trainings(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return each run once, also if several variants share it."""
+    return runs.drop_duplicates("path")
+
+
 def positions_by_value(column: pd.Series[str]) -> dict[str, np.ndarray]:
     """Return the row positions of each value of a column, in order of first occurrence."""
     found = column.groupby(column.to_numpy(), sort=False).indices

@@ -107,7 +107,12 @@ class _Hider:
 
     def _study(self, study: Study) -> Study:
         published = [replace(row, point=self.value(row.point)) for row in study.published]
-        return replace(study, cells=list(map(self._tuned_cell, study.cells)), published=published)
+        missing = {
+            run: [replace(row, label=self.text(row.label), setting=self.value(row.setting)) for row in rows]
+            for run, rows in study.missing_rows.items()
+        }
+        cells = list(map(self._tuned_cell, study.cells))
+        return replace(study, cells=cells, published=published, missing_rows=missing)
 
     def _tuned_cell(self, cell: TunedCell) -> TunedCell:
         trials = [replace(trial, setting=self.value(trial.setting)) for trial in cell.trials]

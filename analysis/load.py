@@ -26,6 +26,7 @@ from structlearn.analysis.records.discovery import (
     read_study_files,
     scan_runs,
 )
+from structlearn.analysis.records.listed_rows import copy_shared_runs, join_metrics
 from structlearn.analysis.records.record_schema import (
     COMMUNICATION,
     CUSTOM_METHODS,
@@ -57,8 +58,9 @@ from structlearn.arguments.exchange_labels import NO_EXCHANGE
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from structlearn.analysis.records.discovery import PlannedRun, RunLocation
+    from structlearn.analysis.records.discovery import RunLocation
     from structlearn.analysis.records.reader import Columns, RunRecord
+    from structlearn.analysis.records.sweep_files import ListedRow
 
 _FRAME_DTYPES: dict[str, dict[str, str]] = {
     name: {column: "int64" if kind == "integer" else "float64" for column, kind in kinds.items()}
@@ -88,6 +90,10 @@ class Records:
 
     Each frame has a column `run`: the folder of the run relative to the one that was loaded; a collected file counts as
     the folder that it was made of. If no run has a group, its frame is empty.
+
+    A run that several variants share is in the frames once for each, as `NAME`, `NAME~2` and so on. These have the
+    same `path` in `runs`, so `runs.drop_duplicates("path")` counts each training once. Unless a sweep varies
+    `metrics`, the runs of each of its variants have in `config.metrics` all that any of them has trained with.
 
     Attributes:
         name: The name of the loaded folder; of several sources, that of the folder that they have in common.
@@ -226,7 +232,7 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
         try:
             run = _read_once(location, seen)
         except RecordError as error:
-            if len(locations) > 1 and name in planned and planned[name].stage == REPLACED:
+            if len(locations) > 1 and name in planned and planned[name][0].stage == REPLACED:
                 continue
             if strict or len(locations) == 1:
                 raise
@@ -243,8 +249,10 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
             "see the reason",
         )
     sweeps = dict.fromkeys(folder.parent for scan in scans for folder in scan.planned)
-    study = _read_study(root, sweeps, found)
     missing = _missing_runs(root, found, problems, planned)
+    found, copies = copy_shared_runs(join_metrics(found, planned))
+    study = _read_study(root, sweeps, found, copies)
+    study.missing_rows.update({name: planned[name] for name in missing["run"] if name in planned})
     for name in study.replaced:
         del found[name]
     return _add_study_columns(replace(_build_records(root, found, problems, study), missing=missing))
@@ -260,7 +268,9 @@ def _add_study_columns(records: Records) -> Records:
     return replace(records, runs=records.runs.assign(**columns))
 
 
-def _read_study(root: Path, sweeps: Iterable[Path], found: dict[str, RunRecord]) -> Study:
+def _read_study(
+    root: Path, sweeps: Iterable[Path], found: dict[str, RunRecord], copies: dict[tuple[str, str], str]
+) -> Study:
     """Return `Records.study`, given the folders or collected files of the sweeps."""
     replaced = [name for name, run in found.items() if run.attributes[STAGE] == REPLACED]
     if len(replaced) == len(found):  # they were asked for
@@ -269,14 +279,14 @@ def _read_study(root: Path, sweeps: Iterable[Path], found: dict[str, RunRecord])
     for sweep in sweeps:
         prefix = "".join(f"{part}/" for part in sweep.parts[len(root.parts) :])
         files[prefix] = read_study_files(sweep)
-    return parse_study(files, replaced)
+    return parse_study(files, replaced, copies)
 
 
 def _missing_runs(
-    root: Path, found: dict[str, RunRecord], problems: Sequence[RecordError], planned: dict[str, PlannedRun]
+    root: Path, found: dict[str, RunRecord], problems: Sequence[RecordError], planned: dict[str, list[ListedRow]]
 ) -> pd.DataFrame:
     """Return the frame `Records.missing`."""
-    labels = {name: run.label for name, run in planned.items() if run.stage != REPLACED}
+    labels = {name: rows[0].label for name, rows in planned.items() if rows[0].stage != REPLACED}
     for problem in problems:
         name = _relative_folder(problem.path, root)
         labels.setdefault(name, name)
@@ -284,7 +294,7 @@ def _missing_runs(
     ids = {run.attributes["run_id"] for run in found.values()}
     rows = [(name, label) for name, label in labels.items() if name not in found and Path(name).name not in ids]
     missing = pd.DataFrame(rows, columns=["run", "label"], dtype="object")
-    trials = {name for name, run in planned.items() if run.stage == TUNING}
+    trials = {name for name, rows in planned.items() if rows[0].stage == TUNING}
     if trials:
         missing[STAGE] = [TUNING if name in trials else FINAL for name in missing["run"]]
     return missing

@@ -14,6 +14,7 @@ from structlearn.analysis.compare.training_costs import describe_estimate
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.grouping import (
     OUTCOMES,
+    distinct_trainings,
     group_runs,
     is_averaged,
     is_paused_at_rung,
@@ -235,13 +236,13 @@ def template_context(
     """
     listed = listed or records
     runs, names = group_runs(records.runs), names or SettingLabels()
-    trials = int(is_trial(listed.runs).sum())
+    trials = int(is_trial(distinct_trainings(listed.runs)).sum())
     if compare:
         summary = f"{summary_line(records, names)} {doubts}".strip()
         settings = _settings_tables(runs, split_by_task(runs, names), names, doubts)
     else:
         summary, settings = f"There is no final run yet, only trials: {_count_outcomes(runs)}.", {"settings": None}
-    if 0 < trials < len(listed.runs):
+    if 0 < trials < len(distinct_trainings(listed.runs)):
         summary += f" Further runs that were trials of the tuning, and enter no result: {trials}."
     elif trials and compare:
         summary += " These are trials of a tuning, not its final runs."
@@ -310,10 +311,10 @@ def _merge_state_columns(frame: pd.DataFrame) -> pd.DataFrame:
 def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     """Return the line below the title: the number of runs, model and data, how the runs ended, and the best result."""
     runs, names = group_runs(records.runs), names or SettingLabels()
-    many = runs["group"].nunique()
-    ended = _count_outcomes(runs) if len(runs) > 1 else run_outcomes(runs).iloc[0]
-    text = f"{len(runs)} run{'s' * (len(runs) != 1)}"
-    if many > 1 or len(runs) > 1:
+    many, trainings = runs["group"].nunique(), distinct_trainings(runs)
+    ended = _count_outcomes(trainings) if len(trainings) > 1 else run_outcomes(runs).iloc[0]
+    text = f"{len(trainings)} run{'s' * (len(trainings) != 1)}"
+    if len(runs) > 1:
         text += f" of {many} setting{'s' * (many != 1)}"
     text += f"{_describe_model_and_data(runs, names)}: {ended}."
     text = " ".join([text, *describe_irregular_runs(records, runs), *describe_evaluated_scores(records, runs)])

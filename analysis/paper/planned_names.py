@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
@@ -21,11 +20,10 @@ if TYPE_CHECKING:
     import pandas as pd
 
     from structlearn.analysis.load import Records
-    from structlearn.analysis.records.sweep_files import TunedCell
+    from structlearn.analysis.records.sweep_files import ListedRow, TunedCell
     from structlearn.analysis.setting_labels import SettingLabels
 
 _DATA_COLUMN: Final = "config.data.name"
-_KEY_IN_LABEL: Final = re.compile(r"(?:^| )([\w.-]+)=")
 
 
 def cell_name(row: str, column: str) -> str:
@@ -77,14 +75,16 @@ def name_missing_runs(missing: pd.DataFrame, loaded: Records, names: SettingLabe
     """Return the name of each missing run's setting."""
     if missing.empty:
         return []
-    of_cell = {run: cell.label for cell in name_cells(loaded, names) for run in cell.final}
-    runs = grouping.final_runs(loaded.runs)
-    keys = {key for label in missing["label"] for key in _KEY_IN_LABEL.findall(label)} - {"seed"}
+    of_cells: dict[str, list[str]] = {}
+    for cell in name_cells(loaded, names):
+        for run in cell.final:
+            of_cells.setdefault(run, []).append(cell.label)
+    runs, listed = grouping.final_runs(loaded.runs), loaded.study.missing_rows
+    keys = {key for rows in listed.values() for row in rows for key in row.setting} - {"seed"}
     columns = {key: _find_column(runs, key) for key in keys}
     columns = {key: column for key, column in columns.items() if not _follows_data(runs, column)}
-    variants = sorted(set(loaded.runs.get(VARIANT, ())), key=len, reverse=True)
     return [
-        of_cell.get(run) or _rename(label, variants, columns, names)
+        " and ".join(of_cells.get(run) or [_name_row(row, columns, names) for row in listed.get(run, ())]) or label
         for run, label in zip(missing["run"], missing["label"], strict=True)
     ]
 
@@ -102,15 +102,11 @@ def _follows_data(runs: pd.DataFrame, column: str) -> bool:
     return grouping.differs(runs[column]) and not grouping.varies_within(runs, column, [_DATA_COLUMN])
 
 
-def _rename(label: str, variants: Sequence[str], columns: Mapping[str, str], names: SettingLabels) -> str:
-    """Turn a label such as `A data=mnist lr=0.1 seed=2` into words. Only the keys of `columns` stay."""
-    variant = next((name for name in variants if f"{label} ".startswith(f"{name} ")), "")
-    start, *pairs = _KEY_IN_LABEL.split(label.removeprefix(variant))
+def _name_row(row: ListedRow, columns: Mapping[str, str], names: SettingLabels) -> str:
+    """Return a row's variant and values in words. Only the keys of `columns` stay, and of a section only its name."""
     phrases = []
-    for key, value in zip(pairs[::2], pairs[1::2], strict=True):
+    for key, value in row.setting.items():
         if key in columns:
-            name, bracket, options = value.partition("(")
-            phrases.append(_phrase(names, columns[key], name) + bracket + hide_all_folders(options))
-    if not variant + start:
-        return ", ".join(phrases) or label
-    return cell_name(names.value(VARIANT, variant + start), ", ".join(phrases))
+            shown = value.get("name", value) if isinstance(value, dict) else value
+            phrases.append(hide_all_folders(_phrase(names, columns[key], shown)))
+    return cell_name(names.value(VARIANT, row.variant), ", ".join(phrases)) if row.variant else ", ".join(phrases)

@@ -28,8 +28,6 @@ from structlearn.analysis.records.sweep_files import TRIAL_STATES
 from structlearn.analysis.run_costs import find_estimates, total_spent
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from structlearn.analysis.load import Records
     from structlearn.analysis.paper.tuned_methods import Method, TunedMethods
     from structlearn.analysis.records.sweep_files import TunedCell
@@ -69,9 +67,7 @@ def build_tuning_table(study: TunedMethods, cost: str = "") -> ScoreTable:
         numbers = numbers.join(sums)
         columns += [_format_cost(cost, sums[name], is_total=name != cost) for name in sums]
         sentences += [Note.fact(COLUMNS[cost].meaning), *notes]
-    sentences += [
-        Note.fact(text, "Some rows share their trials.") for text in _describe_shared_trials(study.cells, hours)
-    ]
+    sentences += [Note.fact(text, "Some rows share their trials.") for text in _describe_shared_trials(study, hours)]
     sentences += map(Note.fact, _describe_uncounted(study, hours))
     sentences += essential(describe_tuning(study.loaded, study.cells, study.names))
     return ScoreTable(columns, numbers, sentences)
@@ -206,12 +202,13 @@ def _describe_value(study: TunedMethods, key: str, value: Any, space: Any) -> st
     return f"{study.key_label(key)} = {study.value_label(key, value, 3 if is_drawn else 6)}"
 
 
-def _describe_shared_trials(cells: Sequence[TunedCell], hours: dict[str, float]) -> list[str]:
+def _describe_shared_trials(study: TunedMethods, hours: dict[str, float]) -> list[str]:
     """Return a sentence with the totals, if the sums of the table's columns would count trials twice."""
-    trials = [tuple(trial.runs) for cell in cells for trial in cell.ended_trials]
+    paths = dict(zip(study.loaded.runs["run"], study.loaded.runs["path"], strict=True))
+    trials = [tuple(paths.get(run, run) for run in trial.runs) for cell in study.cells for trial in cell.ended_trials]
     if len(set(trials)) == len(trials):
         return []
-    total = sum(hours.get(run, 0.0) for run in dict.fromkeys(run for cell in cells for run in cell.trial_runs))
+    total = sum({paths.get(run): hours.get(run, 0.0) for cell in study.cells for run in cell.trial_runs}.values())
     return [f"Some rows share their trials; in all, {len(set(trials))} trials took {format_hours(total)} hours."]
 
 

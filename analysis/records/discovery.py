@@ -8,6 +8,7 @@ import logging
 import os
 import re
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import h5py
 
 from structlearn.analysis.records.artifact_file import open_artifact_records
+from structlearn.analysis.records.listed_rows import parse_rows
 from structlearn.analysis.records.reader import parse_record, read_record, translate_hdf5_errors
 from structlearn.analysis.records.record_schema import (
     COLLECTED_ATTRIBUTE,
@@ -32,7 +34,7 @@ from structlearn.analysis.records.record_schema import (
 )
 from structlearn.analysis.records.storage import PackedRecord, read_packed_copy, to_python_value, unpack_entries
 from structlearn.analysis.records.stored_scores import add_stored_scores
-from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, REPLACED, STAGE, one_line
+from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, STAGE, one_line
 from structlearn.arguments.tuning_file import TUNING_FILE
 
 if TYPE_CHECKING:
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
     import numpy as np
 
     from structlearn.analysis.records.reader import RunRecord
+    from structlearn.analysis.records.sweep_files import ListedRow
 
 
 class RunLocation(Protocol):
@@ -140,18 +143,11 @@ class PackedLocation:
             return _add_sibling_files(run, lambda name: bytes(self.files.get(name, b"")))
 
 
-class PlannedRun(NamedTuple):
-    """A run as its sweep lists it. The stage is empty in a sweep without `tune`."""
-
-    label: str
-    stage: str
-
-
 class FoundRuns(NamedTuple):
-    """The runs at a path that have begun, and each run that a sweep there lists, by its folder."""
+    """The runs at a path that have begun, and the rows of each run that a sweep there lists, by its folder."""
 
     locations: list[RunLocation]
-    planned: dict[Path, PlannedRun]
+    planned: dict[Path, list[ListedRow]]
 
 
 def expand_path(path: Path | str) -> Path:
@@ -179,7 +175,7 @@ def scan_runs(path: Path) -> FoundRuns:
             return FoundRuns(_collected_locations(path), _read_plan(path))
         return FoundRuns([FolderLocation(path)], {})
     folders: list[Path] = []
-    planned: dict[Path, PlannedRun] = {}
+    planned: dict[Path, list[ListedRow]] = {}
     for folder, files in _walk_folders(path):
         # A run that ended before its first record has left its config and status: it must be reported.
         if RECORD_FILE in files or {STATUS_FILE, "config.yaml"}.issubset(files):
@@ -224,22 +220,15 @@ def _read_sweep_file(sweep: Path, name: str) -> bytes:
         return _read_collected_text(handle[SWEEP_DIR], name)
 
 
-def _read_plan(sweep: Path) -> dict[Path, PlannedRun]:
-    """Return each run that a sweep's folder or collected file lists, by the run's folder."""
+def _read_plan(sweep: Path) -> dict[Path, list[ListedRow]]:
+    """Return the rows of each run that a sweep's folder or collected file lists, by the run's folder."""
     file = sweep / SWEEP_DIR / PLAN_FILE
     try:
-        return {
-            sweep / run: PlannedRun(one_line(entry["label"]), _planned_stage(entry))
-            for run, entry in json.loads(_read_sweep_file(sweep, PLAN_FILE))["runs"].items()
-        }
+        entries = json.loads(_read_sweep_file(sweep, PLAN_FILE))["runs"]
+        return {sweep / run: parse_rows(entry) for run, entry in entries.items()}
     except (OSError, RuntimeError, LookupError, ValueError, TypeError, AttributeError):  # the records may be whole
         logging.getLogger(__name__).warning("%s cannot be read, so runs that have not begun are not named", file)
         return {}
-
-
-def _planned_stage(entry: dict[str, Any]) -> str:
-    """Return a listed run's stage. Any obsolete run counts as replaced, so that no table misses it."""
-    return REPLACED if entry.get("obsolete") else str((entry.get("variant") or {}).get(STAGE) or "")
 
 
 def iter_prefetched(places: Sequence[RunLocation], ahead: int = 128) -> Iterator[RunLocation]:
@@ -307,13 +296,14 @@ def _add_sibling_files(run: RunRecord, text: Callable[[str], bytes]) -> RunRecor
     """Add what the files beside the record say. A finished record overrides the status."""
     status = ("done", "") if run.attributes["state"] == "done" else parse_status(text(STATUS_FILE))
     messages = _parse_json_object(text(WARNINGS_FILE))
-    variant = text(VARIANT_FILE)
+    variant = _parse_json_object(text(VARIANT_FILE))
     run = replace(
         run,
-        attributes=run.attributes | {STAGE: str(_parse_json_object(variant).get(STAGE) or "")},
+        attributes=run.attributes | {STAGE: str(variant.get(STAGE) or "")},
         status=status,
         inference=_parse_json_object(text(INFERENCE_FILE)),
-        variant=parse_variant(variant),
+        variant=_named_position(variant),
+        shared_with=tuple(_further_variants(variant)),
         warnings=(*_lines(messages.get("attempt")), *_lines(messages.get("run"))),
         notes=_lines(messages.get("notes")),
     )
@@ -322,7 +312,18 @@ def _add_sibling_files(run: RunRecord, text: Callable[[str], bytes]) -> RunRecor
 
 def parse_variant(content: bytes) -> tuple[int, str] | None:
     """Return the position and the name in a run's variant file; None if it has none."""
-    values = _parse_json_object(content)
+    return _named_position(_parse_json_object(content))
+
+
+def _further_variants(values: dict[str, Any]) -> Iterator[tuple[tuple[int, str], str]]:
+    """Yield each further variant that a variant file lists, with the run's stage there."""
+    with suppress(LookupError, TypeError, AttributeError):  # like a damaged variant, that hides no record
+        for row in values["shared_with"]:
+            if variant := _named_position(row["variant"]):
+                yield variant, str(row["variant"].get(STAGE) or "")
+
+
+def _named_position(values: dict[str, Any]) -> tuple[int, str] | None:
     position, name = values.get("position"), one_line(values.get("name", ""))
     return (position, name) if isinstance(position, int) and name else None
 

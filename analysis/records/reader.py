@@ -74,6 +74,7 @@ class RunRecord:
         warnings: What the run has warned of.
         notes: What it has found, left out or assumed at its start.
         series: The columns of `epochs` that its methods have added.
+        shared_with: Each further variant that has this run, with its stage there.
     """
 
     file: Path
@@ -93,6 +94,7 @@ class RunRecord:
     warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     series: tuple[str, ...] = ()
+    shared_with: tuple[tuple[tuple[int, str], str], ...] = ()
 
 
 def read_record(file: Path) -> RunRecord:

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 from structlearn.arguments.tuning_file import TUNING_FILE, TuningFile
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from structlearn.arguments.tuning_file import StoredCell
     from structlearn.arguments.tuning_messages import Edge
 
@@ -146,13 +148,36 @@ class PublishedRow:
 
 
 @dataclass(frozen=True)
+class ListedRow:
+    """A run in one row of its sweep.
+
+    Attributes:
+        label: Its name in `status`.
+        variant: The name of the row's variant; empty if it has none.
+        stage: Empty in a sweep without `tune`.
+        setting: Its values of the keys that vary, by dotted key.
+        is_exact: False in a sweep from before version 0.5.0, whose keys are short and whose values are texts.
+    """
+
+    label: str
+    variant: str
+    stage: str
+    setting: dict[str, Any]
+    is_exact: bool = True
+
+
+@dataclass(frozen=True)
 class Study:
-    """The tuned cells and published values of the loaded sweeps, the replaced runs, and the unreadable files."""
+    """The tuned cells and published values of the loaded sweeps, the replaced runs, and the unreadable files.
+
+    `missing_rows` has the rows of each run of `Records.missing` that a sweep lists.
+    """
 
     cells: list[TunedCell] = field(default_factory=list)
     published: list[PublishedRow] = field(default_factory=list)
     replaced: list[str] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
+    missing_rows: dict[str, list[ListedRow]] = field(default_factory=dict)
 
     def extended_cells(self, cell: TunedCell) -> list[TunedCell]:
         """Return the cells of the variant that a cell extends, and of those that this one extends in turn."""
@@ -175,14 +200,22 @@ class Study:
         return chains
 
 
-def parse_study(sweeps: dict[str, dict[str, bytes]], replaced: list[str]) -> Study:
-    """Parse the files of sweeps, which are given by the prefix of their runs' names, and then by file name."""
+def parse_study(
+    sweeps: dict[str, dict[str, bytes]], replaced: list[str], copies: Mapping[tuple[str, str], str]
+) -> Study:
+    """Parse the files of sweeps.
+
+    Args:
+        sweeps: Their contents, by the prefix of the names of their runs, and then by file name.
+        replaced: The runs that have left the tables.
+        copies: The name that a shared run has in a further variant, by (run, variant).
+    """
     study = Study(replaced=replaced)
     for prefix, files in sweeps.items():
         for name, content in files.items():
             try:
                 if name == TUNING_FILE:
-                    study.cells.extend([_show_cell(cell, prefix) for cell in TuningFile.parse(content).cells])
+                    study.cells.extend([_show_cell(cell, prefix, copies) for cell in TuningFile.parse(content).cells])
                 else:
                     study.published.extend([_parse_published(row, prefix) for row in json.loads(content)["rows"]])
             except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # the records may be whole
@@ -195,12 +228,16 @@ def one_line(text: object) -> str:
     return "".join(filter(str.isprintable, " ".join(str(text).split())))
 
 
-def _show_cell(cell: StoredCell, prefix: str) -> TunedCell:
+def _show_cell(cell: StoredCell, prefix: str, copies: Mapping[tuple[str, str], str]) -> TunedCell:
     """Return a cell with printable texts, and with the names that its runs have in the frames."""
+
+    def name(run: str) -> str:
+        return copies.get((prefix + run, one_line(cell.variant)), prefix + run)
+
     trials = [
         Trial(
             setting={key: trial.values[key] for key in cell.space},
-            runs=[prefix + run for run in trial.runs],
+            runs=list(map(name, trial.runs)),
             state=one_line(trial.state),
             score=math.nan if trial.score is None else float(trial.score),
             round=int(trial.round),
@@ -217,7 +254,7 @@ def _show_cell(cell: StoredCell, prefix: str) -> TunedCell:
         trials=trials,
         winner=None if cell.winner is None else trials[cell.winner],
         decided=bool(cell.decided),
-        final=[prefix + run for run in cell.final],
+        final=list(map(name, cell.final)),
         edge_facts=[
             replace(edge, name=one_line(edge.name), text=one_line(edge.describe())) for edge in cell.edge_facts
         ],
@@ -225,7 +262,7 @@ def _show_cell(cell: StoredCell, prefix: str) -> TunedCell:
         extends=one_line(cell.extends),
         inherited={key: value for key, value in cell.inherited.items() if key not in cell.space},
         starts_from=one_line(cell.starts_from),
-        sources={prefix + run: prefix + source for run, source in cell.sources.items()},
+        sources={name(run): prefix + source for run, source in cell.sources.items()},
         prefix=prefix,
     )
 

@@ -6,7 +6,7 @@
 - Old configurations: ``identity_keys``, ``shadowed_options``, ``unnumbered_runs`` and ``unnumbered_sweeps``. Changed
   defaults are in ``hpc.config.default_sets``.
 - Upgrades of stored state: ``auto_features``, ``method_states``, ``trainer_state``, ``run_states``,
-  ``edge_sentences``, ``record_settings`` and ``unmarked_records``.
+  ``edge_sentences``, ``run_labels``, ``record_settings`` and ``unmarked_records``.
 
 When a stored layout changes, add an upgrade here and call it where the state is loaded. The code behind that call then
 knows one layout. The modules that ``jobs`` and ``analysis`` use must not import torch.

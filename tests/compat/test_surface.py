@@ -21,7 +21,7 @@ def flags_and_keys():
 @each_release("surface.txt")
 def test_exported_names_flags_and_keys_are_offered(file, flags_and_keys):
     missing = set(file.read_text().splitlines()) - flags_and_keys
-    for path in [line.split()[1] for line in missing if line.startswith("documented ") and "(" not in line]:
+    for path in {line.split()[1].partition("(")[0] for line in missing if line.startswith("documented ")}:
         missing -= set(documented_name(path))
     for module in {line.partition(":")[0] for line in missing if " " not in line}:
         missing -= set(exported_names(module))

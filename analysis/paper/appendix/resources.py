@@ -10,7 +10,7 @@ import pandas as pd
 
 from structlearn.analysis.compare.device_kinds import UNKNOWN_DEVICE, devices_by_run
 from structlearn.analysis.formatting import format_duration, format_of
-from structlearn.analysis.grouping import is_trial
+from structlearn.analysis.grouping import distinct_trainings, is_trial
 from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.tuning_table import format_hours, hours_by_run
 from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
@@ -55,14 +55,14 @@ def _sources_of_runs(comparison: Comparison) -> pd.DataFrame:
     trials = [run for cell in comparison.cells for run in cell.trial_runs]
     runs = {*comparison.runs["run"], *comparison.rivals["run"], *trials}
     sources = comparison.loaded.sources
-    return sources[sources["run"].isin(runs)]
+    return sources[sources["run"].isin(runs)].drop_duplicates("file")
 
 
 def describe_compute(comparison: Comparison) -> list[str]:
     """Return the training time of all loaded runs, whether they are shown or not. Each run counts once."""
-    runs = comparison.loaded.runs
+    runs = distinct_trainings(comparison.loaded.runs)
     hours = runs["run"].map(hours_by_run(comparison.loaded)).astype("float64")
-    is_shown = runs["run"].isin(comparison.runs["run"])
+    is_shown = runs["path"].isin(comparison.runs["path"])
     shares = {"The results": is_shown, "Tuning": is_trial(runs), "Other settings": ~is_shown & ~is_trial(runs)}
     sentences = [f"In total, {_count_runs(len(runs))} trained for {_format_time(hours.sum())}."]
     for name, mask in shares.items():

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from structlearn.analysis.compare.device_kinds import UNKNOWN_DEVICE, device_kinds
 from structlearn.analysis.compare.training_costs import describe_estimate, describe_unequal_counts, name_cost
 from structlearn.analysis.compare.unlike_scores import describe_unlike_scores
-from structlearn.analysis.evaluated_scores import describe_evaluated_scores
+from structlearn.analysis.evaluated_scores import find_evaluation_doubts
 from structlearn.analysis.metric_columns import logged_modes
 from structlearn.analysis.paper.doubts.doubt import Doubt, Kind
 from structlearn.analysis.records.record_schema import MONITOR_ANSWER
@@ -26,11 +26,9 @@ if TYPE_CHECKING:
 
 def find_score_doubts(records: Records, runs: pd.DataFrame, score: str) -> list[Doubt]:
     """Return the doubts on a score of the finished runs of one column, which sentences name by their `group`."""
-    unlike = describe_unlike_scores(records, runs, score)
-    doubts = [Doubt(Kind.SCORES, text, brief.removesuffix(".")) for text, brief in unlike]
     evaluated = replace(records, evaluations=records.evaluations[records.evaluations["score"] == score])
-    texts = describe_evaluated_scores(evaluated, runs[runs[score].notna()])
-    return [*doubts, *(Doubt(Kind.SCORES, text, text.partition(": ")[0]) for text in texts)]
+    found = describe_unlike_scores(records, runs, score) + find_evaluation_doubts(evaluated, runs[runs[score].notna()])
+    return [Doubt(Kind.SCORES, text, brief.removesuffix(".")) for text, brief in found]
 
 
 def find_cost_doubts(

@@ -42,6 +42,7 @@ class MetricEntry:
     """A metric before it has seen a batch.
 
     Attributes:
+        key: the key of the configuration that computes it, such as `metrics.0` or `task`; else its name.
         title: its key and name, with which a message about it begins.
         name: under which a single result is recorded.
         build: makes it for the first batch, whose shapes give the number of classes.
@@ -53,6 +54,7 @@ class MetricEntry:
         is_default: whether nobody has asked for it. It is left out if it has no value, or if its name is taken.
     """
 
+    key: str
     title: str
     name: str
     build: Callable[[Predictions], Accumulator]
@@ -74,11 +76,11 @@ def configured_entry(key: str, section: MetricConfig, device: torch.device) -> M
         is_accuracy = section.name.startswith("torchmetrics") and name == "accuracy" and not section.options
         build = partial(_build_custom, key, section, found, device)
         prefix = f"{section.alias}_" if section.alias else ""
-        return MetricEntry(title, name, build, section.mode, prefix, is_fallback=is_accuracy)
+        return MetricEntry(key, title, name, build, section.mode, prefix, is_fallback=is_accuracy)
     mode, options = mode_by_name(section.name), section.arguments if isinstance(section, ClassMetric) else {}
     if section.name in _SUMMED and not options:
         summed = SummedMetric(*_SUMMED[section.name])
-        return MetricEntry(title, name, lambda _: summed, mode, is_fallback=name == "accuracy")
+        return MetricEntry(key, title, name, lambda _: summed, mode, is_fallback=name == "accuracy")
     if section.name in {"perplexity", "bits_per_token"}:
         raise ConfigError(f"{title} has no option {next(iter(options))}; leave it out")
     if find_spec("torchmetrics") is None:
@@ -86,16 +88,18 @@ def configured_entry(key: str, section: MetricConfig, device: torch.device) -> M
     from structlearn.hpc.task.metrics import from_torchmetrics
 
     if isinstance(section, ClassMetric):
-        return MetricEntry(title, name, partial(from_torchmetrics.build_class_metric, section, device=device), mode)
+        return MetricEntry(
+            key, title, name, partial(from_torchmetrics.build_class_metric, section, device=device), mode
+        )
     build_regression = partial(from_torchmetrics.build_regression_metric, section.name, device=device)
-    return MetricEntry(title, name, build_regression, mode, is_mean=True)
+    return MetricEntry(key, title, name, build_regression, mode, is_mean=True)
 
 
 def default_regression_entry(name: str, task: SupervisedTask) -> MetricEntry:
     """Return the entry for one of the metrics that every regression records."""
     _, finish = _SUMMED[name]
     summed = SummedMetric(partial(sums_if_predicted, task), finish)
-    return MetricEntry(name, name, lambda _: summed, mode_by_name(name), is_default=True)
+    return MetricEntry(name, name, name, lambda _: summed, mode_by_name(name), is_default=True)
 
 
 def task_entries(metrics: Any, device: torch.device) -> Iterator[MetricEntry]:
@@ -114,7 +118,7 @@ def task_entries(metrics: Any, device: torch.device) -> Iterator[MetricEntry]:
             raise ConfigError(
                 f"task: its metric {name} is {metric!r}; give an object with update and compute, or a function"
             )
-        yield MetricEntry(f"task: its metric {name}", name, partial(_wrap_object, metric, device))
+        yield MetricEntry("task", f"task: its metric {name}", name, partial(_wrap_object, metric, device))
 
 
 def _build_custom(key: str, section: CustomMetric, found: Any, device: torch.device, batch: Predictions) -> Accumulator:

@@ -180,6 +180,7 @@ class MetricSet:
     def _with_results(self, score: Score, results: Sequence[_Result]) -> Score:
         """Return the score with the results under their names, whose directions are noted."""
         values: dict[str, float] = {}
+        keys = {"task": "task"} | {entry.title: entry.key for entry in self.all_entries}
         defaults = {entry.title for entry in self.entries if entry.is_default}
         for title, given, value, mode, is_fallback in results:
             name = re.sub(r"\W+", "_", given).strip("_")
@@ -187,7 +188,7 @@ class MetricSet:
                 continue
             if name == "accuracy" and math.isnan(score.accuracy):
                 score = score._replace(accuracy=value)
-                self.origins[name] = title.partition(":")[0]
+                self.origins[name] = keys[title]
             elif not name or name in values or (name in RESERVED_NAMES and not is_fallback):
                 raise MetricError(
                     f"{title} gives a metric named {given!r}, but that name is {'taken' if name else 'empty'}; rename "
@@ -195,7 +196,7 @@ class MetricSet:
                 )
             elif not is_fallback:
                 values[name] = value
-                self.origins[name] = title.partition(":")[0]
+                self.origins[name] = keys[title]
                 self.modes.setdefault(name, mode or mode_by_name(name))
         return score._replace(metrics=values)
 

@@ -1,0 +1,57 @@
+"""The rows in which a sweep lists its runs. Two variants may share a run, and a row's seeds may differ in metrics."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from structlearn._compat.run_labels import read_label
+from structlearn.analysis.records.sweep_files import REPLACED, STAGE, ListedRow, one_line
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from structlearn.analysis.records.reader import RunRecord
+
+
+def parse_rows(entry: dict[str, Any]) -> list[ListedRow]:
+    """Return the rows of an entry of ``runs.json``. Any obsolete run counts as replaced, so that no table misses it."""
+    rows = []
+    for row in (entry, *entry.get("shared_with", ())):
+        label, variant = one_line(row["label"]), row.get("variant") or {}
+        name = one_line(variant.get("name", ""))
+        name, values = (name, dict(row["values"])) if "values" in row else read_label(label, name)
+        stage = REPLACED if entry.get("obsolete") else str(variant.get(STAGE) or "")
+        rows.append(ListedRow(label, name, stage, values, is_exact="values" in row))
+    return rows
+
+
+def copy_shared_runs(found: Mapping[str, RunRecord]) -> tuple[dict[str, RunRecord], dict[tuple[str, str], str]]:
+    """Return the runs with a copy for each further variant that shares one, and its name by (run, variant)."""
+    runs, copies = dict(found), {}
+    for name, run in found.items():
+        further = {variant: stage for variant, stage in run.shared_with if variant != run.variant and stage != REPLACED}
+        for number, (variant, stage) in enumerate(further.items(), 2):
+            copy = copies[name, variant[1]] = f"{name}~{number}"
+            runs[copy] = replace(run, variant=variant, attributes=run.attributes | {STAGE: stage})
+    return runs, copies
+
+
+def join_metrics(found: Mapping[str, RunRecord], listed: Mapping[str, Sequence[ListedRow]]) -> dict[str, RunRecord]:
+    """Return the runs, each with the `metrics` of all runs of its variant in its sweep, unless the sweep varies them.
+
+    A run keeps the metrics with which it has trained if its file gets others. That makes it no other setting.
+    """
+    groups: dict[object, list[str]] = {}
+    for name, run in found.items():
+        if name in listed and listed[name][0].is_exact and run.logged is None:  # a script's `metrics` is its own key
+            groups.setdefault((name.rpartition("/")[0], run.variant), []).append(name)
+    runs = dict(found)
+    for names in groups.values():
+        if any(key.partition(".")[0] == "metrics" for name in names for key in listed[name][0].setting):
+            continue
+        metrics = {json.dumps(metric): metric for name in names for metric in found[name].config.get("metrics") or ()}
+        for name in names if metrics else ():
+            runs[name] = replace(found[name], config=found[name].config | {"metrics": list(metrics.values())})
+    return runs
