@@ -13,12 +13,13 @@
 | `code-2/`, ... | earlier versions of the code, if runs have trained with them |
 | `code-metrics/` | edited modules that a metric of `evaluate` needs, as of collecting; new ones are in `code/` |
 | `study.yaml` | in the working directory: the runs of the tables, with the winners as fixed values |
-| `study_2.yaml`, ... | runs that cannot share that file, such as those of two variants with equal values |
+| `study_2.yaml`, ... | runs that cannot share that file: those of another submitted file, or of an equal variant |
 | `study_with_tuning.yaml` | with `tune`: the submitted sweep file with its overrides, which searches again |
 
-Without code, the studies lie beside the README. `study.yaml` is made from the runs' own configurations, so it also has
-the overrides and the runs of earlier submissions. Trials, replaced runs and runs that halving has paused are only in
-the records.
+Without code, the studies lie beside the README. A study is a submitted file with its overrides. It has the winners in
+place of `tune`, and excludes the variants whose runs it does not give any more. The runs that halving or TPE has
+chosen, and those whose file version 0.4 has not stored, are listed one by one with their whole configuration. Trials,
+replaced runs and runs that halving has paused are only in the records.
 
 | recorded | in the artifact |
 |---|---|

@@ -24,7 +24,8 @@ _PATH: Final = rf"(?:~[a-z]*|\.\.)?/(?!/){_PATH_REST}+"
 _SYSTEM_FOLDERS: Final = ("/bin/", "/usr/bin/", "/dev/null", "/dev/std")
 _EMAIL: Final = re.compile(r"(?<![\w.+-])[\w.+-]+@[A-Za-z][\w-]*(\.[\w-]+)*\.[A-Za-z]{2,}\b")
 _ABOVE_RUN_KEYS: Final = (
-    r"sweep\.(variants\..+|grid|zip|random|exclude|tuning\.proxy)|runs\.\w+|point|space|proxy|inherited|trials\.values"
+    r"sweep\.(variants\.[^.]+(\.(grid|zip|random|tune))?|grid|zip|random|exclude|tuning\.proxy)|runs\.\w+((\.shared_with)?\.values)?|"
+    r"point|space|proxy|inherited|(trials|shared_with)\.values"
 )
 """Where a sweep file, the list of runs and a tuned cell have keys of a run. A script's `trainer.loggers` is none."""
 _SITE_KEY: Final = re.compile(
@@ -75,8 +76,9 @@ class Anonymizer:
 
     def _rewrite_values(self, value: Any, key: str) -> Any:
         if isinstance(value, Mapping):
+            are_variants = key.lower() == ".sweep.variants"  # their names may hold dots
             return {
-                self.values(name): self._rewrite_values(inner, f"{key}.{name}")
+                self.values(name): self._rewrite_values(inner, f"{key}.{'NAME' if are_variants else name}")
                 for name, inner in value.items()
                 if not _SITE_KEY.search(f"{key}.{name}.")
             }

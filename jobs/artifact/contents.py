@@ -1,7 +1,6 @@
 """Decide what the artifact of a sweep holds, and what it lacks."""
 
 import itertools
-import json
 import os
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -23,10 +22,10 @@ from structlearn.jobs.artifact.code_versions import find_code
 from structlearn.jobs.artifact.later_metrics import LaterMetrics, add_later_metrics
 from structlearn.jobs.artifact.private_facts import gather_private_facts
 from structlearn.jobs.artifact.records import anonymize_sweep_file
-from structlearn.jobs.artifact.settings import Setting, SettingFinder
 from structlearn.jobs.artifact.stored_runs import StoredRun, read_stored_runs
-from structlearn.jobs.artifact.study_file import common_versions, split_into_files
+from structlearn.jobs.artifact.study_file import StudyFinder
 from structlearn.jobs.sweep.file.defaults import load_defaults_version
+from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -37,13 +36,13 @@ _PATH_KEYS: Final = ("data.root", "data.backgrounds", "sparsity.file", "exchange
 
 @dataclass(frozen=True)
 class PlacedStudy:
-    """A sweep file in the working directory of a `folder`. One that tunes again has no `settings`."""
+    """A sweep file in the working directory of a `folder`. One that tunes again has no `variants`."""
 
     folder: CodeFolder
     name: str
     run_dir: str
     text: str
-    settings: Sequence[Setting]
+    variants: Sequence[str]
 
 
 class Contents:
@@ -74,7 +73,7 @@ class Contents:
         everything, tuning = read_stored_runs(sweep), Study.read(sweep) or Study(sweep)
         runs = [run for run in everything if not run.planned.obsolete]
         facts, code = gather_private_facts(sweep, everything), find_code(CodeStore(sweep.path), runs)
-        later = add_later_metrics(sweep, code, facts.projects[0])
+        later = add_later_metrics(sweep, runs, code, facts.projects[0])
         self.anonymizer = Anonymizer(facts, everything, [file for version in code.versions for file in version.files])
         self.folders = [
             lay_out_code(
@@ -89,15 +88,13 @@ class Contents:
         self._check_size()
 
         shown = [run for run in runs if not run.planned.is_trial and run.planned.id not in paused]
-        finder = SettingFinder(shown, tuning.cells, code.fitting, self.anonymizer)
+        finder = StudyFinder(shown, tuning, code.fitting)
         self.studies: dict[str, PlacedStudy] = {}
-        for study in split_into_files(finder.settings):
-            self._add_study(self.folders[study.version], "study", study.values(), study.settings)
+        self._defaults = load_defaults_version(sweep.path)
+        for study in finder.files:
+            self._add_study(self.folders[study.version], "study", study.values(), list(study.runs))
         for stored in tuning.files:
-            values = anonymize_sweep_file(stored.values, self.anonymizer)
-            if not stored.script and (defaults := load_defaults_version(sweep.path)):
-                values.setdefault(VERSION_KEY, defaults)
-            self._add_study(self.folders[0], "study_with_tuning", values, ())
+            self._add_study(self.folders[0], "study_with_tuning", stored.values, [])
         reasons = {entry: reason for folder in self.folders for entry, reason in folder.left_out.items()}
         self.left_out = {entry: reason for entry, reason in reasons.items() if entry not in self.studies}
         self.inputs = self._find_inputs(shown, facts.projects[0], {run.planned.id for run in everything})
@@ -126,15 +123,19 @@ class Contents:
                 f"are allowed; bring all runs to one version with submit --outdated, or collect with --strip-paths"
             )
 
-    def _add_study(self, folder: CodeFolder, stem: str, values: Mapping[str, Any], settings: Sequence[Setting]) -> None:
+    def _add_study(self, folder: CodeFolder, stem: str, values: Mapping[str, Any], variants: Sequence[str]) -> None:
         taken = {*self.own_files, *self.studies}
         stems = itertools.chain([stem], (f"{stem}_{number}" for number in itertools.count(2)))
         free = next(name for name in stems if folder.entry(f"{name}.yaml") not in taken)
         name, run_dir = f"{free}.yaml", f"{RUNS_DIR}/{free}"
-        if settings:
-            values = json.loads(json.dumps(values))  # YAML would write shared objects as anchors
+        values = anonymize_sweep_file(values, self.anonymizer)
+        if self._defaults and "command" not in values:
+            values.setdefault(VERSION_KEY, self._defaults)
+        # Another site has other names for its GPUs.
+        given, defaults = values["resources"] | {"gpu_type": None}, vars(Resources())
+        values["resources"] = {key: value for key, value in given.items() if value != defaults.get(key)}
         text = dump_yaml({"run_dir": run_dir} | {key: value for key, value in values.items() if key != "run_dir"})
-        self.studies[folder.entry(name)] = PlacedStudy(folder, name, run_dir, text, settings)
+        self.studies[folder.entry(name)] = PlacedStudy(folder, name, run_dir, text, variants)
 
     def _find_inputs(self, runs: Sequence[StoredRun], project: str, run_ids: Collection[str]) -> dict[str, str]:
         present = {str(path) for entry in self.own_files for path in (entry, *Path(entry).parents)}
@@ -148,7 +149,7 @@ class Contents:
                 inputs[place] = key
         return inputs
 
-    def _find_gaps(self, runs: Sequence[StoredRun], lacking: Collection[str], finder: SettingFinder) -> list[str]:
+    def _find_gaps(self, runs: Sequence[StoredRun], lacking: Collection[str], finder: StudyFinder) -> list[str]:
         gaps = []
         if sources := {self.anonymizer.text(file) for file in lacking if file.endswith(SOURCE_SUFFIXES)}:
             gaps.append(f"Runs have trained with a version of {list_files(sources)} of which no copy exists.")
@@ -158,9 +159,8 @@ class Contents:
         if finder.unreadable:
             gaps.append(
                 f"The study lacks {format_count(len(finder.unreadable), 'run')}, such as {finder.unreadable[0]}, whose "
-                f"configuration or first model is damaged or gone."
+                f"configuration or sweep file is damaged or gone."
             )
-        mixed = dict.fromkeys(setting.variant for setting in finder.settings if not common_versions(setting))
-        if mixed:
-            gaps.append(f"The first models of {', '.join(mixed)} have trained with another version of the code.")
+        if finder.mixed:
+            gaps.append(f"The first models of {', '.join(finder.mixed)} have trained with another version of the code.")
         return gaps

@@ -2,6 +2,8 @@
 
 import json
 import os
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -13,6 +15,7 @@ from structlearn.hpc.code_copy.scan import CodeScanner
 from structlearn.hpc.code_copy.snapshot import Snapshot
 from structlearn.jobs.artifact.code_folder import find_search_path
 from structlearn.jobs.artifact.code_versions import CodeVersion, SweepCode
+from structlearn.jobs.artifact.stored_runs import StoredRun
 from structlearn.jobs.sweep.planning.metric_change import EVALUATED_FILE
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -34,14 +37,21 @@ class LaterMetrics:
     missing: list[str] = field(default_factory=list)
 
 
-def add_later_metrics(sweep: SweepFolder, code: SweepCode, project: str) -> LaterMetrics:
+def add_later_metrics(sweep: SweepFolder, runs: Sequence[StoredRun], code: SweepCode, project: str) -> LaterMetrics:
     """Add the metrics' new modules to the newest version of the code. No submitted file is replaced."""
-    try:
-        later = LaterMetrics(list(json.loads((sweep.metadata / EVALUATED_FILE).read_bytes())))
-    except (OSError, ValueError, TypeError):
-        return LaterMetrics()
+    later = LaterMetrics()
+    with suppress(OSError, ValueError, TypeError):
+        later.metrics = list(json.loads((sweep.metadata / EVALUATED_FILE).read_bytes()))
+    # A file may name a metric that none of its runs has trained with.
+    named = {
+        name for run in runs if run.file and not run.launch for name in names_in_values(run.file.values.get("metrics"))
+    }
+    named -= {name for run in runs for name in names_in_values(run.config.get("metrics"))}
+    modules = sorted(name for name in {*named, *names_in_values(later.metrics)} if name.endswith(":"))
+    if not modules:
+        return later
     version = code.versions[0] if code.versions else CodeVersion(Snapshot(project, {}, {}, "", dirty=False), {})
-    root, modules = version.snapshot.directory, [name for name in names_in_values(later.metrics) if name.endswith(":")]
+    root = version.snapshot.directory
     search_path = SEARCH_PATH + os.pathsep.join(find_search_path(version, version.files))
     found = CodeScanner(root).scan([*modules, search_path])
     later.missing = [name[:-1] for name in modules if not found[name] and not find_spec(name[:-1].partition(".")[0])]

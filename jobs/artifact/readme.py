@@ -79,14 +79,14 @@ def _describe_training(contents: Contents, *, is_debug: bool) -> Iterator[str]:
     if len(contents.folders) > 1:
         yield "The runs have trained with several versions of the code. The newest is in `code/`."
     for entry, study in contents.studies.items():
-        if study.settings:
+        if study.variants:
             yield _block(_list_commands(study, is_debug=is_debug), "bash")
         else:
             yield f"`{entry}` is the study as it was submitted. It repeats the tuning too."
 
 
 def _list_commands(study: PlacedStudy, *, is_debug: bool) -> Iterator[str]:
-    variants = list(dict.fromkeys(setting.variant for setting in study.settings if setting.variant))
+    variants = list(filter(None, study.variants))
     only = ["--only", f"variant={variants[0]}"] if variants else []
     if variants:
         yield f"# The variants of this file: {'; '.join(variants)}"

@@ -3,9 +3,11 @@
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.arguments.tuning_file import TUNING_FILE, TuningFile
 from structlearn.hpc.config.yaml_io import dump_yaml, parse_yaml
 from structlearn.hpc.run_folder import CONFIG_FILE, WARNINGS_FILE
 from structlearn.hpc.runtime.errors import ConfigError
@@ -14,7 +16,7 @@ from structlearn.jobs.artifact.packages import RECORDED_PACKAGES, public_version
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, script_has_code_key
 from structlearn.jobs.sweep.state.attempts import ATTEMPTS_FILE
 from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
-from structlearn.jobs.sweep.state.strip_paths import rewrite_texts
+from structlearn.jobs.sweep.state.strip_paths import STORED_FILE, rewrite_texts
 from structlearn.jobs.sweep.state.sweep_folder import SUBMISSIONS_FILE
 
 _EMPTIED: Final = ("git_commit", "error", "reason")
@@ -33,7 +35,7 @@ def anonymize_records(file: Path, anonymizer: Anonymizer) -> tuple[list[dict[str
 def anonymize_sweep_file(values: Mapping[str, Any], anonymizer: Anonymizer) -> dict[str, Any]:
     """Return the values of a submitted sweep file, without the files that an artifact holds in another form."""
     kept = dict(values, run_dir=f"{RUNS_DIR}/tuning")
-    kept["sweep"] = {key: value for key, value in kept["sweep"].items() if key != "published"}
+    kept["sweep"] = {key: value for key, value in (kept.get("sweep") or {}).items() if key != "published"}
     if not script_has_code_key(values):
         kept.pop(CODE_SECTION, None)
     return dict(anonymizer.values(kept))
@@ -78,7 +80,7 @@ class _TextEditor:
     def _edit_json(self, name: str, text: str) -> str:
         try:
             values = json.loads(text)
-            edited = self._edit_values(name, values)
+            edited = self._edit_tuning(text) if name == TUNING_FILE else self._edit_values(name, values)
         except (ValueError, LookupError, TypeError, AttributeError):
             return ""
         return text if edited == values else json.dumps(edited)
@@ -97,15 +99,18 @@ class _TextEditor:
             }
             if values not in self.versions:
                 self.versions.append(values)
-        elif name == "tuning.json":
-            cells = [cell | {"error": "", "sweep_file": ""} for cell in values["cells"]]
-            return values | {
-                "cells": self._anonymizer.values(cells),
-                "files": list(map(self._edit_stored_file, values["files"])),
-            }
+        elif name == STORED_FILE:
+            return self._edit_stored_file(values)
         elif name.endswith((".json", ".jsonl")) and isinstance(values, dict):
             values = {key: value for key, value in values.items() if key not in _PRIVATE_KEYS}
         return self._anonymizer.values(values)
+
+    def _edit_tuning(self, text: str) -> dict[str, Any]:
+        tuning = TuningFile.parse(text)
+        tuning.files = list(map(self._edit_stored_file, tuning.files))
+        tuning.cells = [replace(cell, error="", sweep_file="") for cell in tuning.cells]
+        values = tuning.to_json()
+        return values | {"cells": self._anonymizer.values(values["cells"])}
 
     def _edit_stored_file(self, file: Mapping[str, Any]) -> dict[str, Any]:
         values = json.loads(json.dumps(file["values"]), object_hook=decode_object)

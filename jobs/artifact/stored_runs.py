@@ -1,5 +1,6 @@
 """What a sweep's folder says of each run: its configuration, and the code that has trained it."""
 
+import json
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -16,6 +17,7 @@ from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.sweep.file.run_kind import all_dotted_values
+from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 
@@ -29,6 +31,7 @@ class StoredRun:
         launch: how it starts, if it is a script's.
         snapshot: the id of its snapshot of the code; empty if it has none.
         files: the last checksum of each file that has trained it; None if that is not known.
+        file: the last sweep file that has wanted it; None if that is not stored, as up to version 0.4.
     """
 
     planned: PlannedRun
@@ -36,6 +39,12 @@ class StoredRun:
     launch: ScriptLaunch | None
     snapshot: str
     files: Mapping[str, str] | None
+    file: StoredFile | None
+
+    @property
+    def training(self) -> str:
+        """A text that is equal for runs with the same configuration and number of ranks."""
+        return repr([self.config | {"run_dir": ""} if self.config else self.planned.id, self.planned.resources.ranks])
 
     def texts(self) -> Iterator[tuple[str, str]]:
         """Yield each text that may be the path of an input, with its dotted key. A command counts word by word."""
@@ -53,13 +62,17 @@ class StoredRun:
 def read_stored_runs(folder: SweepFolder) -> list[StoredRun]:
     """Return all listed runs, in order. Raises ConfigError if the list is damaged."""
     index, runs = CodeStore(folder.path).index(), []
+    stored = {}
+    for path in folder.stored_files.glob("*.json"):
+        with suppress(OSError, ValueError, TypeError):  # the runs' own configurations serve too
+            stored[path.stem] = StoredFile(**json.loads(path.read_bytes(), object_hook=decode_object))
     for planned in folder.runs().values():
         run_dir = folder.run_dir(planned.id)
         snapshot, files = index.get(planned.id, ""), None
         if code := RunCode.read(run_dir):
             snapshot = code.snapshot or snapshot
             files = {file: checksums[-1] for file, checksums in code.files.items() if checksums}
-        runs.append(StoredRun(planned, *_read_config(run_dir), snapshot, files))
+        runs.append(StoredRun(planned, *_read_config(run_dir), snapshot, files, stored.get(planned.file)))
     return runs
 
 

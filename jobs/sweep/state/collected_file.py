@@ -17,7 +17,7 @@ login node would wait for it.
 | `/ID/variant.json`, `/ID/warnings.json`, `/ID/scores.json` | likewise |
 | `/sweep/runs` | a table of all runs, in order |
 | `/sweep/runs.json`, `/sweep/submissions.jsonl` | these files |
-| `/sweep/published.json`, `/sweep/tuning.json` | those of the files that exist |
+| `/sweep/published.json`, `/sweep/tuning.json`, `/sweep/files/HASH.json` | those of the files that exist |
 
 The columns of `/sweep/runs` are `id`, `label`, `state`, `record`, `reason`, `epoch` (finished), `epochs` (planned),
 `starts` and `stops`. A text file is a dataset of bytes with an element per line, so
@@ -38,8 +38,8 @@ A record is readable if HDF5 can read all of its numbers. One that is open in HD
 that moment, column by column.
 
 With `--strip-paths`, `folder` and each configuration's `run_dir` keep only their last part. In the files of `/sweep`,
-the paths of the working directory, the environment and the site preset are empty. `sha256` and `bytes` still describe
-the original record. The file has no packed copy.
+the paths of the working directory, the environment and the site preset are empty, and the submitted files have
+`hidden` in place of each secret. `sha256` and `bytes` still describe the original record. The file has no packed copy.
 """
 
 import errno
@@ -171,7 +171,8 @@ def _write_contents(
                 for state, each in zip(some, found, strict=True)
             ]
     sweep_group = file.create_group(METADATA_DIR)
-    for name in (RUNS_FILE, SUBMISSIONS_FILE, PUBLISHED_FILE, folder.tuning_file.name):
+    stored = sorted(str(path.relative_to(folder.metadata)) for path in folder.stored_files.glob("*.json"))
+    for name in (RUNS_FILE, SUBMISSIONS_FILE, PUBLISHED_FILE, folder.tuning_file.name, *stored):
         try:
             _write_lines(sweep_group, name, _read_regular_file(folder.metadata / name))
         except OSError:  # never submitted, or the sweep has no such file

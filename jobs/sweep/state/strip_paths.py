@@ -14,11 +14,15 @@ from typing import Any, Final
 
 import yaml
 
+from structlearn.arguments.secrets import hide_in_values
+from structlearn.arguments.tuning_file import TUNING_FILE, TuningFile
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.jobs.sweep.state.sweep_folder import RUNS_FILE, SUBMISSIONS_FILE
 
+STORED_FILE: Final = "sweep/files/*.json"
+"""The name by which edits know each stored sweep file."""
 _TEXT_SUFFIXES: Final = (".yaml", ".json", ".jsonl")
 _RUN_DIR: Final = re.compile(rb"^run_dir:.*(\n +.*)*", re.MULTILINE)
 """YAML may fold a long value over several lines."""
@@ -27,8 +31,6 @@ _JSON_PATH: Final = rb': ?"/(?:\\.|[^"\\\n])*"?'
 _ADDED_PATHS: Final = {
     SUBMISSIONS_FILE: rb'"(environment|folder|sweep_dir)"' + _JSON_PATH,
     RUNS_FILE: rb'"(site)"' + _JSON_PATH,
-    # The next key tells the fields of a StoredFile from a script's options of the same names.
-    "tuning.json": rb'"(site|directory)"' + _JSON_PATH + rb'(?=,"(?:directory|kept_draws)")',
 }
 
 
@@ -40,7 +42,25 @@ def strip_folders(name: str, text: bytes) -> bytes:
         return re.sub(_ADDED_PATHS[name], rb'"\1": ""', text)
     if name == "folder":
         return text.rpartition(b"/")[2]
-    return text
+    return _strip_stored_files(name, text) if name in (STORED_FILE, TUNING_FILE) else text
+
+
+def _strip_stored_files(name: str, text: bytes) -> bytes:
+    try:
+        if name == STORED_FILE:
+            return json.dumps(_strip_stored_file(json.loads(text))).encode()
+        tuning = TuningFile.parse(text)
+        tuning.files = list(map(_strip_stored_file, tuning.files))
+        return json.dumps(tuning.to_json()).encode()
+    except (ValueError, LookupError, TypeError):  # nothing tells where a damaged file has its paths
+        return b""
+
+
+def _strip_stored_file(file: dict[str, Any]) -> dict[str, Any]:
+    """Also hide its secrets, which may be in a variant that has no run."""
+    run_dir = {"run_dir": Path(file["run_dir"]).name}
+    values = hide_in_values(file["values"], lambda _: "hidden") | run_dir
+    return file | run_dir | {"values": values, "site": "", "directory": ""}
 
 
 def _shorten_run_dir(entry: re.Match[bytes]) -> bytes:
@@ -77,7 +97,8 @@ def rewrite_texts(source: Path, target: Path, edit: Callable[[str, bytes], bytes
                 for name, value in node.attrs.items():
                     group.attrs[name] = np.bytes_(edit(name, value)) if isinstance(value, bytes) else value
             elif path.endswith(_TEXT_SUFFIXES) and node.dtype.kind == "S":
-                lines = edit(Path(path).name, b"\n".join(node[()])).split(b"\n")
+                name = STORED_FILE if Path(path).match(STORED_FILE) else Path(path).name
+                lines = edit(name, b"\n".join(node[()])).split(b"\n")
                 new.create_dataset(path, data=np.array(lines, "S"), compression="gzip", fletcher32=True)
             elif columns and node.dtype.kind == "S" and node.ndim == 1 and node.size:
                 items = [edit(Path(path).name, item) for item in node[()]]

@@ -23,12 +23,11 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.artifact import archive, contents
 from structlearn.jobs.artifact.anonymizer import Anonymizer
 from structlearn.jobs.artifact.private_facts import PrivateFacts
-from structlearn.jobs.artifact.settings import Setting
-from structlearn.jobs.artifact.study_file import split_into_files
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep, load_sweep_source
 from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
+from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 pytestmark = pytest.mark.cpu("it packs files")
@@ -74,10 +73,11 @@ def submit(file, *overrides, **options):
     assert submit_sweep(Path(file), overrides, "debug", dry_run=False, as_json=False, **options) == 0
 
 
-def pretend(values):
-    """Make the folder of a finished sweep without training."""
+def pretend(values, *, is_stored=True):
+    """Make the folder of a finished sweep without training. Version 0.4 has not stored its file."""
     runs, folder = load_sweep(write_sweep(values)).runs, SweepFolder(Path("runs"))
-    folder.add_runs(runs)
+    source = load_sweep_source(Path("sweep.yaml"))
+    folder.add_runs(runs, file=StoredFile.of(source, source.file.resources).save(folder) if is_stored else "")
     origin = {"user": "alice", "host": "login7.uni.edu", "folder": str(Path.cwd()), "code": "0.4.0+c0ffee1-dirty"}
     origin |= {"packages": {"torch": "2.9.0+cpu", "mine": "0.1+gc0ffee1"}, "command": "submit --x acct77"}
     folder.append_submission(Submission(1.0, "debug", {"12@hal9000": [run.id for run in runs]}, origin))
@@ -135,12 +135,15 @@ def follow_readme(review, word):
             subprocess.run(["/bin/sh", "-ec", commands], cwd=review, check=True, timeout=300)
 
 
-def test_nothing_recorded_names_the_author(tmp_path):
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_nothing_recorded_names_the_author(tmp_path, is_stored):
     roots = [str(tmp_path / "alice" / folder / name) for folder, name in (("a (1)", "t.csv"), ("b", "alice_t.csv"))]
     write(dict.fromkeys(roots, "a,y\n1,2\n"))
     grid = {"data.root": roots, "resources.qos": ["qos55"]}
     loggers = [{"name": "wandb", "entity": "lab99"}]
-    pretend({"data": {"name": "tabular", "target": "y"}, "loggers": loggers, "sweep": {"grid": grid}})
+    pretend(
+        {"data": {"name": "tabular", "target": "y"}, "loggers": loggers, "sweep": {"grid": grid}}, is_stored=is_stored
+    )
     review, content = collect(), all_bytes()
     private = rb"alice|dissertation|acct77|part88|qos55|lab99|uni\.edu|login7|node4|hal9000|c0ffee1|a \(1\)"
     assert not re.findall(private + b"|" + re.escape(tmp_path.name.encode()), content)
@@ -181,20 +184,32 @@ SWEEPS = {
 
 
 @pytest.mark.parametrize("name", SWEEPS)
-def test_the_study_makes_exactly_the_authors_runs(name):
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_the_study_makes_exactly_the_authors_runs(name, is_stored):
     def described(runs):
         return {
             run.id: (run.variant, run.identity() if run.launcher else replace(run.config, run_dir="")) for run in runs
         }
 
-    runs = pretend(SWEEPS[name])
+    runs = pretend(SWEEPS[name], is_stored=is_stored)
     with chdir(collect(expected=int(name == "script"))):  # its code was not recorded
         assert described(load_sweep(Path("study.yaml")).runs) == described(runs)
 
 
-def test_variants_with_equal_winners_get_files_of_their_own():
-    settings = [Setting(name, {"epochs": 1}, "same", frozenset([0]), seeds=[0]) for name in "AB"]
-    assert [file.settings for file in split_into_files(settings)] == [settings[:1], settings[1:]]
+def test_each_cell_repeats_with_its_own_winner_and_equal_variants_get_files_of_their_own():
+    script = "import sys, structlearn\nx, d, y, seed = map(int, sys.argv[1:])\n"
+    write({"train.py": script + "structlearn.job().log(epoch=1, valid_loss=abs(x - d), test_loss=10 * x + y + seed)"})
+    variants = {"A": {"tune": {"x": [1, 2]}}, "Same": {"tune": {"x": [2, 1]}}, "More": {"extends": "A", "y": 5}}
+    sweep = {"seeds": 1, "grid": {"d": [None, 2]}, "variants": variants | {"Plain": {"x": 3}}}
+    submit(write_sweep({"command": "python train.py {x} {d} {y} {seed}", "d": 1, "y": 0, "sweep": sweep}))
+    assert [loss for *_, loss in scores("runs")] == [10, 20, 15, 25, 30, 30, 10, 20]
+    with chdir(collect() / "code"):
+        studies = [load_sweep(Path(name)).runs for name in ("study.yaml", "study_2.yaml")]
+    found = [[(run.variant.name, run.config["d"], run.config["x"]) for run in runs] for runs in studies]
+    assert found == [
+        [("A", 1, 1), ("A", 2, 2), ("More", 1, 1), ("More", 2, 2), ("Plain", 1, 3), ("Plain", 2, 3)],
+        [("Same", 1, 1), ("Same", 2, 2)],
+    ]
 
 
 def test_a_tuned_row_repeats_from_the_models_of_another():
@@ -216,9 +231,10 @@ def test_a_tuned_row_repeats_from_the_models_of_another():
     assert scores(ZIP) == expected
     with chdir(review):
         assert load_sweep(Path("study_with_tuning.yaml")).runs[0].config.epochs == 1
-        submit("study.yaml", only=["variant=B"])
-        assert scores("runs/study") == expected
-        assert len(SweepFolder(Path("runs/study")).runs()) == 4
+        for name in ("study.yaml", "study_2.yaml"):  # the winners of B would not find those of A in one file
+            submit(name, only=["variant=B"])
+        assert scores("runs") == expected
+        assert len(list(Path("runs").glob("*/*/record.h5"))) == 4
 
 
 def test_each_row_of_a_script_repeats_with_its_own_code(project, monkeypatch, capsys):
@@ -269,6 +285,16 @@ def test_a_later_metric_brings_its_code():
     collect(expected=1)
 
 
+def test_a_metric_that_only_the_file_names_brings_its_code():
+    runs = pretend({})
+    write({"late_metric.py": "def entropy(outputs, targets): ..."})
+    source, folder = load_sweep_source(write_sweep({"metrics": ["late_metric:entropy"]})), SweepFolder(Path("runs"))
+    folder.add_runs(runs, file=StoredFile.of(source, source.file.resources).save(folder))
+    review = collect()
+    assert (review / "code/late_metric.py").exists()
+    assert "late_metric:entropy" in (review / "code/study.yaml").read_text()
+
+
 def test_a_wrong_path_to_the_records_leads_to_the_right_one():
     pretend({})
     review = collect()
@@ -305,7 +331,7 @@ def test_a_study_without_trials_announces_no_tuning(capsys):
 
 
 def test_an_unfinished_sweep_says_so_and_an_empty_one_is_refused():
-    first, second = pretend({"sweep": {"seeds": 2}})
+    first, second = pretend({"sweep": {"seeds": 2}}, is_stored=False)
     shutil.rmtree(first.config.run_dir)
     assert first.id in (collect(expected=1) / "README.md").read_text()
     shutil.rmtree(second.config.run_dir)
@@ -346,6 +372,14 @@ def test_a_bad_output_is_refused(name, out):
         ),
         ({"pad_token": "</s>", "api_key": "abc"}, {"pad_token": "</s>", "api_key": "anonymous"}),
         (["--password", "abc", "x"], ["--password", "anonymous", "x"]),
+        (
+            {
+                "sweep": {
+                    "variants": {"v1.2": {"loggers": ["wandb"], "zip": {"resources.qos": ["a"], "a.loggers": [1]}}}
+                }
+            },
+            {"sweep": {"variants": {"v1.2": {"zip": {"a.loggers": [1]}}}}},
+        ),
         ("https://me:abc@x.org/a", "https://x.org/a"),
         ("/u/adam/env/bin/python /u/adam/p/t.py --in=/d/adam/f{n}.csv", "python t.py --in=data/f{n}.csv"),
         (["/a/t.csv", "/b/t.csv", "../../../a/t.csv"], ["data/t.csv", "data/2/t.csv", "data/t.csv"]),

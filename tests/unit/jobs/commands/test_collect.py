@@ -182,11 +182,18 @@ def test_a_stripped_run_dir_stays_text_and_the_users_paths_stay(parent: str) -> 
     assert yaml.safe_load(stripped) == config | {"run_dir": "012345"}
 
 
-def test_a_stripped_study_names_neither_its_directory_nor_its_preset(folder) -> None:
-    stored = StoredFile(True, "runs/a", {"directory": "/data/x"}, "/home/me/site.yaml", "/home/me", {})
-    text = json.dumps(stored._asdict(), separators=(",", ":")).encode()
-    stripped = json.loads(strip_folders(folder.tuning_file.name, text))
-    assert StoredFile(**stripped) == stored._replace(site="", directory="")
+def test_a_stripped_sweep_file_names_no_directory_preset_or_secret(folder, tmp_path) -> None:
+    values = {"directory": "/data/x", "run_dir": "/home/me/a", "api_key": "hunter2"}
+    stored = StoredFile(True, "/home/me/a", values, "/home/me/site.yaml", "/home/me", {})
+    name = stored.save(folder)
+    folder.tuning_file.write_text(json.dumps({"cells": [], "files": [stored._asdict()]}))
+    (folder.stored_files / "damaged.json").write_text('{"directory": "/home/me')
+    collect_sweep(folder.path, tmp_path / "all.h5", as_json=False, strip_paths=True)
+    with h5py.File(tmp_path / "all.h5") as file:
+        copies = [json.loads(file[f"sweep/files/{name}.json"][0]), *json.loads(file["sweep/tuning.json"][0])["files"]]
+        assert file["sweep/files/damaged.json"][0] == b""
+    expected = StoredFile(True, "a", values | {"run_dir": "a", "api_key": "hidden"}, "", "", {})
+    assert [StoredFile(**copy) for copy in copies] == [expected] * 2
 
 
 def test_the_table_has_all_runs_in_their_order(folder, tmp_path) -> None:
