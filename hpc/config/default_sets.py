@@ -129,6 +129,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("auto_where_allowed"),
     ),
     12: (Derived("move_channels_for_image_models"),),
+    13: (Changed("optimizer.rule", before=3, names=("auto",)),),
 }
 """What each set changed from the one before."""
 

@@ -26,6 +26,11 @@ def has_special_steps(rule: int) -> bool:
     return rule >= 3
 
 
+def rotates_axes_together(rule: int) -> bool:
+    """Return whether a rule rotates a matrix's outputs from as few rows as its inputs."""
+    return rule >= 4
+
+
 def upgrade_optimizer(attributes: dict[str, Any]) -> None:
     """Complete the attributes of an optimizer that was unpickled or has loaded a state. Its groups show only rule 1."""
     attributes.setdefault("decayed_tables", set())

@@ -170,11 +170,20 @@ class auto(ScheduleFreeMethod):
     averaged_ranks: Annotated[Count | None, IfNull(reason="the rates have no factor for other ranks")] = None
     """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The
     factor for the ranks is then its root, however slowly they mix; 1 turns it off. null: it follows the exchange."""
-    rule: Annotated[Int, Field(ge=1, le=3)] = 3
-    """Set this only to repeat an experiment of version 0.1.3 (give 2) or 0.1.2 (give 1). A resumed training keeps its
-    value by itself. With 2, the whole model counts as new or as trained, by the majority of its weights. With 1, there
-    are also no matrix steps and no default weight decay. The rate then comes from the first gradients and losses (those
-    of `run.loss`), for which one step waits for the device."""
+    rule: Annotated[Int, Field(ge=1, le=4)] = 4
+    """Give 2 or 1 only to repeat an experiment of version 0.1.3 or 0.1.2. A resumed training keeps its value by itself.
+    With 2, the whole model counts as new or as trained, by the majority of its weights. With 1, there are also no
+    matrix steps and no default weight decay. The rate then comes from the first gradients and losses (those of
+    `run.loss`), for which one step waits for the device.
+
+    Rule 4 is experimental. It rotates both axes of a matrix from 16 rows on, and the rates fall with the root of
+    1 - beta only below 0.04. If all matrices are new, and the model is no linear probe and has no opponent, then:
+
+    - A matrix or convolution with n weights for each output gets the lower of w and 0.2 b / sqrt(n). Other parameters
+      get that rate for n = d, unless they are tables with a higher one.
+    - The factor b is sqrt(rows / d), or with layer normalization sqrt(rows / (12 d)), but at most 1.
+    - The rates warm up over 50 + d / 2 steps.
+    """
 
     chooses_lr = True
 

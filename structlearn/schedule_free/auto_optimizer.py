@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
 
-from structlearn._compat.auto_features import PLAIN_RULE, has_special_steps, upgrade_optimizer
+from structlearn._compat.auto_features import PLAIN_RULE, has_special_steps, rotates_axes_together, upgrade_optimizer
 from structlearn.arguments import method_defaults as defaults
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica
@@ -239,7 +239,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
     def _update_batches(self) -> None:
         """Sort the parameters into batches, if they have changed. A batch that stays the same keeps its bases."""
         layout = [[(id(parameter), parameter.shape) for parameter in group["params"]] for group in self.param_groups]
-        choices = [self.rows, len(self.matrices), len(self.decayed), list(map(id, self.factors))]
+        choices = [self.rule, self.rows, len(self.matrices), len(self.decayed), list(map(id, self.factors))]
         choices.append(list(self.factors.values()))
         if [layout, choices] == self._layout:
             return
@@ -268,7 +268,9 @@ class AutoOptimizer(ScheduleFreeAdamW):
         return parameter.device, parameter.dtype, decays, self.factors.get(parameter)
 
     def _blocks(self, parameter: Tensor) -> dict[int, int]:
-        return choose_blocks(parameter.shape, self.rows) if parameter in self.matrices and parameter.numel() else {}
+        if parameter not in self.matrices or not parameter.numel():
+            return {}
+        return choose_blocks(parameter.shape, self.rows, together=rotates_axes_together(self.rule))
 
     def _alike(self, parameters: list[Tensor]) -> Iterator[list[Tensor]]:
         kinds = defaultdict(list)

@@ -21,6 +21,7 @@ from structlearn.schedule_free.auto_optimizer import AutoOptimizer
 from structlearn.schedule_free.last_good_state import LastGoodState
 from structlearn.schedule_free.rate_probe import PROBE_STEPS, RateProbe
 from structlearn.schedule_free.rules.base import PROBE_EVERY, SUSPICIOUS, Declarations, Rule, is_measured
+from structlearn.schedule_free.rules.by_inputs import InputsRule
 from structlearn.schedule_free.rules.by_layer import LayerRule
 from structlearn.schedule_free.step_control import StepControl
 from structlearn.torch_utils.delayed_read import DelayedRead
@@ -56,8 +57,9 @@ class Health:
 
 
 def _rule_class(number: int) -> type[Rule]:
-    if number == LayerRule.number:
-        return LayerRule
+    for rule in (LayerRule, InputsRule):
+        if number == rule.number:
+            return rule
     old_rule: type[Rule] = pkgutil.resolve_name(OLD_RULES[number])
     return old_rule
 

@@ -15,6 +15,7 @@ from structlearn.inspection.trained_layers import Verdict, declared_layers, judg
 from structlearn.schedule_free.rate_probe import RateProbe, median_width
 from structlearn.schedule_free.row_count import own_matrices
 from structlearn.torch_utils.shards import full_tensor
+from structlearn.torch_utils.transposed_linear import input_axis
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -37,6 +38,10 @@ class ParameterFacts:
     inputs: int = 0
     """The input features or channels of a matrix, or the rows of a table."""
     size: int = 0
+    fan_in: int = 0
+    """The weights of one output of a matrix or a convolution; 0 for other parameters, such as a stack of experts."""
+    is_kernel: bool = False
+    """Whether it is a convolution's."""
 
 
 def layer_name(parameter_name: str) -> str:
@@ -62,16 +67,25 @@ def collect_facts(model: nn.Module, verdicts: dict[str, Verdict]) -> dict[str, P
     matrices = {weight for layer in model.modules() for weight in own_matrices(layer) if weight.numel()}
     embeddings = [layer for layer in model.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
     tables = {weight for layer in embeddings for weight in layer.parameters(recurse=False)} - matrices
+    fan_ins = {weight: _fan_in(weight, layer) for layer in model.modules() for weight in own_matrices(layer)}
     collected = {}
     for name, parameter in model.named_parameters():
         facts = collected[name] = ParameterFacts(*verdicts[layer_name(name)], is_frozen=not parameter.requires_grad)
         facts.is_table, facts.size = parameter in tables, parameter.numel()
         if parameter in matrices:
             facts.width = min(len(parameter), parameter.shape[1:].numel())
+            facts.fan_in = fan_ins[parameter]
+            facts.is_kernel = facts.fan_in > 0 and parameter.dim() > 2
         if parameter in matrices or facts.is_table:
             facts.inputs = parameter.shape[0 if facts.is_table else 1]
             facts.scale = _root_mean_square(parameter)
     return collected
+
+
+def _fan_in(weight: Tensor, layer: nn.Module) -> int:
+    if weight.dim() == 2:
+        return weight.shape[input_axis(layer)]
+    return weight.shape[1:].numel() if hasattr(layer, "kernel_size") else 0
 
 
 @torch.no_grad()

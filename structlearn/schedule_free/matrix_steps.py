@@ -49,14 +49,17 @@ MAX_RENEWED: Final = 2**21
 """Bases are renewed together up to this many entries, which bounds the temporary memory."""
 
 
-def choose_blocks(shape: Sequence[int], rows: float) -> dict[int, int]:
-    """Return the length of the blocks on each axis that is worth rotating, for so many rows in a step."""
+def choose_blocks(shape: Sequence[int], rows: float, *, together: bool = False) -> dict[int, int]:
+    """Return the length of the blocks on each axis that is worth rotating, for so many rows in a step.
+
+    With `together`, the outputs need only as many rows as the inputs.
+    """
     outputs, inputs = shape[0], math.prod(shape[1:])
     longest = min(max(rows / 2, MIN_BLOCK), MAX_BLOCK)
     blocks = {}
     for axis, length, thickness in ((OUTPUTS, outputs, inputs), (INPUTS, inputs, outputs)):
         is_too_thin = thickness < MIN_THICKNESS and length > MAX_THIN_LENGTH
-        if rows >= MIN_ROWS[axis] and length > 1 and not is_too_thin:
+        if rows >= MIN_ROWS[INPUTS if together else axis] and length > 1 and not is_too_thin:
             count = math.ceil(length / longest)
             count = next((even for even in range(count, 2 * count) if length % even == 0), count)
             blocks[axis] = length // count

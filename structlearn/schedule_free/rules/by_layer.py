@@ -215,15 +215,23 @@ class LayerRule(ControlledRule):
                 rates[parameter] = relative * rounded_scale(facts.scale) * self._opponent_factor
         return {table: rate for table, rate in rates.items() if rate > usual}
 
+    def _own_rates(self) -> dict[Tensor, float]:
+        """Return the rates of the parameters that do not have the one of their kind."""
+        return self._table_rates() | self._adapter_rates()
+
+    @property
+    def _beta_factor(self) -> float:
+        return self.control.rate_factor
+
     def rates(self, step: int) -> tuple[float, dict[Tensor, float]]:
         """Return the rate of the layers that the probe describes, and the factors of the others."""
         first = {False: self._rate_of_new_layers(), True: choose_rates(self._typical_of(trained=True), 0)[0]}
         rates = {parameter: first[facts.is_trained] for parameter, facts in self._facts.items()}
-        rates |= self._table_rates() | self._adapter_rates()
+        rates |= self._own_rates()
         main = first[self.probe.pretrained]
         factors = {parameter: rate / main for parameter, rate in rates.items() if rate != main}
         main *= self._rank_factor.value
-        return main / math.sqrt(1 + step / DECAY_STEPS) * self.control.rate_factor, factors
+        return main / math.sqrt(1 + step / DECAY_STEPS) * self._beta_factor, factors
 
     def warmup_steps(self) -> int:
         """Return the number of steps over which the rates rise."""

@@ -220,7 +220,7 @@ def test_the_last_good_state_follows_a_cut():
 
 
 @pytest.mark.parametrize("make", [lambda: network(batch_norm=True), pretrained], ids=["batch_norm", "pretrained"])
-@pytest.mark.parametrize("number", [1, 2, 3], ids=["rule 1", "rule 2", "rule 3"])
+@pytest.mark.parametrize("number", [1, 2, 3, 4], ids=["rule 1", "rule 2", "rule 3", "rule 4"])
 def test_a_training_that_is_resumed_again_and_again_keeps_its_rule_and_ends_with_the_same_bits(number, make):
     """It stops in the probe, with a bad measurement pending, at a recovery, at a snapshot, and after the probe."""
     bad, end = {70}, 226
