@@ -21,6 +21,7 @@ LABELS = {
     "structlearn.arguments.exchange_labels",
     "structlearn.arguments.score_names",
     "structlearn.arguments.selected_epoch",
+    "structlearn.arguments.tuning_file",
     "structlearn.arguments.tuning_messages",
 }
 

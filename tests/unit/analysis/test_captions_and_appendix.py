@@ -20,6 +20,7 @@ from structlearn.analysis.paper.private_paths import hide_folders, without_folde
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_table import describe_choice
+from structlearn.analysis.records.listed_rows import parse_rows
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.table_writers import escape_tex
 
@@ -141,11 +142,14 @@ def test_a_full_caption_shortens_notes_and_drops_no_caveat() -> None:
     assert texts_for(Place.TERMINAL, notes) == ["one run diverged", "do"]
 
 
-def test_missing_runs_get_their_labels(records) -> None:
+@pytest.mark.parametrize("stored", [{}, {"values": {"data": {"name": "text", "root": ROOT}, "seed": 2}}])
+def test_missing_runs_get_their_labels(records, stored) -> None:
     lost = records.study.cells[2].final[0]
     labels = {lost: f"OldName data=text(root={ROOT}) seed=0", "new": "Plain data=text model=nets:build seed=2"}
     missing = pd.DataFrame(labels.items(), columns=["run", "label"])
     changed = replace(records, runs=records.runs[records.runs["run"] != lost], missing=missing)
+    rows = parse_rows({"label": labels["new"], "variant": {"name": "Plain"}} | stored)
+    changed = replace(changed, study=replace(records.study, missing_rows={"new": rows}))
     table = build_table(load_comparison(changed, label=[*LABELS[:2], "variant:Plain=SGD"]), ())
     assert "2 (Wary-β₂ with Plays, SGD with Plays)" in table.caption
 
