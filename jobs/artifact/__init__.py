@@ -13,7 +13,7 @@
 | `code-2/`, ... | earlier versions of the code, if runs have trained with them |
 | `code-metrics/` | edited modules that a metric of `evaluate` needs, as of collecting; new ones are in `code/` |
 | `study.yaml` | in the working directory: the runs of the tables, with the winners as fixed values |
-| `study_2.yaml`, ... | runs that cannot share that file: those of another submitted file, or of an equal variant |
+| `study_2.yaml`, ... | runs that cannot share that file, such as those of another submitted file |
 | `study_with_tuning.yaml` | with `tune`: the submitted sweep file with its overrides, which searches again |
 
 Without code, the studies lie beside the README. A study is a submitted file with its overrides. It has the winners in

@@ -41,11 +41,6 @@ class StoredRun:
     files: Mapping[str, str] | None
     file: StoredFile | None
 
-    @property
-    def training(self) -> str:
-        """A text that is equal for runs with the same configuration and number of ranks."""
-        return repr([self.config | {"run_dir": ""} if self.config else self.planned.id, self.planned.resources.ranks])
-
     def texts(self) -> Iterator[tuple[str, str]]:
         """Yield each text that may be the path of an input, with its dotted key. A command counts word by word."""
         for key, value in all_dotted_values(self.config).items():

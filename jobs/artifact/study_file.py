@@ -40,10 +40,6 @@ class StudyFile:
         cells = [*self.cells, *(cell for cell in other.cells if cell not in self.cells)]
         if self.kind != other.kind or not can_fix_together(cells):
             return False
-        for name, runs in other.runs.items():
-            taken = {run.training for variant in self.runs.keys() - {name} for run in self.runs[variant]}
-            if not taken.isdisjoint(run.training for run in runs):  # two variants must not make the same run
-                return False
         self.cells = cells
         for name, runs in other.runs.items():
             self.runs[name] = [*self.runs.get(name, ()), *runs]

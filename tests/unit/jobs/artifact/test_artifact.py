@@ -196,7 +196,7 @@ def test_the_study_makes_exactly_the_authors_runs(name, is_stored):
         assert described(load_sweep(Path("study.yaml")).runs) == described(runs)
 
 
-def test_each_cell_repeats_with_its_own_winner_and_equal_variants_get_files_of_their_own():
+def test_each_cell_repeats_with_its_own_winner_also_if_variants_are_equal():
     script = "import sys, structlearn\nx, d, y, seed = map(int, sys.argv[1:])\n"
     write({"train.py": script + "structlearn.job().log(epoch=1, valid_loss=abs(x - d), test_loss=10 * x + y + seed)"})
     variants = {"A": {"tune": {"x": [1, 2]}}, "Same": {"tune": {"x": [2, 1]}}, "More": {"extends": "A", "y": 5}}
@@ -204,11 +204,11 @@ def test_each_cell_repeats_with_its_own_winner_and_equal_variants_get_files_of_t
     submit(write_sweep({"command": "python train.py {x} {d} {y} {seed}", "d": 1, "y": 0, "sweep": sweep}))
     assert [loss for *_, loss in scores("runs")] == [10, 20, 15, 25, 30, 30, 10, 20]
     with chdir(collect() / "code"):
-        studies = [load_sweep(Path(name)).runs for name in ("study.yaml", "study_2.yaml")]
-    found = [[(run.variant.name, run.config["d"], run.config["x"]) for run in runs] for runs in studies]
-    assert found == [
-        [("A", 1, 1), ("A", 2, 2), ("More", 1, 1), ("More", 2, 2), ("Plain", 1, 3), ("Plain", 2, 3)],
-        [("Same", 1, 1), ("Same", 2, 2)],
+        runs = load_sweep(Path("study.yaml")).runs
+    assert [(run.variant.name, run.config["d"], run.config["x"]) for run in runs] == [
+        *((name, winner, winner) for name in ("A", "Same", "More") for winner in (1, 2)),
+        ("Plain", 1, 3),
+        ("Plain", 2, 3),
     ]
 
 
