@@ -16,7 +16,7 @@ from structlearn.hpc.code_copy.snapshot import Snapshot
 from structlearn.jobs.artifact.code_folder import find_search_path
 from structlearn.jobs.artifact.code_versions import CodeVersion, SweepCode
 from structlearn.jobs.artifact.stored_runs import StoredRun
-from structlearn.jobs.sweep.planning.metric_change import EVALUATED_FILE
+from structlearn.jobs.sweep.state.evaluated_metrics import EVALUATED_FILE
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 

@@ -31,7 +31,7 @@ from structlearn.jobs.commands.trained_run import (
     check_run_and_packages,
     format_inference_time,
 )
-from structlearn.jobs.sweep.planning.metric_change import note_evaluated
+from structlearn.jobs.sweep.state.evaluated_metrics import note_evaluated
 from structlearn.jobs.sweep.state.sweep_folder import METADATA_DIR, RUNS_FILE, PlannedRun, SweepFolder
 
 if TYPE_CHECKING:

@@ -52,7 +52,7 @@ def rehearse_sweep(
     source = keep_earlier_draws(load_sweep_source(path, overrides))
     sweep = prepare_for_cluster(expand_sweep(source), cluster)
     trials, winners = stand_in_runs(source, sweep, make_cells(source, sweep))
-    runs = [*(run for run in sweep.runs if run.id not in sweep.templates), *trials, *winners]
+    runs = [*{run.id: run for run in sweep.runs if run.id not in sweep.templates}.values(), *trials, *winners]
     # Beside the sweep's folder: on its file system, which the nodes reach, but not among its records.
     folder = SweepFolder(sweep.folder.resolve().parent / f".structlearn-rehearsal-{secrets.token_hex(4)}")
     kinds = group_into_kinds([run for run in runs if isinstance(run, SweepRun)], folder.path)

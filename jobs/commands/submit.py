@@ -2,13 +2,12 @@
 
 import contextlib
 import sys
-import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, cast
+from typing import cast
 
 from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
@@ -27,18 +26,15 @@ from structlearn.jobs.commands.submit_jobs import submit_runs, warn_of_several_a
 from structlearn.jobs.commands.submit_summary import preview_lines, print_summary, site_presets, submission_summary
 from structlearn.jobs.sweep.file.expansion import ExpandedSweep, SweepSource, load_sweep_source
 from structlearn.jobs.sweep.file.run_kind import Run
-from structlearn.jobs.sweep.planning.metric_change import MetricReview, review_metrics
 from structlearn.jobs.sweep.planning.moves import follow_move
 from structlearn.jobs.sweep.planning.outdated_runs import CodeReview
-from structlearn.jobs.sweep.planning.proposal import Proposal, Site
+from structlearn.jobs.sweep.planning.proposal import Proposal
 from structlearn.jobs.sweep.planning.revision import Revision
 from structlearn.jobs.sweep.published_values.published import PublishedRow, read_published, save_published
-from structlearn.jobs.sweep.state.restarts import stop_obsolete_runs
+from structlearn.jobs.sweep.search.proposed import Site
 from structlearn.jobs.sweep.state.run_states import SchedulerState, newest_jobs
 from structlearn.jobs.sweep.state.submitted_code import list_copy
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
-
-_TIME_TO_STOP_S: Final = 20
 
 
 def submit_sweep(
@@ -58,8 +54,7 @@ def submit_sweep(
         ConfigError: the sweep file is invalid.
         RunError: the cluster rejects the jobs. Jobs that it accepted earlier are recorded.
     """
-    metrics = review_metrics(load_sweep_source(path, overrides, defer_inputs=bool(only)))
-    source = metrics.source
+    source = load_sweep_source(path, overrides, defer_inputs=bool(only))
     site = Site(
         room=partial(runs_at_a_time, cluster=cluster),
         place=pin_clusters if cluster == "slurm" else lambda resources: resources,
@@ -67,36 +62,33 @@ def submit_sweep(
         find_defaults=find_custom_defaults,
     )
     proposal = Proposal(source, path, only, site)
-    folder, expanded = proposal.folder, replace(proposal.whole, runs=tuple(proposal.samples))
+    file = proposal.file
+    folder, expanded = file.folder, replace(file.whole, runs=tuple(proposal.samples))
     if not as_json:  # first: a preset may be the reason for an error that follows
         for preset in site_presets(expanded):
             print_line(f"site preset: {preset}", sys.stdout)
     if expanded.earlier:
         print_notice("this sweep keeps the earlier defaults of its runs; a new run_dir has today's")
     _print_warnings(expanded)
-    published = _check_published(source, [*proposal.whole.runs, *proposal.finals.values()])
+    published = _check_published(source, [*file.whole.runs, *file.finals])
     if cluster == "slurm":
         _check_torch(expanded.runs, dry_run=dry_run)
     launches = _describe_launches(expanded.runs, cluster)
-    check_custom_code(expanded.runs, only_new=not outdated, may_refuse=not proposal.continues_sampling)
-    names = {name for run in (*proposal.whole.runs, *expanded.runs) for name in run.code_names()}
+    check_custom_code(expanded.runs, only_new=not outdated, may_refuse=not file.may_skip_sample)
+    names = {name for run in (*file.whole.runs, *expanded.runs) for name in run.code_names()}
     names.update(names_in_values(source.sections.get("sweep")))
     code = CodeReview(folder, expanded.kind, names, source.file.code, copy=copy_code, retrain=outdated)
-    _announce_metrics(metrics, may_wait=not (dry_run or as_json))
     if dry_run:
-        revision = Revision(proposal, code, *query_schedulers(folder), dry_run=True)
+        revision = Revision(proposal, code, *query_schedulers(folder))
         _print_preview(folder, revision, code, cluster, launches, as_json=as_json)
         return 0
     with folder.locked():
         follow_move(folder)
         scheduled, unreachable = query_schedulers(folder)
-        if metrics.abandoned:
-            folder.add_runs([], replaced=metrics.abandoned)
-            stop_obsolete_runs(folder, metrics.abandoned)
-        revision = Revision(proposal, code, scheduled, unreachable, dry_run=False)
+        revision = Revision(proposal, code, scheduled, unreachable)
         revision.save()
         save_published(folder.path, published)
-        _cancel_unused_jobs(folder, scheduled, [*revision.stopped, *metrics.abandoned])
+        _cancel_unused_jobs(folder, scheduled, revision.stopped)
         missing = [(run.id, run.resources) for run in revision.missing]
         warn_of_several_arrays(folder, revision.remaining_states, missing, cluster)
         earlier_submissions = len(folder.submissions())
@@ -107,15 +99,6 @@ def submit_sweep(
     exit_code = _print_ending(folder, cluster, earlier_submissions, as_json=as_json) if jobs else 0
     failed_before = any(state.kind == "failed" and not state.cancelled for state in revision.states)
     return 1 if cluster == "debug" and failed_before else exit_code
-
-
-def _announce_metrics(review: MetricReview, *, may_wait: bool) -> None:
-    """Say what changed metrics lead to. At a terminal, leave time to stop; a question would hold up a user's script."""
-    if review.notice:
-        print_notice(review.notice)
-    if review.trains_again and may_wait and sys.stderr is not None and sys.stderr.isatty():
-        print_notice(f"submitting in {_TIME_TO_STOP_S} s; until then, Ctrl-C leaves the sweep as it is")
-        time.sleep(_TIME_TO_STOP_S)
 
 
 def _print_preview(

@@ -436,8 +436,8 @@ MOVED_MODULES: Final = {
     "structlearn.jobs.sweep.labels": "structlearn.jobs.sweep.file.run_labels",
     "structlearn.jobs.sweep.ladder": "structlearn.jobs.sweep.search.halving.state",
     "structlearn.jobs.sweep.log_tail": "structlearn.jobs.sweep.state.log_tail",
-    "structlearn.jobs.sweep.metric_change": "structlearn.jobs.sweep.planning.metric_change",
-    "structlearn.jobs.sweep.monitor_change": "structlearn.jobs.sweep.planning.monitor_change",
+    "structlearn.jobs.sweep.metric_change": "structlearn.jobs.sweep.state.evaluated_metrics",
+    "structlearn.jobs.sweep.monitor_change": "structlearn.jobs.sweep.state.trainings",
     "structlearn.jobs.sweep.moves": "structlearn.jobs.sweep.planning.moves",
     "structlearn.jobs.sweep.origin": "structlearn.jobs.sweep.state.provenance",
     "structlearn.jobs.sweep.outdated_runs": "structlearn.jobs.sweep.planning.outdated_runs",
@@ -452,7 +452,7 @@ MOVED_MODULES: Final = {
     "structlearn.jobs.sweep.reselection": "structlearn.jobs.sweep.state.reselection",
     "structlearn.jobs.sweep.resources": "structlearn.jobs.sweep.file.resources",
     "structlearn.jobs.sweep.restarts": "structlearn.jobs.sweep.state.restarts",
-    "structlearn.jobs.sweep.run_copy": "structlearn.jobs.sweep.planning.run_copy",
+    "structlearn.jobs.sweep.run_copy": "structlearn.jobs.sweep.state.trainings",
     "structlearn.jobs.sweep.run_filter": "structlearn.jobs.sweep.file.run_filter",
     "structlearn.jobs.sweep.run_kind": "structlearn.jobs.sweep.file.run_kind",
     "structlearn.jobs.sweep.run_labels": "structlearn.jobs.sweep.file.run_labels",
@@ -584,6 +584,7 @@ MOVED_MODULES: Final = {
     "structlearn.scala.transformer_layers": "structlearn.scala.scaled_layers",
     "structlearn.scala.variance": "structlearn.scala.target_variance",
     "structlearn.schedule_free.average": "structlearn.schedule_free.optimizer",
+    "structlearn.schedule_free.rules.by_layer": "structlearn._compat.auto.by_layer",
     "structlearn.seeding": "structlearn.torch_utils.seeding",
     "structlearn.shrinknets.attach": "structlearn.shrinknets.switch_layer",
     "structlearn.shrinknets.gated_layers": "structlearn.shrinknets.switch_placement",
@@ -1221,6 +1222,10 @@ RENAMED_ATTRIBUTES: Final = {
     },
     "structlearn.torch_utils.seeding": {"generator": "make_generator", "uniforms": "per_sample_uniforms"},
     "structlearn.schedule_free.auto_rate": {"CHECK_EVERY": "structlearn.schedule_free.rules.base:CHECK_EVERY"},
+    "structlearn.schedule_free.matrix_steps": {
+        "MIN_ROWS": "structlearn._compat.auto.single_stack:MIN_ROWS",
+        "choose_blocks": "structlearn._compat.auto.single_stack:choose_blocks",
+    },
     "structlearn.schedule_free.optimizer": {
         "BATCH_NORM_SAMPLES": "structlearn.interfaces.averaging_optimizer:BATCH_NORM_SAMPLES",
     },
@@ -1434,6 +1439,9 @@ MOVED_METHODS: Final = {
         "RateProbe.add_norm": "structlearn._compat.auto.probe:add_norm",
         "RateProbe.from_model": "structlearn._compat.auto.probe:probe_model",
         "RateProbe.rate": "structlearn._compat.auto.probe:rate_from_loss",
+    },
+    "structlearn.schedule_free.step_control": {
+        "StepControl.rate_factor": "structlearn._compat.auto.beta_factor:RATE_FACTOR",
     },
 }
 """The function that a method has become, by module and method."""

@@ -21,7 +21,7 @@ class Combination(NamedTuple):
         label: the name of its variant, and then the other values that vary. The seed comes last.
         variant: its variant and stage.
         proxy: what a trial sets after its values.
-        template_salt: if it only stands for runs that results decide, what keeps its id apart from theirs.
+        is_template: whether it only stands for runs that results decide.
         tuned: the keys whose values tuning chooses, here or in the variant that it extends.
     """
 
@@ -30,7 +30,7 @@ class Combination(NamedTuple):
     label: str
     variant: Variant | None
     proxy: Mapping[str, Any] = {}
-    template_salt: str = ""
+    is_template: bool = False
     tuned: tuple[str, ...] = ()
 
     @property
@@ -93,9 +93,7 @@ def list_combinations(
         search = searches.get(variant.name, VariantSearch())
         named = f"{variant.name} {label}" if len(chosen) > 1 else variant.name
         combination = combine(sweep, search, chosen, variant, named, search.stand_in_values)
-        if search.has_templates:
-            combination = combination._replace(template_salt=f"template of {variant.name}")
-        combinations.append(combination)
+        combinations.append(combination._replace(is_template=search.has_templates))
     return combinations
 
 

@@ -14,6 +14,7 @@ from pydantic import Field
 from structlearn._compat.unnumbered_sweeps import infer_sweep_defaults
 from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
+from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.loading import load_raw_values, validate_section
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
@@ -29,7 +30,7 @@ from structlearn.jobs.sweep.file.key_spelling import (
 )
 from structlearn.jobs.sweep.file.random_search import flatten_space, iter_leaves, sample_settings
 from structlearn.jobs.sweep.file.resources import Resources, apply_site_preset
-from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run, RunKind
+from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run, RunKind, variant_name
 from structlearn.jobs.sweep.file.script_runs import ScriptKind, has_command
 from structlearn.jobs.sweep.file.sweep_section import Sweep, Tuning, check_size, check_sweep
 from structlearn.jobs.sweep.file.training_runs import TrainingKind
@@ -99,14 +100,14 @@ class ExpandedSweep:
 
     Attributes:
         folder: the sweep's folder, which contains one folder per run, named by its id.
-        runs: the distinct runs, in the order in which they start: seed by seed.
+        runs: the runs in the order in which they start: seed by seed. One that variants share is there for each.
         repeated: the number of combinations that duplicated an earlier run.
         earlier: whether runs use the defaults of the earlier version with which the sweep began.
         halving: the successive halving rule, if there is one.
         defaults_version: the set of defaults for the folder to store; None if no single set explains its runs.
         kind: what the runs are: trainings or scripts.
         templates: the ids of the runs that never train. They stand for those that only results can tell.
-        combination_ids: the id of the run that each of the source's combinations makes.
+        combination_runs: the run that each of the source's combinations makes.
     """
 
     folder: Path
@@ -117,12 +118,17 @@ class ExpandedSweep:
     defaults_version: int | None = None
     kind: RunKind[Any] = field(default_factory=TrainingKind, compare=False, repr=False)
     templates: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
-    combination_ids: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    combination_runs: tuple[Run, ...] = field(default=(), compare=False, repr=False)
 
     @property
     def run_ids(self) -> set[str]:
         """The names of the runs' folders."""
         return {run.id for run in self.runs}
+
+    @property
+    def distinct_ids(self) -> list[str]:
+        """These names in the order of the runs."""
+        return list(dict.fromkeys(run.id for run in self.runs))
 
 
 def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
@@ -256,35 +262,34 @@ def _normalize_and_draw(
     return replace(sweep, variants=dict(variants), exclude=exclude), settings
 
 
-def build_run(source: SweepSource, combination: Combination, defaults_version: int, *, salt: str = "") -> Run:
-    """Return the run of one combination. With a `salt`, it has a folder apart from equal runs. Raises ConfigError."""
+def build_run(source: SweepSource, combination: Combination, defaults_version: int) -> Run:
+    """Return the run of one combination, with the id that it gets if it is new. Raises ConfigError."""
     chosen = combination.values_with_proxy()
     resources = _run_resources(source.sections, source.file, chosen)
     own = {key: value for key, value in chosen.items() if not key.startswith("resources.")}
-    run = source.kind.build_run(source.values, own, combination.label, resources, defaults_version, salt=salt)
+    run = source.kind.build_run(source.values, own, combination.label, resources, defaults_version)
+    if combination.is_template:  # it must not be taken for a run that trains
+        run = run.in_folder(hash_identity({"template": run.id}), run.training)
     return cast("Run", replace(run, variant=combination.variant, shown=combination.shown))
 
 
 def _expand_runs(source: SweepSource, combinations: Sequence[Combination], defaults_version: int) -> ExpandedSweep:
     kind, file = source.kind, source.file
-    runs: dict[str, Run] = {}
+    runs: dict[tuple[str, str], Run] = {}
+    first_by_id: dict[str, Run] = {}
     problems: dict[str, list[str]] = {}
-    ids = []
+    made = []
     if file.sweep.halving:
         check_trial_count(len(combinations))
     for combination in combinations:
         try:
-            run = build_run(source, combination, defaults_version, salt=combination.template_salt)
-            if run.variant and run.variant.stage == "tuning" and runs.get(run.id, run).variant != run.variant:
-                run = build_run(source, combination, defaults_version, salt=run.variant.name)  # their spaces overlap
-            first = runs.setdefault(run.id, run)
-            kind.check_duplicate(run, first)
-            _check_same_variant(run, first)
+            run = build_run(source, combination, defaults_version)
+            kind.check_duplicate(run, first_by_id.setdefault(run.id, run))
         except ConfigError as error:
             for problem in error.problems:
                 problems.setdefault(problem, []).append(combination.label)
             continue
-        ids.append(run.id)
+        made.append(runs.setdefault((run.id, variant_name(run)), run))
     if problems:
         raise ConfigError(list(_format_problems(problems, file.sweep)))
     if not runs:
@@ -293,20 +298,12 @@ def _expand_runs(source: SweepSource, combinations: Sequence[Combination], defau
     return ExpandedSweep(
         source.folder,
         tuple(runs.values()),
-        len(ids) - len(runs),
+        len(made) - len(runs),
         defaults_version=version,
         kind=kind,
-        templates=frozenset(run for run, each in zip(ids, combinations, strict=True) if each.template_salt),
-        combination_ids=tuple(ids),
+        templates=frozenset(run.id for run, each in zip(made, combinations, strict=True) if each.is_template),
+        combination_runs=tuple(made),
     )
-
-
-def _check_same_variant(run: Run, earlier: Run) -> None:
-    """Raise ConfigError if runs with one id belong to two variants, of which a table could show only one."""
-    if run.variant and earlier.variant and run.variant != earlier.variant:
-        raise ConfigError(
-            f"sweep.variants: {earlier.variant.name} and {run.variant.name} make the same run; change or remove one"
-        )
 
 
 def _run_resources(sections: Mapping[str, Any], file: SweepFile, chosen: Mapping[str, Any]) -> Resources:

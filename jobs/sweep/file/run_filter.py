@@ -13,7 +13,7 @@ from structlearn.arguments.conditions import (
     to_number,
 )
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.file.run_kind import Run
+from structlearn.jobs.sweep.file.run_kind import Run, variant_name
 
 
 class RunFilter:
@@ -29,7 +29,7 @@ class RunFilter:
     """
 
     def __init__(self, conditions: Sequence[str], runs: Sequence[Run], seeds: Sequence[int | None]) -> None:
-        self._values = {run.id: _values_of(run) for run in runs}
+        self._values = {(run.id, variant_name(run)): _values_of(run) for run in runs}
         self._conditions: list[tuple[Condition, list[str]]] = []
         keys = {key for values in self._values.values() for key in values}
         for typed in conditions:
@@ -49,7 +49,8 @@ class RunFilter:
 
     def accepts(self, run: Run, ignored: Collection[str] = ()) -> bool:
         """Return whether one of the file's runs meets the conditions, except those on the `ignored` keys."""
-        return self._holds({key: self._values[run.id].get(key) for key in self.keys if key not in ignored})
+        values = self._values[run.id, variant_name(run)]
+        return self._holds({key: values.get(key) for key in self.keys if key not in ignored})
 
     def accepts_seed(self, seed: int | None) -> bool:
         """Return whether a seed meets the conditions on seeds."""

@@ -4,6 +4,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
+from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.resources import Resources
@@ -25,12 +26,43 @@ class Variant(NamedTuple):
         return {key: value for key, value in self._asdict().items() if value != "" or key == "name"}
 
 
+DEFAULT_MONITOR: Final = "default"
+"""The monitor in the rule of a configured run that names none. An empty one leaves the run the monitor that it has."""
+
+
+class Training(NamedTuple):
+    """What decides a run's weights, and how its result is taken from its record.
+
+    Attributes:
+        key: a hash of its identity and its number of ranks, without metrics and monitor.
+        rule: what selects its result.
+        steering: for each part of the training that follows the monitor, the score that it follows.
+        metrics: those that the sweep's file asks for, as a user would write them.
+        recorded: those that the run records. It keeps the ones that it was first submitted with.
+    """
+
+    key: str
+    rule: Rule
+    steering: Mapping[str, str] = {}
+    metrics: Sequence[Any] = ()
+    recorded: Sequence[Any] = ()
+
+    @property
+    def view(self) -> tuple[Rule, list[Any]]:
+        """What rows must agree in to share a run."""
+        return self.rule, list(self.metrics)
+
+
 class Run(Protocol):
     """One run of a sweep."""
 
     @property
     def id(self) -> str:
-        """The name of its folder: a hash of its identity and its number of ranks."""
+        """The name of its folder: for a new run, a hash of its identity and its number of ranks."""
+
+    @property
+    def training(self) -> Training:
+        """What it is looked up by."""
 
     @property
     def label(self) -> str:
@@ -80,6 +112,9 @@ class Run(Protocol):
     def with_resources(self, resources: Resources) -> "Run":
         """Return a copy with other resources, but as many ranks."""
 
+    def in_folder(self, identifier: str, training: Training) -> "Run":
+        """Return a copy in another folder of the sweep, which records and selects as `training` says."""
+
     def describe(self) -> str:
         """Return what ``--dry-run`` shows below its label; may be empty."""
 
@@ -100,9 +135,14 @@ def all_dotted_values(values: Mapping[Any, Any], prefix: str = "") -> dict[str, 
     return found
 
 
-def hash_run(identity: Mapping[str, Any], resources: Resources, salt: str) -> str:
-    """Return the id of a run in a sweep."""
-    return hash_identity({**identity, "ranks": resources.ranks} | ({"salt": salt} if salt else {}))
+def hash_run(identity: Mapping[str, Any], ranks: int) -> str:
+    """Return the id of a new run in a sweep."""
+    return hash_identity({**identity, "ranks": ranks})
+
+
+def variant_name(run: Run) -> str:
+    """Return the name of a run's variant; empty if it has none."""
+    return run.variant.name if run.variant else ""
 
 
 def typed_key(values: Any) -> Hashable:
@@ -135,13 +175,8 @@ class RunKind(Protocol[RunT]):
         label: str,
         resources: Resources,
         defaults: int,
-        *,
-        salt: str = "",
     ) -> RunT:
-        """Return the run with the `chosen` values (None: the file's own), under a numbered set of defaults.
-
-        A `salt` changes only its id, and so its folder.
-        """
+        """Return the run with the `chosen` values (None: the file's own), under a numbered set of defaults."""
 
     def check_duplicate(self, run: RunT, earlier: RunT) -> None:
         """Raise ConfigError if a run has the id of an earlier one, but the user means another run."""

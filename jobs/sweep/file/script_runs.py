@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self, cast
 
 from structlearn.arguments.score_names import mode_by_name
+from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, validate_section
@@ -34,7 +35,14 @@ from structlearn.jobs.scripts.script_code import script_names
 from structlearn.jobs.scripts.script_source import entry_point, read_source
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.resources import Resources
-from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Variant, all_dotted_values, hash_run, typed_key
+from structlearn.jobs.sweep.file.run_kind import (
+    EXPLICIT_NULL,
+    Training,
+    Variant,
+    all_dotted_values,
+    hash_run,
+    typed_key,
+)
 from structlearn.methods.options import Natural, PathText, Text, section
 
 
@@ -182,6 +190,12 @@ class ScriptRun:
     shown: Mapping[str, Any] = field(default_factory=dict)
 
     @property
+    def training(self) -> Training:
+        """Its key and its rule. A script gets neither metrics nor the monitor."""
+        rule = Rule(self.launch.answer, self.launch.monitor, self.launch.mode)
+        return Training(hash_script(self.template, self.values, self.resources.ranks), rule)
+
+    @property
     def epochs(self) -> int:
         """The value of the key `epochs`; 0 without it."""
         return self.launch.epochs
@@ -216,6 +230,19 @@ class ScriptRun:
     def with_resources(self, resources: Resources) -> Self:
         """Return a copy with other resources."""
         return replace(self, resources=resources)
+
+    def in_folder(self, identifier: str, training: Training) -> Self:
+        """Return a copy in which `{run_dir}` is another folder."""
+        if identifier == self.id:
+            return self
+
+        def move(text: str) -> str:
+            return text.replace(self.id, identifier)
+
+        variables = {name: move(value) for name, value in self.launch.variables.items()}
+        launch = replace(self.launch, words=list(map(move, self.launch.words)), variables=variables)
+        config = {**self.config, "run_dir": move(self.config["run_dir"])}
+        return replace(self, id=identifier, config=config, launch=launch, plain_words=list(map(move, self.plain_words)))
 
     def describe(self) -> str:
         """Return the command with the run's values."""
@@ -280,8 +307,6 @@ class ScriptKind:
         label: str,
         resources: Resources,
         defaults: int,
-        *,
-        salt: str = "",
     ) -> ScriptRun:
         """Fill the command with a run's values, and look for its program."""
         merged = dict(values)
@@ -295,7 +320,7 @@ class ScriptKind:
         script_values = _script_values(merged)
         if problems := list(_key_problems(template.keys, script_values, varied=list(chosen))):
             raise ConfigError(problems)
-        identifier = hash_run({"script": _script_identity(template, script_values)}, resources, salt)
+        identifier = hash_script(template, script_values, resources.ranks)
         run_dir = Path(options.run_dir, identifier)
         known = script_values | {"run_dir": str(run_dir.absolute())}
         filling = {key: _look_up(known, key) for key in template.keys}
@@ -454,6 +479,11 @@ def _script_values(values: Mapping[str, Any]) -> dict[str, Any]:
         except TypeError:
             raise ConfigError(f"{key}: got {values[key]!r}; give a text, a number, a list or a mapping") from None
     return plain
+
+
+def hash_script(template: CommandTemplate, values: Mapping[str, Any], ranks: int) -> str:
+    """Return the key of a script's training, which is also the id of a new run."""
+    return hash_run({"script": _script_identity(template, values)}, ranks)
 
 
 def _script_identity(template: CommandTemplate, values: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,34 +1,49 @@
 """The runs of a sweep that structlearn trains itself, from a configuration."""
 
 import difflib
+import json
 import os
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field, fields, replace
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any, Self
 
+from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings, single_rank_warnings
+from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.data_files.copies import are_copies
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
-from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
+from structlearn.hpc.config.frozen_config import check_run_folder, freeze_config, load_frozen_config
 from structlearn.hpc.config.identity import run_identity
-from structlearn.hpc.config.loading import load_raw_values, resolve_config
+from structlearn.hpc.config.loading import load_raw_values, resolve_config, validate_config
 from structlearn.hpc.config.moved_inputs import describe_moves, find_original_path, follow_moved_inputs
 from structlearn.hpc.config.overrides import items_last, set_dotted_key
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.lr_schedule import PlateauSchedule
+from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, MetricConfig
+from structlearn.hpc.config.sections.pruning import has_phases
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.run_folder import RECORD_FILE, has_finished, has_results
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 from structlearn.jobs.sweep.file.defaults import keep_begun_defaults, mixed_optimizer_warnings
 from structlearn.jobs.sweep.file.halving_rule import Halving, losses_differ
 from structlearn.jobs.sweep.file.key_spelling import normalize_section_names, resolve_aliases
 from structlearn.jobs.sweep.file.resources import Resources
-from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Variant, all_dotted_values, hash_run, typed_key
+from structlearn.jobs.sweep.file.run_kind import (
+    DEFAULT_MONITOR,
+    EXPLICIT_NULL,
+    Training,
+    Variant,
+    all_dotted_values,
+    hash_run,
+    typed_key,
+)
 from structlearn.jobs.sweep.file.stopping_rules import stopping_rule_warnings
 
 
@@ -37,13 +52,14 @@ class SweepRun:
     """A training of a sweep. It implements :class:`~structlearn.jobs.sweep.file.run_kind.Run`.
 
     Attributes:
-        id: twelve hexadecimal digits that hash everything that affects the run's result, including the number of ranks.
+        id: twelve hexadecimal digits. Those of a new run hash its identity and its number of ranks.
         label: the run's values of the keys that vary.
-        config: the resolved configuration, with the run's own run_dir.
+        config: the configuration as the file has it, with the run's own run_dir.
         resources: the run's resources.
         values: the user's values, from which the configuration was resolved.
         variant: its variant, if the sweep has any.
         shown: the values that its label shows.
+        known_training: its `training`, if that need not be derived from the configuration.
     """
 
     id: str
@@ -53,7 +69,20 @@ class SweepRun:
     values: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
     variant: Variant | None = None
     shown: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
+    known_training: Training | None = field(default=None, compare=False, repr=False)
     launcher = ""
+
+    @property
+    def training(self) -> Training:
+        """Its key, its rule and its metrics."""
+        return self.known_training or describe_training(self.config, self.identity(), self.resources.ranks)
+
+    @cached_property
+    def recording_config(self) -> Config:
+        """Its configuration with the metrics that it records."""
+        if self.training.recorded == self.training.metrics:
+            return self.config
+        return replace(self.config, metrics=parse_metrics(self.training.recorded))
 
     @property
     def epochs(self) -> int:
@@ -88,13 +117,87 @@ class SweepRun:
         """Return a copy with other resources."""
         return replace(self, resources=resources)
 
+    def in_folder(self, identifier: str, training: Training) -> Self:
+        """Return a copy with that folder, and with the training's answer and recorded metrics."""
+        if (identifier, training) == (self.id, self.training):
+            return self
+        run_dir = str(Path(self.config.run_dir).with_name(identifier))
+        config = replace(self.config, run_dir=run_dir, answer=training.rule.answer)
+        return replace(self, id=identifier, config=config, known_training=training)
+
     def describe(self) -> str:
         """Return nothing: all trainings start with the same command."""
         return ""
 
+    def _config_to_freeze(self) -> Config:
+        """Return the configuration with which it trains in its folder. Raises ConfigError if that is damaged."""
+        run_dir = Path(self.config.run_dir)
+        config = keep_begun_defaults(self.config, self.values, run_dir)
+        begun = load_frozen_config(run_dir)
+        if begun is None:
+            return config
+        # These runs cannot resume under another monitor. The file's rule selects their results at their end.
+        keeps_monitor = has_finished(run_dir) or (has_results(run_dir) and has_phases(config.pruning))
+        metrics = self.recording_config.metrics
+        return replace(config, metrics=metrics, monitor=begun.monitor if keeps_monitor else config.monitor)
+
+    def check(self, *, starts_over: bool) -> None:
+        """Raise ConfigError unless it can resume in its folder, or start over."""
+        config = _without_folder(self.config) if starts_over else self._config_to_freeze()
+        check_config(config, None, self.resources.ranks, self.resources.python is None)
+
     def freeze(self) -> None:
         """Write its configuration into its folder."""
-        freeze_config(keep_begun_defaults(self.config, self.values, Path(self.config.run_dir)))
+        freeze_config(self._config_to_freeze())
+
+
+def _without_folder(config: Config) -> Config:
+    """Return a configuration for a folder of its sweep that no run has."""
+    return replace(config, run_dir=str(Path(config.run_dir).with_name("0" * 12)))
+
+
+def describe_training(config: Config, identity: Mapping[str, Any], ranks: int) -> Training:
+    """Return the training of a configuration with this identity."""
+    of_weights = {key: value for key, value in identity.items() if key.partition(".")[0] not in {"metrics", "monitor"}}
+    rule = Rule(config.answer, DEFAULT_MONITOR)
+    if config.monitor:
+        rule = Rule(config.answer, config.monitor.name, config.monitor.mode or "")
+    metrics = tuple(map(write_metric, config.metrics))
+    return Training(hash_run(of_weights, ranks), rule, _find_steering(config), metrics, recorded=metrics)
+
+
+def _find_steering(config: Config) -> dict[str, str]:
+    """Return each part of a training that follows the monitor, with the score that it follows.
+
+    These are all that get `Score.watched_loss` or act on `Score.merit` in the engine. Pruning to a size, a ticket's
+    levels and the recovery from divergence continue from the training's own weights, and no custom code is given the
+    monitor.
+    """
+    watched = "valid_loss"
+    merit = "valid_loss" if getattr(config.data, "task", "") == "regression" else "valid_accuracy"
+    if monitor := config.monitor:
+        has_direction = monitor.mode and monitor.score not in STANDARD_SCORES
+        watched = merit = f"{monitor.mode} {monitor.name}" if has_direction else monitor.name
+    steering = {f"the automatic strength of {key}": merit for key in auto_strength_keys(config)}
+    if config.early_stopping is not None:
+        steering["early_stopping"] = watched
+    if isinstance(config.schedule, PlateauSchedule):
+        steering["schedule.name: plateau"] = watched
+    if has_phases(config.pruning):
+        steering[f"pruning.name: {config.pruning.name}"] = merit
+    return steering
+
+
+def write_metric(metric: MetricConfig) -> str | dict[str, Any]:
+    """Return a metric as a user would write it, in the types of JSON."""
+    defaults = asdict(type(metric)(name=metric.name))  # type: ignore[arg-type]
+    given = {key: value for key, value in asdict(metric).items() if value != defaults[key]}
+    return {"name": metric.name, **json.loads(json.dumps(given))} if given else metric.name
+
+
+def parse_metrics(written: Sequence[Any]) -> tuple[MetricConfig, ...]:
+    """Undo `write_metric`. Raises ConfigError."""
+    return validate_config(normalize_input({"metrics": list(written)})).metrics
 
 
 @dataclass
@@ -104,7 +207,7 @@ class _Setting:
     Attributes:
         config: the configuration of the first of them, with the sweep's folder as its run_dir.
         identity: its identity.
-        passed: for which (ranks, whether they use this Python, whether with inputs) a run without a folder has passed.
+        passed: for which (ranks, whether they use this Python, whether with inputs) it has passed the checks.
     """
 
     config: Config
@@ -114,16 +217,20 @@ class _Setting:
     def check(self, config: Config, resources: Resources, *, inputs: bool) -> None:
         """Check one of the runs. Raises ConfigError.
 
-        No check reads the seed, but some read the run's folder: it may hold another configuration, or a checkpoint
-        that makes an input needless. So only runs without a folder stand for each other.
+        No check reads the seed, so one run stands for the others. A run with a record has passed before, and the plan
+        checks each run together with its folder before it resumes.
         """
-        installed_here = resources.python is None
-        is_new = not os.path.lexists(config.run_dir)
-        if is_new and (resources.ranks, installed_here, inputs) in self.passed:
+        case, run_dir = (resources.ranks, resources.python is None, inputs), Path(config.run_dir)
+        if os.path.lexists(run_dir / RECORD_FILE):
             return
-        check_config(config, None, resources.ranks, installed_here, inputs)
-        if is_new:
-            self.passed.add((resources.ranks, installed_here, inputs))
+        try:
+            if case not in self.passed:
+                check_config(_without_folder(config), None, *case)
+                self.passed.add(case)
+        except ConfigError:
+            check_config(config, None, *case)  # a checkpoint in its own folder may make an input needless
+        if os.path.isfile(run_dir):  # noqa: PTH113 - it accepts a name that is too long
+            check_run_folder(config)
 
 
 class TrainingKind:
@@ -165,8 +272,6 @@ class TrainingKind:
         label: str,
         resources: Resources,
         defaults: int,
-        *,
-        salt: str = "",
     ) -> SweepRun:
         """Resolve a run's configuration, and check it as far as this machine can. Its other seeds reuse that work."""
         run_values = deepcopy(dict(values))
@@ -174,10 +279,12 @@ class TrainingKind:
             if value is not None:
                 set_dotted_key(run_values, key, None if value is EXPLICIT_NULL else value)
         setting, seed = self._find_setting(run_values, defaults)
-        identifier = hash_run(setting.identity | {"seed": seed}, resources, salt)
+        identity = setting.identity | {"seed": seed}
+        identifier = hash_run(identity, resources.ranks)
         config = replace(setting.config, seed=seed, run_dir=str(Path(setting.config.run_dir) / identifier))
         setting.check(config, resources, inputs=not self._defer_inputs)
-        return SweepRun(identifier, label, config, resources, run_values)
+        training = describe_training(config, identity, resources.ranks)
+        return SweepRun(identifier, label, config, resources, run_values, known_training=training)
 
     def check_inputs(self, runs: Sequence[SweepRun]) -> None:
         """Check the inputs of these runs, and from now on those of each run that is built. Raises ConfigError."""

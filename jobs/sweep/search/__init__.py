@@ -1,9 +1,8 @@
-"""The searches: they choose a sweep's runs by the results of its other runs. Only the plan (``plan.py``) calls them.
+"""The searches: they choose a sweep's runs by the results of its other runs. Only ``planning/`` calls them.
 
-interface.py    what the plan asks of a search
-stored.py       the search of a sweep's folder
-proposal.py     a submitted file, checked
-revision.py     what a submitted file does to the folder's searches
+interface.py    what jobs and commands ask of a stored search
+proposed.py     what ``submit`` asks of each search
+stored.py       the searches of a sweep's folder, and of a submitted file
 results.py      the one reader of results, and the choice of the score
 halving/        successive halving
 tpe/            ``sweep.sampler: tpe``, with or without halving

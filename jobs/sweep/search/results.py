@@ -4,7 +4,7 @@ import json
 import math
 import re
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,29 +21,59 @@ from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.script_runs import ScriptRun
 from structlearn.jobs.sweep.state.attempts import is_cancelled, is_cancelled_by_name, needs_manual_retry, read_attempts
 from structlearn.jobs.sweep.state.script_results import script_answer
+from structlearn.jobs.sweep.state.selection_rule import FILE_ERRORS, find_unlogged, is_due, read_request
 from structlearn.jobs.sweep.trial_ranking import State
 
 
 class Progress(NamedTuple):
-    """How far a run is without a look at its record, and the content of its status file."""
+    """A run as it will be once it follows its rule.
+
+    Attributes:
+        state: how far it is.
+        status: the content of its status file.
+        run_dir: its folder.
+        rule: its rule, if its files do not follow that yet.
+        attributes: those of its record under that rule; empty for a script.
+    """
 
     state: State
     status: Mapping[str, Any]
+    run_dir: Path
+    rule: Rule | None = None
+    attributes: Mapping[str, Any] = {}
 
 
-def read_progress(run_dir: Path) -> Progress:
-    """Return how far a run is."""
-    status = read_status(run_dir)
+ReadRun = Callable[[str], Progress]
+"""Returns the progress of a sweep's run, given its id."""
+
+
+def read_progress(run_dir: Path, rule: Rule | None = None) -> Progress:
+    """Return how far a run is, under a `rule` that is about to be requested, or else its own. Nothing is written."""
+    status, rule = read_status(run_dir), rule or read_request(run_dir)
+    progress = Progress(_read_state(run_dir, status), status, run_dir)
+    if rule is None or not is_due(rule, status) or find_unlogged(rule, run_dir, status):
+        return progress
+    if "logged" in status:
+        return progress._replace(rule=rule)
+    from structlearn.jobs.sweep.state.reselection import select_again  # loads h5py
+
+    with suppress(*FILE_ERRORS):  # the run then keeps its earlier rule
+        _, record, status = select_again(run_dir, status, rule)
+        return progress._replace(status=status, rule=rule, attributes=record.attributes)
+    return progress
+
+
+def _read_state(run_dir: Path, status: Mapping[str, Any]) -> State:
     if status.get("state") == "done":
-        return Progress("done", status)
+        return "done"
     attempts = read_attempts(run_dir)
     if is_cancelled_by_name(attempts):
-        return Progress("cancelled", status)
+        return "cancelled"
     if is_cancelled(attempts) or not (run_dir / CONFIG_FILE).exists():
-        return Progress("interrupted", status)
+        return "interrupted"
     if needs_manual_retry(attempts):
-        return Progress("failed", status)
-    return Progress("paused" if paused_epoch(status) else "open", status)
+        return "failed"
+    return "paused" if paused_epoch(status) else "open"
 
 
 class Result(NamedTuple):
@@ -72,9 +102,9 @@ class Objective:
     name: str
     mode: str = ""
 
-    def read_result(self, run_dir: Path) -> Result:
+    def read_result(self, run: Progress) -> Result:
         """Return a run's result: the score of its selected model if it is done, or that at its rung."""
-        state, status = read_progress(run_dir)
+        state, status = run.state, run.status
         if state not in {"done", "paused"}:
             return Result(state)
         epoch = int(status.get("epoch", 0))
@@ -84,9 +114,11 @@ class Objective:
             return Result("diverged", epoch)
         try:
             if "logged" in status:
-                score = self._read_logged(run_dir, status["logged"], is_done=state == "done")
+                score = self._read_logged(run)
+            elif state == "done" and self.mode and isinstance(status.get(self.name), float):
+                score = status[self.name]  # that of the selected model, without opening the record
             else:
-                score = self._read_epoch(run_dir, 0 if state == "done" else epoch)
+                score = self._read_epoch(run, 0 if state == "done" else epoch)
         except (OSError, RuntimeError):
             return Result("unread", epoch)
         return Result(state, epoch, self.signed(score)) if math.isfinite(score) else Result("diverged", epoch)
@@ -95,24 +127,25 @@ class Objective:
         """Negate a score if higher values are better."""
         return score if self.mode == "min" else -score
 
-    def _read_logged(self, run_dir: Path, last: Mapping[str, Any], *, is_done: bool) -> float:
+    def _read_logged(self, run: Progress) -> float:
         """Return a script's result by epoch or else by step, or at a rung its last value; NaN if it has none."""
         from structlearn.hpc.script.script_record import dataset_name, has_diverged  # loads h5py
 
+        last = run.status["logged"]
         if self.name not in last or has_diverged(last, self.name):
             return math.nan
-        rule = Rule(script_answer(run_dir, self.name), dataset_name(self.name), self.mode)
-        if is_done and rule.answer == "best":
+        rule = Rule(script_answer(run.run_dir, self.name, run.rule), dataset_name(self.name), self.mode)
+        if run.state == "done" and rule.answer == "best":
             for group in ("epochs", "steps"):
-                table, _ = _read_table(run_dir, group, [rule.monitor])
+                table, _ = _read_table(run, group, [rule.monitor])
                 for selection in select_rows(rule, table):
                     if selection.is_best:
                         return table[rule.monitor][selection.row]
         return float(last[self.name])
 
-    def _read_epoch(self, run_dir: Path, epoch: int) -> float:
+    def _read_epoch(self, run: Progress, epoch: int) -> float:
         """Return the score after an epoch, or for 0 that of the selected model; NaN if the record has none."""
-        table, attributes = _read_table(run_dir, "epochs", ["epoch", self.name, "valid_loss"])
+        table, attributes = _read_table(run, "epochs", ["epoch", self.name, "valid_loss"])
         epoch = epoch or _selected_epoch(table, attributes)
         if epoch not in table["epoch"]:
             return math.nan
@@ -124,18 +157,18 @@ class Objective:
         return score
 
 
-def _read_table(run_dir: Path, group: str, names: Sequence[str]) -> tuple[dict[str, list[float]], dict[str, Any]]:
+def _read_table(run: Progress, group: str, names: Sequence[str]) -> tuple[dict[str, list[float]], dict[str, Any]]:
     """Return some columns of a record's group, and the attributes that searches need. A missing column is NaN.
 
     Raises:
         OSError, RuntimeError: the record cannot be read.
     """
     found, attributes = dict[str, list[float]](), dict[str, Any]()
-    with suppress(KeyError, ValueError), open_unlocked(run_dir / RECORD_FILE) as file:
+    with suppress(KeyError, ValueError), open_unlocked(run.run_dir / RECORD_FILE) as file:
         attributes = {name: file.attrs[name] for name in ("answer_epoch", "metrics") if name in file.attrs}
         found = {name: file[group][name][()].tolist() for name in names if name in file[group]}
     count = min(map(len, found.values()), default=0)
-    return {name: found.get(name, [math.nan] * count)[:count] for name in names}, attributes
+    return {name: found.get(name, [math.nan] * count)[:count] for name in names}, {**attributes, **run.attributes}
 
 
 def _selected_epoch(table: Mapping[str, list[float]], attributes: Mapping[str, Any]) -> int:
@@ -236,13 +269,13 @@ class EpochScores(NamedTuple):
     minimized: bool = False
 
 
-def read_epoch_scores(run_dir: Path, loss_column: str, rule: Halving) -> EpochScores:
+def read_epoch_scores(run: Progress, loss_column: str, rule: Halving) -> EpochScores:
     """Return a run's scores under a halving rule."""
     from structlearn.hpc.script.script_record import dataset_name  # loads h5py
 
     column = dataset_name(rule.column) if rule.mode else rule.column
     try:
-        table, attributes = _read_table(run_dir, "epochs", ["epoch", column, "valid_loss", loss_column])
+        table, attributes = _read_table(run, "epochs", ["epoch", column, "valid_loss", loss_column])
     except (OSError, RuntimeError):
         return EpochScores({}, minimized=rule.mode == "min")
     epochs, selected_epoch = list(map(int, table["epoch"])), _selected_epoch(table, attributes)
@@ -259,7 +292,7 @@ def read_epoch_scores(run_dir: Path, loss_column: str, rule: Halving) -> EpochSc
     if not rule.mode:
         return EpochScores(scores, selected_epoch, lacking, _read_mode(attributes, column) == "min")
     if scores.get(selected_epoch):  # otherwise it has diverged
-        (selection,) = select_rows(Rule(script_answer(run_dir, rule.column), column, rule.mode), table)
+        (selection,) = select_rows(Rule(script_answer(run.run_dir, rule.column, run.rule), column, rule.mode), table)
         selected_epoch = epochs[selection.row]
     for rung in rule.rungs(max(scores, default=0)):  # one that the script has skipped gets the next epoch's score
         scores[rung] = scores[min(epoch for epoch in scores if epoch >= rung)]

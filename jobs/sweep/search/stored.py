@@ -1,14 +1,18 @@
-"""Open the search of a sweep's folder."""
+"""Open the search of a sweep's folder, or those of a submitted file."""
 
 import contextlib
 from importlib import import_module
 from pathlib import Path
 
+from structlearn.jobs.sweep.search.halving.planning import HalvingProposal
 from structlearn.jobs.sweep.search.halving.search import HalvingSearch
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.interface import Search
+from structlearn.jobs.sweep.search.proposed import SearchProposal, Submitted
+from structlearn.jobs.sweep.search.tpe.planning import TpeProposal
 from structlearn.jobs.sweep.search.tpe.search import TpeSearch
 from structlearn.jobs.sweep.search.tpe.state import SearchState
+from structlearn.jobs.sweep.search.tuning.planning import TuningProposal
 from structlearn.jobs.sweep.search.tuning.search import TuningSearch
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.backlog import Backlog
@@ -23,6 +27,11 @@ def open_search(folder: SweepFolder, backlog: Backlog) -> Search:
     if tpe := SearchState.read(folder):
         return TpeSearch(tpe, halving)
     return HalvingSearch(halving) if halving else Search()
+
+
+def propose_searches(file: Submitted) -> list[SearchProposal]:
+    """Return each kind of search for a file. Halving comes last: it ranks the runs that the others want."""
+    return [TpeProposal(file), TuningProposal(file), HalvingProposal(file)]
 
 
 def state_files(folder: SweepFolder) -> list[Path]:

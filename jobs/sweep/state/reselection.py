@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from structlearn._compat.unmarked_records import read_marks
+from structlearn.arguments.score_names import mode_by_name
 from structlearn.arguments.selected_epoch import Rule, select_rows, training_rule
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.live_scores import finite_or_none, live_scores
-from structlearn.hpc.run_folder import complete_checkpoints, last_saved_epoch
+from structlearn.hpc.run_folder import RECORD_FILE, complete_checkpoints, last_saved_epoch
+from structlearn.jobs.sweep.file.run_kind import DEFAULT_MONITOR
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -24,6 +26,63 @@ if TYPE_CHECKING:
 
 _COUNTS: Final = ("parameters", "flops")
 Status = dict[str, Any]
+
+
+class MissingScoreError(ValueError):
+    """A record lacks the values or the direction of a monitor."""
+
+
+def select_again(run_dir: Path, status: Status, rule: Rule) -> tuple[RecordContents, RecordContents, Status]:
+    """Return a run's record as it is, and its record and status under a rule. Raises what a damaged folder raises."""
+    record = read_record(run_dir / RECORD_FILE)
+    if "logged" in record.attributes:
+        return record, *select_for_script(record, status, rule)
+    config = yaml_io.parse_yaml(record.attributes["config"], str(run_dir))
+    now, attributes = config_with_rule(config, rule), dict(record.attributes)
+    if now != config:
+        attributes["config"] = yaml_io.dump_yaml(now)
+    # A kill may have come between the record and the status.
+    if now.get("monitor") != config.get("monitor") or status.get("monitor", "") != attributes.get("monitor", ""):
+        attributes, status = _with_monitor(attributes, status, record.groups["epochs"], config, now)
+    return record, *select_for_training(record._replace(attributes=attributes), status, rule.answer, run_dir)
+
+
+def config_with_rule(config: Mapping[str, Any], rule: Rule) -> dict[str, Any]:
+    """Return the values of a stored configuration with another rule. All else stays as its release has written it."""
+    changed = {**config, "answer": rule.answer}
+    if rule.monitor == DEFAULT_MONITOR and config.get("monitor"):
+        changed["monitor"] = None
+    elif rule.monitor not in {"", DEFAULT_MONITOR}:
+        changed["monitor"] = {"name": rule.monitor, "mode": rule.mode or None}
+    return changed
+
+
+def _with_monitor(
+    attributes: Mapping[str, Any], status: Status, table: Mapping[str, Any], before: Status, now: Status
+) -> tuple[dict[str, Any], Status]:
+    """Return the attributes and the status that name a configuration's new monitor. Raises MissingScoreError."""
+    earlier, wanted = before.get("monitor") or {}, now.get("monitor") or {}
+    monitor = wanted.get("name", "")
+    score, modes = monitor.removeprefix("valid_"), json.loads(attributes.get("metrics", "{}"))
+    if earlier.get("mode") and (overridden := earlier["name"].removeprefix("valid_")) in modes:
+        modes[overridden] = mode_by_name(overridden) or ""
+    if wanted.get("mode") and score in modes:
+        modes[score] = wanted["mode"]
+    series = {name: [value for value in column.tolist() if not math.isnan(value)] for name, column in table.items()}
+    if monitor and series["valid_loss"] and not series.get(monitor):
+        raise MissingScoreError(f"their records have no {monitor}")
+    if monitor and not training_rule(now["answer"], monitor, modes).mode:
+        raise MissingScoreError(f"their records do not have the direction of {monitor}; monitor.mode gives it")
+    attributes = {key: value for key, value in attributes.items() if key not in {"metrics", "monitor"}}
+    if modes or monitor:
+        attributes |= {"metrics": json.dumps(modes), "monitor": monitor}
+    # These are the curves of `summarize_learning`.
+    names = [monitor] if monitor else ["valid_accuracy", "valid_rmse" if "valid_rmse" in table else "valid_loss"]
+    curves = {"train_loss": table["train_loss"].tolist()} | {name: series.get(name, []) for name in names}
+    status = {key: value for key, value in status.items() if key != "monitor"} | live_scores(curves, monitor)
+    if monitor:
+        status |= {"monitor": monitor, monitor: None}  # the selection fills in the value
+    return attributes, status
 
 
 def read_record(path: Path) -> RecordContents:

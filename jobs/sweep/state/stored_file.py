@@ -48,15 +48,21 @@ class StoredFile(NamedTuple):
             isinstance(source.kind, ScriptKind), str(source.folder), values, resources.site, str(Path.cwd()), kept
         )
 
+    @property
+    def hash(self) -> str:
+        """The name under which it is kept. The order of its keys counts."""
+        return hash_identity({"file": self._text()})
+
     def save(self, folder: SweepFolder) -> str:
         """Keep it in the sweep's folder, once for each content, and return its hash."""
-        text = json.dumps(encode_values(self._asdict())) + "\n"
-        name = hash_identity({"file": text})  # the order of its keys matters
-        path = folder.stored_files / f"{name}.json"
+        path = folder.stored_files / f"{self.hash}.json"
         if not path.exists():
             folder.stored_files.mkdir(parents=True, exist_ok=True)
-            write_atomically(path, text)
-        return name
+            write_atomically(path, self._text())
+        return path.stem
+
+    def _text(self) -> str:
+        return json.dumps(encode_values(self._asdict())) + "\n"
 
     def in_directory(self) -> contextlib.AbstractContextManager[None]:
         """Change to the directory from which it was submitted."""

@@ -11,10 +11,9 @@
 | `sweep/defaults.json` | the `defaults_version` that the sweep began with |
 | `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
 | `sweep/code/outputs.jsonl` | the files of your project that runs have written |
-| `sweep/outdated/TIME/ID/` | the folder of a run that `submit --outdated` or a changed `monitor` has started over |
+| `sweep/outdated/TIME/ID/` | the folder of a run that `submit --outdated` has started over |
 | `sweep/code.json` | from versions up to 0.2: a checksum of each custom module or script |
-| `sweep/monitors.json` | each `monitor` that its configured runs have had |
-| `sweep/evaluated.json` | the metrics that `evaluate` has added, for which `submit` trains no run again |
+| `sweep/evaluated.json` | the metrics that `evaluate` has added |
 | `sweep/halving.json` | the halving rule, and the runs' scores at its rungs |
 | `sweep/search.json` | with `sampler: tpe`, the settings so far and their results |
 | `sweep/tuning.json` | with `tune`, the [trials and the winner](#tuning) of each cell |
@@ -32,6 +31,8 @@ An entry of `runs.json` has:
 | `shared_with` | if further rows show the run: the `variant`, `label` and `values` of each |
 | `resources` | what its job asks for |
 | `file` | the hash of the last file that has wanted it |
+| `training` | the `key` of what changes its weights, its `rule`, what its monitor is `steering`, the `metrics` that \
+the file asks for, and those that are `recorded` |
 | `obsolete` | true if the submitted file no longer needs it |
 
 Versions up to 0.4 wrote only `label`, `variant`, `resources` and `obsolete`.
@@ -50,13 +51,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
 from structlearn._compat.sweep_places import find_submitted_sweep_dir
+from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.locks.atomic_write import append_line, write_atomically
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import LOCK_FILE, SWEEP_DIR, VARIANT_FILE
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.sweep.file.resources import Resources
-from structlearn.jobs.sweep.file.run_kind import Run, Variant
+from structlearn.jobs.sweep.file.run_kind import Run, Training, Variant
 
 METADATA_DIR: Final = SWEEP_DIR
 RUNS_FILE: Final = "runs.json"
@@ -91,11 +93,12 @@ class PlannedRun:
     values: Mapping[str, Any] | None = field(default=None, hash=False)
     shared_with: tuple[Row, ...] = field(default=(), hash=False)
     file: str = ""
+    training: Training | None = field(default=None, hash=False)
 
     @classmethod
-    def of(cls, run: Run) -> "PlannedRun":
+    def of(cls, run: Run, file: str = "") -> "PlannedRun":
         """Return the entry of a run of the sweep's file."""
-        return cls(run.id, run.label, run.resources, run.variant, values=run.shown)
+        return cls(run.id, run.label, run.resources, run.variant, values=run.shown, file=file, training=run.training)
 
     @property
     def rows(self) -> tuple[Row, ...]:
@@ -114,6 +117,13 @@ class PlannedRun:
             by_name.setdefault(row.name, row)
         first, *others = sorted(by_name.values(), key=lambda row: row.variant.position if row.variant else 0)
         return replace(self, label=first.label, variant=first.variant, values=first.values, shared_with=tuple(others))
+
+    def without_rows(self, names: Collection[str]) -> Self:
+        """Return a copy that these variants no longer show. With its last row it becomes obsolete."""
+        if rows := [row for row in self.rows if row.name not in names]:
+            return self.with_rows(rows)
+        variant = self.variant if self.is_trial else (self.variant or Variant("", 0))._replace(stage="replaced")
+        return replace(self, variant=variant, shared_with=(), obsolete=True)
 
     @property
     def is_trial(self) -> bool:
@@ -155,7 +165,6 @@ class SweepFolder:
         self.halving_file, self.halted_file = self.metadata / "halving.json", self.metadata / "halted"
         self.search_file = self.metadata / "search.json"
         self.tuning_file = self.metadata / "tuning.json"
-        self.monitors_file = self.metadata / "monitors.json"
         self.stored_files = self.metadata / "files"
         self.waiting_file = self.metadata / "waiting.json"
 
@@ -236,65 +245,42 @@ class SweepFolder:
                 f"done stay done"
             ) from None
 
-    def runs_with(self, runs: Sequence[Run], kept_names: Collection[str] = ()) -> dict[str, PlannedRun]:
-        """Return the list as :meth:`add_runs` would leave it."""
-        added = {run.id: PlannedRun.of(run) for run in runs}
-        return _follow_variants(self.runs(), added, kept_names) | added
+    def add_runs(self, runs: Sequence[Run], file: str = "") -> None:
+        """List or update runs, which the stored `file` wants."""
+        self.save_runs(list_runs(self.runs(), runs, file=file)[0], {run.id for run in runs})
 
-    def add_runs(
-        self,
-        runs: Sequence[Run],
-        *,
-        obsolete: Collection[str] = (),
-        replaced: Collection[str] = (),
-        kept_names: Collection[str] = (),
-        file: str = "",
-    ) -> None:
-        """List or update runs, and mark others as obsolete. The `replaced` ones also leave the tables.
-
-        A run that comes with another name renames its whole variant, unless the old name is among the `kept_names`.
-        A study needs those, because two of its variants can reach the same values and pass single runs to each other.
-        """
-        earlier = self.runs()
-        added = {run.id: replace(PlannedRun.of(run), file=file) for run in runs}
-        known = _follow_variants(earlier, added, kept_names) | added
-        for identifier in known.keys() & obsolete:
-            known[identifier] = replace(known[identifier], obsolete=True)
-        for identifier in known.keys() & replaced:
-            run = known[identifier]
-            known[identifier] = replace(run, variant=mark_replaced(run.variant), obsolete=True)
+    def save_runs(self, listed: Mapping[str, PlannedRun], touched: Iterable[str]) -> None:
+        """Write the list, and let the folders of the `touched` runs name their rows."""
         self.logs.mkdir(parents=True, exist_ok=True)
-        for run in known.values():
-            if run.id not in added and run.variant != earlier[run.id].variant and self.run_dir(run.id).is_dir():
-                self._save_variant(run)
-        self._save_runs(known.values())
-        # These come last: a copied run must not enter the tables unless it is listed, or nothing could replace it.
-        for identifier in added:
-            if known[identifier].variant:
-                self.run_dir(identifier).mkdir(exist_ok=True)
-            self._save_variant(known[identifier])
+        # The list comes last, so that whoever repeats this after a kill finds the same changes.
+        for identifier in touched:
+            self._save_variant(listed[identifier])
+        ordered = sorted(listed.values(), key=lambda run: run.variant.position if run.variant else math.inf)
+        entries = {run.id: _write_entry(run) for run in ordered}
+        write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries}, default=str) + "\n")
 
     def remove_runs(self, identifiers: Collection[str]) -> None:
         """Take runs off the list. Their folders stay."""
-        self._save_runs([run for run in self.runs().values() if run.id not in identifiers])
+        self.save_runs({key: run for key, run in self.runs().items() if key not in identifiers}, touched=())
 
     def has_removed(self, identifier: str) -> bool:
         """Return whether a run is off the list and its folder is gone, as after ``submit --outdated``."""
         return not self.run_dir(identifier).exists() and self.metadata.is_dir() and identifier not in self.runs()
 
-    def _save_runs(self, runs: Collection[PlannedRun]) -> None:
-        ordered = sorted(runs, key=lambda run: run.variant.position if run.variant else math.inf)
-        entries = {run.id: _write_entry(run) for run in ordered}
-        write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries}, default=str) + "\n")
-
     def _save_variant(self, run: PlannedRun) -> None:
         """Note a run's variant in its own folder, which loggers and reports read, and which may be copied alone."""
         path = self.run_dir(run.id) / VARIANT_FILE
-        if run.variant:
-            shared = {"shared_with": list(map(_write_row, run.shared_with))} if run.shared_with else {}
-            write_atomically(path, json.dumps(run.variant.to_dict() | shared, default=str) + "\n", durable=False)
-        else:
+        if run.variant is None:
             path.unlink(missing_ok=True)
+            return
+        shared = {"shared_with": list(map(_write_row, run.shared_with))} if run.shared_with else {}
+        text = json.dumps(run.variant.to_dict() | shared, default=str) + "\n"
+        with contextlib.suppress(OSError):
+            if path.read_bytes() == text.encode():
+                return
+        if not run.obsolete or path.parent.is_dir():
+            path.parent.mkdir(exist_ok=True)
+            write_atomically(path, text, durable=False)
 
     def submissions(self) -> list[Submission]:
         """Return all submissions, oldest first. Those from before a move or a copy have no jobs here.
@@ -323,11 +309,6 @@ class SweepFolder:
         append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(asdict(placed)))
 
 
-def mark_replaced(variant: Variant | None) -> Variant:
-    """Return the variant of a run that tables leave out. In a sweep without variants, it has no name."""
-    return (variant or Variant("", 0))._replace(stage="replaced")
-
-
 def _read_row(entry: Mapping[str, Any]) -> Row:
     return Row(entry["label"], Variant(**entry["variant"]) if "variant" in entry else None, entry.get("values"))
 
@@ -349,7 +330,13 @@ def _read_entry(identifier: str, entry: Mapping[str, Any]) -> PlannedRun:
         values=values,
         shared_with=tuple(map(_read_row, entry.get("shared_with", ()))),
         file=entry.get("file", ""),
+        training=_read_training(entry["training"]) if "training" in entry else None,
     )
+
+
+def _read_training(stored: Mapping[str, Any]) -> Training:
+    metrics, recorded = tuple(stored["metrics"]), tuple(stored["recorded"])
+    return Training(stored["key"], Rule(**stored["rule"]), stored["steering"], metrics, recorded)
 
 
 def _write_row(row: Row) -> dict[str, Any]:
@@ -361,28 +348,51 @@ def _write_entry(run: PlannedRun) -> dict[str, Any]:
     optional = {
         "shared_with": list(map(_write_row, run.shared_with)),
         "file": run.file,
+        "training": run.training and run.training._asdict() | {"rule": vars(run.training.rule)},
         "obsolete": run.obsolete,
     }
     entry = _write_row(run.rows[0]) | {"resources": vars(run.resources)}
     return entry | {key: value for key, value in optional.items() if value}
 
 
-def _follow_variants(
-    earlier: dict[str, PlannedRun], added: dict[str, PlannedRun], kept_names: Collection[str]
-) -> dict[str, PlannedRun]:
-    """Give earlier runs, such as further seeds, the names and positions that their variants have in the added ones."""
-    current = {run.variant.name: run.variant for run in added.values() if run.variant}
-    for run in added.values():
-        before = earlier.get(run.id, run).variant
-        if before and run.variant and before.name != run.variant.name and before.name not in kept_names:
-            current[before.name] = run.variant
-    updated = dict(earlier)
-    for run in earlier.values():
-        if run.variant and run.variant.name in current:
-            variant = current[run.variant.name]._replace(stage=run.variant.stage)
-            label = variant.name + run.label.removeprefix(run.variant.name)
-            updated[run.id] = replace(run, label=label, variant=variant)
-    return updated
+def list_runs(
+    earlier: Mapping[str, PlannedRun], runs: Iterable[Run], kept_names: Collection[str] = (), file: str = ""
+) -> tuple[dict[str, PlannedRun], set[str]]:
+    """Return a list with further runs or rows, and the old names of the variants that these rename.
+
+    If a run comes without one of its variants and with another, that renames the whole variant, with the seeds and
+    points that do not come now. The `kept_names` are never renamed: they keep their rows.
+    """
+    added: dict[str, PlannedRun] = {}
+    for run in runs:
+        entry = PlannedRun.of(run, file)
+        added[run.id] = added[run.id].with_rows([*added[run.id].rows, *entry.rows]) if run.id in added else entry
+    current = {row.name: row.variant for entry in added.values() for row in entry.rows if row.variant}
+    renamed: dict[str, Variant] = {}
+    for entry in added.values():
+        if entry.variant and (before := earlier.get(entry.id)) and before.variant and not before.obsolete:
+            gone = [name for name in before.names if name not in entry.names and name not in kept_names]
+            come = [current[name] for name in entry.names if name not in before.names]
+            renamed.update(zip(gone, come, strict=False))
+    variants = current | renamed
+    listed = {key: _follow_variants(entry, variants) for key, entry in earlier.items()}
+    for key, entry in added.items():
+        before = listed.get(key)
+        if entry.variant and before and before.variant and not before.obsolete and before.names != entry.names:
+            listed[key] = entry.with_rows([*entry.rows, *before.rows])
+        else:
+            listed[key] = entry
+    return listed, set(renamed)
+
+
+def _follow_variants(run: PlannedRun, variants: Mapping[str, Variant]) -> PlannedRun:
+    """Give a run's rows the names and positions that their variants have now."""
+    rows = list(run.rows)
+    for index, row in enumerate(rows):
+        if row.variant and (now := variants.get(row.name)):
+            label = now.name + row.label.removeprefix(row.name)
+            rows[index] = Row(label, now._replace(stage=row.variant.stage), row.values)
+    return run if tuple(rows) == run.rows else run.with_rows(rows)
 
 
 def resolve_run_id(known: Collection[str], run: str) -> str:

@@ -28,7 +28,7 @@ def mean_score(runs, versions, rule):
 
 
 def follow_course(variant, inherited, rule, outcome):
-    """Return the course of a cell. `outcome` gives the score of a value, "open", or "skipped" if it was given up."""
+    """Return the course of a cell. `outcome` gives the score of a value, "open", or "cancelled" if it was given up."""
     own = inherited if variant.extends else variant.values[0]
     if not variant.is_tuned:
         return Course(frozenset(), own)
@@ -89,7 +89,7 @@ def _branch(project, file, variant, point, inherited, chosen):
         versions = itertools.product(*(project.versions.get(run, ()) for run in runs))
         options = [mean_score(runs, each, file.rule) for each in versions]
         if project.ever_cancelled.intersection(runs):
-            options.append("skipped")
+            options.append("cancelled")
         if len(options) > 1:
             raise _UnchosenError(x, options)
         return options[0] if options else "open"

@@ -4,18 +4,13 @@ import contextlib
 from dataclasses import replace
 
 from tests.support.histories.product import read_setting
-from tests.support.histories.repeats import REPEAT
-from tests.support.histories.sequences import history, kinds_of_faults
+from tests.support.histories.sequences import history
 
 _MAX_STEPS = 200
 
 
-class RepeatError(Exception):
-    """A finished training has been repeated, and all else is right."""
-
-
 @contextlib.contextmanager
-def scenario(file, *, may_repeat=False):
+def scenario(file):
     """Yield a world that has submitted a file. After the block and the advice, it must be like a fresh folder."""
     with history(file) as world:
         try:
@@ -23,15 +18,12 @@ def scenario(file, *, may_repeat=False):
         except BaseException:
             print("\n".join(world.transcript))
             raise
-    check_faults(world, may_repeat=may_repeat)
+    check_faults(world)
 
 
-def check_faults(world, *, may_repeat=False):
-    """Fail for any fault. If there are only repeats, raise RepeatError, so that a test can expect just those."""
+def check_faults(world):
     print("\n".join(world.transcript))
-    assert set(kinds_of_faults(world)) <= {REPEAT}, world.faults
-    if world.faults and not may_repeat:
-        raise RepeatError(world.faults)
+    assert not world.faults
 
 
 def matches(setting, **values):

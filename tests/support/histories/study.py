@@ -183,12 +183,6 @@ class StudyFile:
         """Return whether the file itself lists a variant's final runs."""
         return not any(each.is_tuned for each in self.lineage(variant.name))
 
-    @property
-    def is_valid(self):
-        """False if two untuned variants make the same runs, which a fresh folder refuses too."""
-        plain = [(each.method, self.lineage(each.name)[-1].values[0]) for each in self.variants if self.is_plain(each)]
-        return len(set(plain)) == len(plain)
-
     def text(self):
         resources = {"mpi": "none", "timeout_min": 10_000, "parallel": self.parallel, "pack": self.pack}
         values = {"run_dir": FOLDER, "epochs": EPOCHS, "resources": resources}

@@ -73,7 +73,7 @@ def _check_cell(world, cell, variant, point, inherited):
 
     def outcome(x):
         runs = trial_runs(file, variant, point, x)
-        return "skipped" if x in left_out else mean_score(runs, [project.version] * len(runs), file.rule)
+        return "cancelled" if x in left_out else mean_score(runs, [project.version] * len(runs), file.rule)
 
     competing = [trial for trial in cell.trials if trial.x not in left_out]
     course = follow_course(variant, inherited, file.rule, outcome)

@@ -138,9 +138,6 @@ class World:
         (project.path / FILE).write_text(text)
         if not file.is_configured:
             (project.path / SCRIPT).write_text(script_text(project.version))
-        if not file.is_valid:
-            self._expect_refusal(flags)
-            return
         plain = self._queued_plain_runs(file) if project.files and "--outdated" not in flags else set()
         project.files.append(file)
         if "--only" in flags:
@@ -167,15 +164,6 @@ class World:
         project.purged.add(training.setting)
         project.awaiting_repeat.add(training.run)
         project.results = [result for result in project.results if result.run != training.run]
-
-    def _expect_refusal(self, flags):
-        """Submit an invalid file, and then undo the edit."""
-        queued, unread = self._queued_runs(), dict(self.unread)
-        code, output = self.command("submit", FILE, "--cluster", "slurm", *flags)
-        if code != 2 or self._queued_runs() != queued:
-            self.fail("invalid file has an effect", output)
-        (self.project.path / FILE).write_text(self.project.file.text())
-        self.unread = unread
 
     def _queued_runs(self):
         """Return the folders of the project's unfinished runs that a job in the queue was submitted with."""

@@ -8,9 +8,10 @@ import hashlib
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Final
+from typing import Any
 
 from structlearn._compat.run_states import has_outdated_result
+from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
@@ -24,8 +25,6 @@ from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.script_results import script_answer
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
-_UNLIMITED_EPOCHS: Final = 2**31
-
 
 @dataclass
 class HalvingState:
@@ -38,6 +37,8 @@ class HalvingState:
     """The most runs that train at a time, for each :func:`resources_key`."""
     growing: bool = False
     """Whether a search has settings left to draw."""
+    new_rules: Mapping[str, Rule] = field(default_factory=dict)
+    """The rules that a submission is about to request for runs. They are not stored."""
 
     @classmethod
     def read(cls, folder: SweepFolder) -> "HalvingState | None":
@@ -79,9 +80,10 @@ class HalvingState:
                 self.trials[old.id] = Trial(old.id, old.setting, old.epochs, old.needs, until=min(old.until, 1))
         self.rule, live = rule, {state.id for state in states if state.kind in {"pending", "running"}}
         for run in runs:
+            setting = _short_hash(run.identity() | {"seed": None, "ranks": run.resources.ranks})
             if run.id not in self.trials:
-                setting = _short_hash(run.identity() | {"seed": None, "ranks": run.resources.ranks})
                 self.trials[run.id] = Trial(run.id, setting, run.epochs, until=int(run.id in live))
+            self.trials[run.id].setting = setting  # new seeds join it, also after a change of metrics or monitor
             needs = self.trials[run.id].needs = resources_key(run.resources)
             self.trials[run.id].loss_column = columns[run.id]
             self.parallel[needs] = run.resources.parallel * run.resources.side_by_side
@@ -98,13 +100,13 @@ class HalvingState:
 
     def refresh_trial(self, trial: Trial) -> None:
         """Update a trial from its run folder. Its job releases it if it is at its rung, done, failed or cancelled."""
-        run_dir = self.folder.run_dir(trial.id)
-        progress, status = read_progress(run_dir)
+        run = read_progress(self.folder.run_dir(trial.id), self.new_rules.get(trial.id))
+        progress, status = run.state, run.status
         done, paused = progress == "done", paused_epoch(status)
         trial.done, trial.out = done, progress in {"failed", "cancelled", "interrupted"}
         if done or trial.out or paused >= trial.until:
             scores, selected_epoch, trial.incomparable, trial.minimized = read_epoch_scores(
-                run_dir, trial.loss_column, self.rule
+                run, trial.loss_column, self.rule
             )
             trial.until = 0
             if self.rule.mode and not (done or paused) and 0 < max(scores, default=0) < trial.epoch:
@@ -114,7 +116,7 @@ class HalvingState:
             rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs or trial.epoch + 1))
             trial.scores = [scores.get(rung) for rung in rungs]
             if done:
-                trial.answer = script_answer(run_dir, self.rule.column) if self.rule.mode else ""
+                trial.answer = script_answer(run.run_dir, self.rule.column, run.rule) if self.rule.mode else ""
                 trial.scores.append(None if status.get("ended_by") == "diverged" else scores.get(selected_epoch))
             elif trial.epochs:  # it may have died between its last epoch and its end
                 trial.epoch = min(trial.epoch, trial.epochs - 1)
@@ -182,53 +184,6 @@ class HalvingState:
         for run, rung in chosen.items():
             self.trials[run].until = rung
         return [*chosen, *(run for run in wanted if run not in self.trials)]
-
-
-def plan_halving(
-    folder: SweepFolder,
-    rule: Halving | None,
-    runs: Sequence[Run],
-    states: Sequence[RunStatus],
-    missing: Sequence[str],
-    loss_columns: Mapping[str, str] | None = None,
-    *,
-    growing: bool = False,
-    restarted: Collection[str] = (),
-    is_partial: bool = False,
-) -> tuple[HalvingState | None, list[str]]:
-    """Return the halving state after a submission (None if no run is under halving), and the runs that need a job.
-
-    Args:
-        folder: the sweep's folder, which is not modified.
-        rule: the submission's rule; None trains its runs to the end, even if they are paused.
-        runs: the submission's runs.
-        states: the states of all runs in the folder.
-        missing: the submission's runs that have no job, and are neither done nor failed.
-        loss_columns: the loss by which each run is compared, if their losses differ.
-        growing: whether a search will add more runs.
-        restarted: the runs that start over, and so lose their scores.
-        is_partial: whether the folder's other runs go on competing.
-    """
-    halving, named = HalvingState.read(folder), {run.id for run in runs}
-    if halving:
-        for run in restarted:
-            halving.trials.pop(run, None)
-    if rule is not None:
-        halving = halving or HalvingState(folder, rule)
-        halving.growing = growing
-        competing = [run for run, trial in halving.trials.items() if is_partial and not trial.aside]
-        halving.enroll(rule, runs, states, loss_columns)
-        for run in competing:
-            halving.trials[run].aside = False
-        return halving, halving.claim_runs(states, missing)
-    if halving is None or halving.trials.keys() <= named:
-        return None, list(missing)
-    halving.growing = False
-    halving.claim_runs(states, missing, promote=False)
-    for trial in halving.trials.values():
-        if trial.id in named and not (trial.done or trial.out):
-            trial.until = trial.epochs or _UNLIMITED_EPOCHS
-    return halving, list(missing)
 
 
 def resources_key(resources: Resources) -> str:

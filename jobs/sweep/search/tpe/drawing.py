@@ -10,31 +10,41 @@ A setting is saved before its runs are created. If the job dies in between, the 
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.expansion import ExpandedSweep, expand_sweep
+from structlearn.jobs.sweep.file.run_kind import variant_name
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.results import Result
 from structlearn.jobs.sweep.search.tpe.sampler import suggest_setting
 from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.state.run_states import newest_jobs
 from structlearn.jobs.sweep.state.submitted_code import creating_runs
+from structlearn.jobs.sweep.state.sweep_folder import list_runs
+from structlearn.jobs.sweep.state.trainings import Trainings
 
 RETURN_TIMEOUT_S: Final = 120.0
 """Seconds for which a job whose run has ended is expected back. Until then, no other job is submitted in its place."""
 
 
-def expand_settings(search: SearchState, settings: Sequence[dict[str, Any]]) -> ExpandedSweep:
-    """Return the runs of settings. Raises ConfigError if one is invalid, or if `exclude` leaves no run."""
-    folder = search.folder.path.absolute()
+def expand_settings(
+    search: SearchState, settings: Sequence[dict[str, Any]], trainings: Trainings | None = None
+) -> ExpandedSweep:
+    """Return the runs of settings, in their folders if `trainings` are given.
+
+    Raises:
+        ConfigError: a setting is invalid, or `exclude` leaves no run.
+    """
     with search.stored_file.in_directory():
-        expanded = expand_sweep(search.stored_file.parse(folder, settings))
-    runs = tuple(run.with_resources(replace(run.resources, site=search.site)) for run in expanded.runs)
-    return replace(expanded, runs=runs)
+        source = search.stored_file.parse(search.folder.path.absolute(), settings)
+        expanded = expand_sweep(source)
+        runs = [trainings.find(run, source) for run in expanded.runs] if trainings else expanded.runs
+    return replace(expanded, runs=tuple(run.with_resources(replace(run.resources, site=search.site)) for run in runs))
 
 
-def draw_setting(search: SearchState) -> ExpandedSweep | None:
+def draw_setting(search: SearchState, trainings: Trainings) -> ExpandedSweep | None:
     """Add the next setting to a search in memory, and return its runs; None if the space has no further valid one.
 
     Raises:
@@ -44,7 +54,7 @@ def draw_setting(search: SearchState) -> ExpandedSweep | None:
 
     def expand_if_new(setting: dict[str, Any]) -> ExpandedSweep | None:
         try:
-            expanded = expand_settings(search, [setting])
+            expanded = expand_settings(search, [setting], trainings)
         except ConfigError:
             if known:  # an earlier setting raises too, unless the new one is at fault
                 expand_settings(search, [next(each.values for each in search.settings if each.runs)])
@@ -56,7 +66,7 @@ def draw_setting(search: SearchState) -> ExpandedSweep | None:
     if found is None:
         return None
     values, expanded = found
-    search.settings.append(DrawnSetting(values, [run.id for run in expanded.runs]))
+    search.settings.append(DrawnSetting(values, expanded.distinct_ids))
     return expanded
 
 
@@ -82,11 +92,16 @@ def advance_search(
     """
     created: list[str] = []
     search.error = ""
+
+    @cache
+    def trainings() -> Trainings:
+        return Trainings(search.folder, lambda: expand_settings(search, [search.history()[0][0]]).runs)
+
     try:
         if search.unwritten:
             with creating_runs(search.folder) as give_code:
-                unwritten = expand_settings(search, [search.settings[-1].values])
-            created += _create_runs(search, unwritten, halving, give_code)
+                unwritten = expand_settings(search, [search.settings[-1].values], trainings())
+            created += _create_runs(search, unwritten, halving, give_code, trainings())
         _read_results(search, halving, ended)
         while search.undrawn and not search.folder.is_halted:
             runs = open_runs(search, halving)
@@ -94,11 +109,11 @@ def advance_search(
             if len(runs) + expected >= search.workers or (created and stopping()):
                 break
             with creating_runs(search.folder) as give_code:
-                expanded = draw_setting(search)
+                expanded = draw_setting(search, trainings())
             if expanded:
                 search.unwritten = 1
                 search.save()
-                created += _create_runs(search, expanded, halving, give_code)
+                created += _create_runs(search, expanded, halving, give_code, trainings())
     except ConfigError as error:
         search.error = error.problems[0]
     if halving:
@@ -111,26 +126,33 @@ def advance_search(
 def _read_results(search: SearchState, halving: HalvingState | None, ended: str | None) -> None:
     """Refresh the results, and note the runs whose jobs are about to come for their next one."""
     before, now = open_runs(search, halving).keys(), time.time()
-    search.refresh_results(halving.trials if halving else {})
+    search.refresh_results(halving.trials if halving else {}, new_rules={})
     seen = dict.fromkeys(before - open_runs(search, halving).keys(), now) | search.unreported
     recent = {run: at for run, at in seen.items() if run != ended and abs(now - at) < RETURN_TIMEOUT_S}
     search.unreported = {} if ended is None else recent
 
 
 def _create_runs(
-    search: SearchState, expanded: ExpandedSweep, halving: HalvingState | None, give_code: Callable[[list[str]], None]
+    search: SearchState,
+    expanded: ExpandedSweep,
+    halving: HalvingState | None,
+    give_code: Callable[[list[str]], None],
+    trainings: Trainings,
 ) -> list[str]:
     """Create the runs of the last setting, unless they exist; return their ids."""
+    trainings.request_rules(expanded.run_ids)
     with search.stored_file.in_directory():
         for run in expanded.runs:
             run.freeze()
-    give_code([run.id for run in expanded.runs])
-    search.folder.add_runs(expanded.runs, file=search.stored_file.save(search.folder))
+    give_code(expanded.distinct_ids)
+    file, names = search.stored_file.save(search.folder), {variant_name(run) for run in expanded.runs}
+    trainings.listed, _ = list_runs(trainings.listed, expanded.runs, names, file)
+    trainings.save(trainings.listed, expanded.run_ids)
     if halving and expanded.halving:
         halving.add_trials(expanded.runs, expanded.kind.loss_columns(expanded.runs))
         halving.save()
     search.unwritten = 0
-    return [run.id for run in expanded.runs]
+    return expanded.distinct_ids
 
 
 def runs_needing_workers(search: SearchState, halving: HalvingState | None) -> list[str]:

@@ -9,12 +9,13 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from structlearn._compat.run_states import upgrade_search_results
+from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.interface import Room
-from structlearn.jobs.sweep.search.results import Objective, Result, mean_result
+from structlearn.jobs.sweep.search.results import Objective, Result, mean_result, read_progress
 from structlearn.jobs.sweep.search.tpe.sampler import History
 from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
@@ -92,7 +93,8 @@ class SearchState:
             values["objective"] = Objective(**values["objective"])
             values["settings"] = [DrawnSetting(**each) for each in values["settings"]]
             values["results"] = {run: Result(*each) for run, each in values["results"].items()}
-            upgrade_search_results(values, lambda run: values["objective"].read_result(folder.run_dir(run)))
+            objective = values["objective"]
+            upgrade_search_results(values, lambda run: objective.read_result(read_progress(folder.run_dir(run))))
             return cls(folder, **values)
         except (FileNotFoundError, NotADirectoryError):
             return None
@@ -143,13 +145,15 @@ class SearchState:
             "workers": self.workers,
         }
 
-    def refresh_results(self, trials: Mapping[str, Trial]) -> None:
+    def refresh_results(self, trials: Mapping[str, Trial], new_rules: Mapping[str, Rule]) -> None:
         """Read the results that may have changed. The `trials` of halving show which paused runs have moved."""
         for run in (run for setting in self.settings for run in setting.runs):
             known, trial = self.results.get(run, Result()), trials.get(run)
             at_same_rung = trial and trial.epoch == known.epoch and not (trial.done or trial.out)
             if known.state != "done" and not (known.state == "paused" and at_same_rung):
-                self.results[run] = self.objective.read_result(self.folder.run_dir(run))
+                self.results[run] = self.objective.read_result(
+                    read_progress(self.folder.run_dir(run), new_rules.get(run))
+                )
 
     def result_of(self, setting: DrawnSetting) -> Result:
         """Return the mean result of a setting's runs."""
@@ -159,7 +163,7 @@ class SearchState:
         """Return the settings that count, with their results."""
         return [(setting.values, self.result_of(setting)) for setting in self.settings if setting.runs]
 
-
-def end_search(folder: SweepFolder) -> None:
-    """Stop drawing settings, but keep the state for a later search. The caller must hold the sweep's lock."""
-    folder.search_file.replace(folder.metadata / _ENDED_FILE)
+    @staticmethod
+    def end(folder: SweepFolder) -> None:
+        """Stop drawing settings, but keep the state for a later search. The caller must hold the sweep's lock."""
+        folder.search_file.replace(folder.metadata / _ENDED_FILE)

@@ -3,15 +3,12 @@
 import json
 import math
 import statistics
-from collections.abc import Collection, Mapping
-from pathlib import Path
+from collections.abc import Mapping
 from typing import Any, Final
 
 from structlearn.arguments.tuning_file import StoredCell, Trial
 from structlearn.jobs.sweep.climb import Outcome, Score
-from structlearn.jobs.sweep.search.results import Objective, Result, read_progress
-from structlearn.jobs.sweep.state.selection_rule import apply_requested_rule
-from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.search.results import Objective, Progress, ReadRun, Result
 from structlearn.jobs.sweep.trial_ranking import State, best_trial
 
 _BY_PRECEDENCE: Final[tuple[State, ...]] = ("cancelled", "open", "failed", "diverged", "done")
@@ -62,10 +59,10 @@ class Cell(StoredCell):
         """Whether the trials have ended, but the winner has not been chosen."""
         return not self.decided and not any(trial.holds_cell for trial in self.trials)
 
-    def read_trial(self, trial: Trial, folder: SweepFolder, restarting: Collection[str] = ()) -> None:
-        """Update a trial from the folders of its runs. Those that are `restarting` count as open."""
+    def read_trial(self, trial: Trial, read: ReadRun) -> None:
+        """Update a trial from its runs."""
         before = trial.state, trial.score
-        results = [Result() if run in restarting else self._read_run(folder.run_dir(run)) for run in trial.runs]
+        results = [self._read_result(read(run)) for run in trial.runs]
         states = {result.state if result.state in _BY_PRECEDENCE else "open" for result in results}
         trial.state = next(state for state in _BY_PRECEDENCE if state in states)
         scores = [self._signed(result.score) for result in results if result.score is not None]
@@ -73,39 +70,38 @@ class Cell(StoredCell):
         if (trial.state, trial.score) != before:
             self.decided = False
 
-    def best_trial(self, folder: SweepFolder) -> int | None:
+    def best_trial(self, read: ReadRun) -> int | None:
         """Return the position of the best trial; None if none has a score."""
         scores = {
             index: self._signed(trial.score) for index, trial in enumerate(self.trials) if trial.score is not None
         }
         if not scores:
             return None
-        return best_trial(scores, lambda index: self._tie_break(self.trials[index], folder), _TIE_TOLERANCE)
+        return best_trial(scores, lambda index: self._tie_break(self.trials[index], read), _TIE_TOLERANCE)
 
-    def outcome(self, trial: Trial, folder: SweepFolder) -> Outcome:
+    def outcome(self, trial: Trial, read: ReadRun) -> Outcome:
         """Return what a climb learns from a trial."""
         if trial.holds_cell:
             return "open"
         if trial.score is None:
             return "cancelled" if trial.state == "cancelled" else "diverged"
-        at_chance = all(read_progress(folder.run_dir(run)).status.get("failed") == "chance" for run in trial.runs)
-        return Score(self._signed(trial.score), self._tie_break(trial, folder), at_chance)
+        at_chance = all(read(run).status.get("failed") == "chance" for run in trial.runs)
+        return Score(self._signed(trial.score), self._tie_break(trial, read), at_chance)
 
-    def _read_run(self, run_dir: Path) -> Result:
-        apply_requested_rule(run_dir)  # its job may have died before it did that
+    def _read_result(self, run: Progress) -> Result:
         objective = Objective(self.objective, self.mode)
-        result = objective.read_result(run_dir)
+        result = objective.read_result(run)
         self.objective, self.mode = objective.name, objective.mode  # the record knows the task and the direction
         return result
 
     def _signed(self, score: float) -> float:
         return Objective(self.objective, self.mode).signed(score)
 
-    def _tie_break(self, trial: Trial, folder: SweepFolder) -> float:
+    def _tie_break(self, trial: Trial, read: ReadRun) -> float:
         """Return a trial's mean validation loss; 0 if the losses of the trials cannot be compared."""
         if not self.has_one_loss:
             return 0.0
-        losses = [Objective("valid_loss", "min").read_result(folder.run_dir(run)).score for run in trial.runs]
+        losses = [Objective("valid_loss", "min").read_result(read(run)).score for run in trial.runs]
         return statistics.fmean(math.inf if loss is None else loss for loss in losses)
 
 

@@ -1,7 +1,6 @@
 """Derive a cell's runs from its sweep file and the results on disk. ``submit`` and the jobs use the same code."""
 
-import functools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -16,6 +15,7 @@ from structlearn.jobs.sweep.file.run_kind import Run, all_dotted_values
 from structlearn.jobs.sweep.file.run_labels import make_labels
 from structlearn.jobs.sweep.file.sweep_section import Tuning
 from structlearn.jobs.sweep.file.variant_search import CLIMB
+from structlearn.jobs.sweep.search.results import ReadRun
 from structlearn.jobs.sweep.search.tuning.cell import Cell, stored_text
 from structlearn.jobs.sweep.search.tuning.edges import find_edges
 from structlearn.jobs.sweep.search.tuning.links import LinkFinder, Links, setting_of
@@ -29,17 +29,15 @@ class Surroundings:
 
     Attributes:
         listed: the sweep's runs. The winner of listed trials keeps their resources.
-        owners: the variant of each run that is wanted, by id. A run can be in only one row.
-        restarting: the runs that are about to train, whatever their folders say.
+        find: returns a run of the file in its folder.
+        read: reads a run that has been found. One that is about to train is open, whatever its folder says.
         place: returns resources as the cluster gets them.
-        adopt: called with each run that is built for a cell, before its result is read.
     """
 
     listed: Mapping[str, PlannedRun]
-    owners: dict[str, str]
-    restarting: Collection[str]
+    find: Callable[[Run, SweepSource], Run]
+    read: ReadRun
     place: Callable[[Resources], Resources]
-    adopt: Callable[[Run], object]
 
 
 class CellPlanner:
@@ -49,7 +47,6 @@ class CellPlanner:
         self._study, self._source, self._around = study, source, surroundings
         self._sweep, self._combinations = source.file.sweep, source.combinations()
         self._finder = LinkFinder(source, self._combinations)
-        self._untuned = set(study.untuned)
 
     def advance(self, cell: Cell) -> list[Run]:
         """Give a cell the trials, the winner and the final runs that follow from what is known, and return new runs.
@@ -58,8 +55,7 @@ class CellPlanner:
         """
         links, trial_runs, ends = Links(), list[Run](), list[Edge]()
         if cell.combination is not None:
-            build = functools.partial(build_run, self._source, defaults_version=cell.defaults_version)
-            resolved = self._finder.resolve(cell, self._study, build, self._around.restarting)
+            resolved = self._finder.resolve(cell, self._study, lambda each: self._find(cell, each), self._around.read)
             self._forget_other_links(cell, resolved)
             if resolved is None:
                 return []
@@ -68,7 +64,7 @@ class CellPlanner:
         if cell.combination is not None and cell.space:
             winner, trial_runs, ends = self._replay_trials(cell, links)
         elif not any(trial.holds_cell for trial in cell.trials):
-            winner = cell.best_trial(self._study.folder)
+            winner = cell.best_trial(self._around.read)
         if any(trial.holds_cell for trial in cell.trials):
             cell.decided = False
             return trial_runs
@@ -92,11 +88,8 @@ class CellPlanner:
         finals = self._build_finals(cell, winner, links) if winner is not None or not cell.space else {}
         edges = [*self._find_edges(cell, winner, links), *ends] if winner is not None else ends
         # A winner keeps the runs that it has: the seeds that `--only` does not name, or that version 0.3 has left it.
-        kept = [run for run in cell.final if run not in self._untuned] if winner == cell.winner else []
+        kept = cell.final if winner == cell.winner else []
         runs = [run for seed, run in finals.items() if cell.only_seeds is None or seed in cell.only_seeds]
-        kept += [run.id for run in finals.values() if self._around.owners.get(run.id) == cell.variant]
-        for run in runs:
-            self._claim(run, cell)
         cell.final = list(dict.fromkeys([*(run.id for run in runs), *kept]))
         cell.final_by_seed = {str(seed): run.id for seed, run in finals.items() if run.id in cell.final}
         cell.setting = setting_of(next(iter(finals.values()))) if finals else ""
@@ -119,29 +112,30 @@ class CellPlanner:
 
     def _build_listed_finals(self, cell: Cell, trial: Trial) -> dict[int | None, Run]:
         combination = self._combinations[trial.combination]
-        build = functools.partial(build_run, self._source, defaults_version=cell.defaults_version)
-        assert combination.variant
-        name = combination.variant.name
-        # A trial that an earlier variant has too is salted with its variant's name, and so are its final runs.
-        salt = next((salt for salt in ("", name) if build(combination, salt=salt).id == trial.runs[0]), None)
-        listed = self._around.listed.get(trial.runs[0])
-        if salt is None or listed is None:
+        listed, built = (
+            self._around.listed.get(trial.runs[0]),
+            build_run(self._source, combination, cell.defaults_version),
+        )
+        if listed is None or not (
+            listed.id == built.id or (listed.training and listed.training.key == built.training.key)
+        ):
             raise ConfigError("the sweep's file does not give the winner's trial any more; submit the file again")
-        if not combination.proxy:  # perhaps renamed by a later file. With a proxy, the trial may be another cell's too
-            combination = combination._replace(label=listed.label, variant=listed.variant)
+        for row in listed.rows:
+            if row.name == cell.variant:  # a later file may have moved the variant
+                combination = combination._replace(variant=row.variant)
         has_own_resources = any(key.startswith("resources.") for key in combination.proxy)
         finals = {}
         for final in final_combinations(combination, self._sweep):
-            run = build(final, salt=salt)
-            if self._is_taken(run, cell):
-                run = build(final, salt=name)
-            resources = self._around.place(run.resources) if has_own_resources else listed.resources
+            run = self._find(cell, final)
+            # A shared trial has the resources of its first variant.
+            keeps_resources = not has_own_resources and not listed.shared_with
+            resources = listed.resources if keeps_resources else self._around.place(run.resources)
             finals[final.chosen["seed"]] = run.with_resources(resources)
         return finals
 
     def _replay_trials(self, cell: Cell, links: Links) -> tuple[int | None, list[Run], list[Edge]]:
         """Give a cell the trials that its results lead to; return the winner, the new runs, and how it has ended."""
-        search, folder = self._source.searches[cell.variant], self._study.folder
+        search, read = self._source.searches[cell.variant], self._around.read
         known = {stored_text(trial.values): trial for trial in cell.trials}
         earlier_winner = None if cell.winner is None else cell.trials[cell.winner]
         built: dict[str, list[Run]] = {}
@@ -155,8 +149,8 @@ class CellPlanner:
                 built[key] = self._build_trial(cell, values, links)
                 runs = [run.id for run in built[key]]
                 known[key] = Trial({name: values.get(name) for name in cell.space}, cell.combination or 0, runs)
-                cell.read_trial(known[key], folder, self._around.restarting)
-            return cell.outcome(known[key], folder)
+                cell.read_trial(known[key], read)
+            return cell.outcome(known[key], read)
 
         axes = self._make_axes(cell, links)
         climb = plan_climb(axes, search.candidates, outcome, is_valid, self._study.climb_version)
@@ -202,11 +196,8 @@ class CellPlanner:
         return axes
 
     def _build_trial(self, cell: Cell, values: Mapping[str, Any], links: Links) -> list[Run]:
-        runs = []
-        for seed in (self._sweep.tuning or Tuning()).trial_seeds:
-            runs.append(self._build(cell, self._combine(cell, values, seed, links, is_trial=True), links))
-            self._claim(runs[-1], cell)
-        return runs
+        seeds = (self._sweep.tuning or Tuning()).trial_seeds
+        return [self._build(cell, self._combine(cell, values, seed, links, is_trial=True), links) for seed in seeds]
 
     def _combine(
         self, cell: Cell, values: Mapping[str, Any], seed: int | None, links: Links, *, is_trial: bool
@@ -223,23 +214,13 @@ class CellPlanner:
         return combine(self._sweep, search, chosen | own, variant, label, links.values_for(seed, self._source))
 
     def _build(self, cell: Cell, combination: Combination, links: Links) -> Run:
-        run = build_run(self._source, combination, cell.defaults_version)
-        listed = self._around.listed.get(run.id)
-        if self._is_taken(run, cell) or (listed and listed.variant and listed.variant.name != cell.variant):
-            # Two variants have reached the same values. The one that came second keeps the run that it got then.
-            own = build_run(self._source, combination, cell.defaults_version, salt=cell.variant)
-            if self._is_taken(run, cell) or own.id in self._around.listed:
-                run = own
+        run = self._find(cell, combination)
         if model := links.model_for(combination.chosen.get("seed")):
             cell.sources[run.id] = model.run
         return run.with_resources(self._around.place(run.resources))
 
-    def _is_taken(self, run: Run, cell: Cell) -> bool:
-        return run.id in self._untuned or self._around.owners.get(run.id, cell.variant) != cell.variant
-
-    def _claim(self, run: Run, cell: Cell) -> None:
-        self._around.owners[run.id] = cell.variant
-        self._around.adopt(run)
+    def _find(self, cell: Cell, combination: Combination) -> Run:
+        return self._around.find(build_run(self._source, combination, cell.defaults_version), self._source)
 
     def _is_valid(self, cell: Cell, values: Mapping[str, Any], links: Links) -> bool:
         seed = (self._sweep.tuning or Tuning()).trial_seeds[0]

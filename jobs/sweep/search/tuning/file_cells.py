@@ -1,6 +1,6 @@
 """The cells of a sweep file, before any result is known."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ from structlearn.jobs.sweep.file.run_labels import make_labels
 from structlearn.jobs.sweep.file.script_runs import ScriptRun
 from structlearn.jobs.sweep.file.sweep_section import Tuning
 from structlearn.jobs.sweep.file.variants import VARIANT_KEY
+from structlearn.jobs.sweep.search.proposed import FindDefaults
 from structlearn.jobs.sweep.search.results import check_objective, choose_objective
 from structlearn.jobs.sweep.search.tpe.sampler import find_parameters
 from structlearn.jobs.sweep.search.tuning.cell import Cell, cell_key, stored_text
@@ -24,8 +25,6 @@ from structlearn.jobs.sweep.search.tuning.links import LinkFinder, setting_of
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
-FindDefaults = Callable[[Sequence[tuple[Run, str]]], Sequence[Any]]
-"""Returns the default that a run's custom code has for a dotted key, for each such pair; None where it is unknown."""
 _REAL_KEYS: Final = ("optimizer.lr", "optimizer.weight_decay")
 """A custom optimizer's 1 for these is no count."""
 
@@ -55,12 +54,12 @@ def make_cells(source: SweepSource, expanded: ExpandedSweep) -> list[Cell]:
     """
     if not any(search.has_cells for search in source.searches.values()):
         return []
-    combinations, runs = source.combinations(), {run.id: run for run in expanded.runs}
+    combinations = source.combinations()
     cells: dict[str, Cell] = {}
     trials: dict[str, Trial] = {}
     samples: dict[str, dict[str, Run]] = {}
     seen = set()
-    for index, (combination, run) in enumerate(zip(combinations, expanded.combination_ids, strict=True)):
+    for index, (combination, run) in enumerate(zip(combinations, expanded.combination_runs, strict=True)):
         search = source.searches.get(combination.variant.name) if combination.variant else None
         if not (combination.variant and search and search.has_cells):
             continue
@@ -69,19 +68,19 @@ def make_cells(source: SweepSource, expanded: ExpandedSweep) -> list[Cell]:
         }
         key = cell_key(combination.variant.name, point)
         # Two points that give the same runs are one cell, unless only the proxy makes their trials equal.
-        identity = (key, run) if combination.proxy else run
+        identity = key if combination.proxy else combination.variant.name, run.id
         if identity in seen:
             continue
         seen.add(identity)
         if key not in cells:
             cells[key] = _new_cell(source, combination, point, index)
-        samples.setdefault(key, {})[run] = runs[run]
+        samples.setdefault(key, {})[run.id] = run
         if not search.has_templates:
             values = {name: combination.chosen.get(name) for name in search.tune}
             if key + repr(values) not in trials:
                 trials[key + repr(values)] = Trial(values, index)
                 cells[key].trials.append(trials[key + repr(values)])
-            trials[key + repr(values)].runs.append(run)
+            trials[key + repr(values)].runs.append(run.id)
     finder, found = LinkFinder(source, combinations), list(cells.values())
     for key, cell in cells.items():
         _set_objective(cell, replace(expanded, runs=tuple(samples[key].values())))
@@ -127,19 +126,21 @@ def _set_objective(cell: Cell, trials: ExpandedSweep) -> None:
         raise ConfigError(f"{where} would compare runs by valid_loss, but tunes the loss; make a metric the monitor")
 
 
-def sample_run(cell: Cell, expanded: ExpandedSweep, runs: Mapping[str, Run]) -> Run:
-    """Return a cell's template, or else its middle trial. `runs` are those of `expanded`, by id."""
-    if cell.combination is None:
-        return runs[cell.trials[len(cell.trials) // 2].runs[0]]
-    return runs[expanded.combination_ids[cell.combination]]
+def sample_run(cell: Cell, expanded: ExpandedSweep) -> Run:
+    """Return a cell's template, or else its middle trial."""
+    return expanded.combination_runs[_sample_index(cell)]
+
+
+def _sample_index(cell: Cell) -> int:
+    return cell.trials[len(cell.trials) // 2].combination if cell.combination is None else cell.combination
 
 
 def find_starts(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Cell], find: FindDefaults) -> list[str]:
     """Give each climb its start, and return what is assumed about the keys. Raises ConfigError."""
-    runs, unknown = {run.id: run for run in expanded.runs}, []
+    unknown = []
     climbs = [(cell, key) for cell in cells for key in source.searches[cell.variant].climbed]
     for cell, key in climbs:
-        template = sample_run(cell, expanded, runs)
+        template = sample_run(cell, expanded)
         cell.starts[key] = template.dotted_values().get(key)
         if cell.starts[key] is None:
             unknown.append((cell, template, key))
@@ -170,24 +171,23 @@ def _value_within(options: Mapping[str, Any]) -> float:
 
 def sample_finals(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Cell]) -> dict[str, Run]:
     """Return a run like the final ones for each cell, by its key. Raises ConfigError if only the proxy is valid."""
-    runs, finals = {run.id: run for run in expanded.runs}, {}
+    finals = {}
     combinations = source.combinations() if any(cell.proxy for cell in cells) else []
     for cell in cells:
-        finals[cell.key] = sample_run(cell, expanded, runs)
+        finals[cell.key] = sample_run(cell, expanded)
         if cell.proxy:
-            index = cell.trials[len(cell.trials) // 2].combination if cell.combination is None else cell.combination
-            whole = combinations[index]._replace(proxy={})
-            finals[cell.key] = build_run(source, whole, cell.defaults_version, salt="template")
+            whole = combinations[_sample_index(cell)]._replace(proxy={}, is_template=True)
+            finals[cell.key] = build_run(source, whole, cell.defaults_version)
     return finals
 
 
 def stand_in_runs(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Cell]) -> tuple[list[Run], list[Run]]:
     """Return a stand-in for each trial run that undecided cells may still add, and for each of their final runs."""
-    runs, finals = {run.id: run for run in expanded.runs}, sample_finals(source, expanded, cells)
+    finals = sample_finals(source, expanded, cells)
     seeds = (source.file.sweep.tuning or Tuning()).seeds
     trials_to_come, finals_to_come = [], []
     for cell in cells:
         if not cell.decided:
-            trials_to_come += [sample_run(cell, expanded, runs)] * max(0, cell.trial_limit - len(cell.trials)) * seeds
+            trials_to_come += [sample_run(cell, expanded)] * max(0, cell.trial_limit - len(cell.trials)) * seeds
             finals_to_come += [finals[cell.key]] * cell.runs_to_come
     return trials_to_come, finals_to_come

@@ -1,13 +1,13 @@
 """What a cell takes from other variants: the values of a winner, and trained models."""
 
 import contextlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from structlearn.hpc.config.frozen_config import load_frozen_config
-from structlearn.hpc.config.identity import hash_identity
+from structlearn.hpc.config.identity import hash_identity, run_identity
 from structlearn.hpc.config.input_paths import input_paths, replace_input_path
 from structlearn.hpc.config.loading import config_to_yaml
 from structlearn.hpc.config.moved_inputs import VARIANT_MODEL_PREFIX
@@ -18,9 +18,10 @@ from structlearn.jobs.sweep.file.combinations import Combination
 from structlearn.jobs.sweep.file.expansion import SweepSource
 from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run
 from structlearn.jobs.sweep.file.sweep_section import FIRST_TRIAL_SEED
+from structlearn.jobs.sweep.file.training_runs import SweepRun
 from structlearn.jobs.sweep.file.variant_links import WEIGHTS_KEY
 from structlearn.jobs.sweep.file.variants import VARIANT_KEY
-from structlearn.jobs.sweep.search.results import read_progress
+from structlearn.jobs.sweep.search.results import ReadRun
 from structlearn.jobs.sweep.search.tuning.cell import Cell, points_agree, stored_text
 from structlearn.jobs.sweep.search.tuning.state import Study
 
@@ -99,9 +100,7 @@ class LinkFinder:
         elif cell.starts_from:
             self._find_cell(cell, cell.starts_from, cells)
 
-    def resolve(
-        self, cell: Cell, study: Study, build: Callable[[Combination], Run], restarting: Collection[str]
-    ) -> Links | None:
+    def resolve(self, cell: Cell, study: Study, build: Callable[[Combination], Run], read: ReadRun) -> Links | None:
         """Return what a cell takes from others, or None, and set its `waits_for`. Raises ConfigError."""
         links, cell.waits_for = Links(), []
         if cell.extends:
@@ -122,10 +121,10 @@ class LinkFinder:
                 return None
             setting, by_seed = origin.setting, origin.final_by_seed
         for seed, run in by_seed.items():
-            progress, status = read_progress(study.folder.run_dir(run))
-            if progress != "done" or run in restarting:
+            progress = read(run)
+            if progress.state != "done":
                 cell.waits_for.append(run)
-            name = hash_identity({"setting": setting, "code": status.get("code_checksum", "")})
+            name = hash_identity({"setting": setting, "code": progress.status.get("code_checksum", "")})
             links.models[seed] = Model(run, f"{VARIANT_MODEL_PREFIX}{name}")
         return None if cell.waits_for or not by_seed else links
 
@@ -184,8 +183,9 @@ def redirect_model(run_dir: Path, origin: Path) -> None:
 
 
 def setting_of(run: Run) -> str:
-    """Return a hash of a run's values without its seed."""
-    return hash_identity(run.identity() | {"seed": None, "ranks": run.resources.ranks})
+    """Return a hash of a run's values without its seed. It stays if the file's metrics change."""
+    identity = run_identity(run.recording_config) if isinstance(run, SweepRun) else run.identity()
+    return hash_identity(identity | {"seed": None, "ranks": run.resources.ranks})
 
 
 def _point_of(combination: Combination) -> dict[str, Any]:

@@ -1,180 +1,251 @@
 """What ``submit`` does for a study: advance the file's cells by the results on disk, and find what is obsolete."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from functools import cache
+from typing import Any
 
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.runtime.console import format_count
+from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.file.expansion import SweepSource
-from structlearn.jobs.sweep.file.resources import Resources
-from structlearn.jobs.sweep.file.run_kind import Run
+from structlearn.jobs.sweep.file.run_filter import RunFilter
+from structlearn.jobs.sweep.file.run_kind import Run, variant_name
 from structlearn.jobs.sweep.file.variant_links import order_variants
 from structlearn.jobs.sweep.file.variant_search import VariantSearch
+from structlearn.jobs.sweep.search.proposed import Draft, SearchProposal, Submitted
+from structlearn.jobs.sweep.search.results import Progress, read_progress
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.cell_planner import CellPlanner, Surroundings
+from structlearn.jobs.sweep.search.tuning.file_cells import (
+    find_starts,
+    keep_earlier_draws,
+    make_cells,
+    sample_finals,
+    sample_run,
+    stand_in_runs,
+)
+from structlearn.jobs.sweep.search.tuning.prerequisites import add_prerequisites
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 
-class StudyRevision(NamedTuple):
-    """A folder's study after a submission.
+class TuningProposal(SearchProposal):
+    """The submitted cells follow from the file and the results alone.
 
-    Attributes:
-        study: its new state.
-        derived: the runs that follow from the results so far: the trials of climbs, and the runs of winners.
-        dropped: the trials that no longer compete.
-        replaced: the runs that leave the tables.
-        stopped: those of both that need not train on. The runs of a variant without `tune` keep their jobs.
+    Of the earlier state, listed trials take only a winner to show until they are decided.
     """
 
-    study: Study
-    derived: list[Run]
-    dropped: list[PlannedRun]
-    replaced: list[PlannedRun]
-    stopped: list[str]
+    def __init__(self, file: Submitted) -> None:
+        super().__init__(file)
+        file.source = keep_earlier_draws(file.source)
+        self._cells: list[Cell] = []
+        self._other_cells: list[Cell] = []
+        self._finals: dict[str, Run] = {}
+        self._study: Study | None = None
 
-    def describe(self, outdated: Collection[str]) -> list[str]:
-        """Return a sentence on each kind of run that becomes obsolete, except for those that move aside."""
-        dropped = [run for run in self.dropped if run.id not in outdated]
-        replaced = [run for run in self.replaced if run.id not in outdated]
-        sentences = []
-        if dropped:
-            variants = ", ".join(dict.fromkeys(run.variant.name for run in dropped if run.variant))
-            sentences.append(
+    def check(self) -> None:
+        """Make the file's cells."""
+        self._cells = make_cells(self.file.source, self.file.whole)
+        self._finals = sample_finals(self.file.source, self.file.whole, self._cells)
+        self.file.finals += self._finals.values()
+
+    def select(self, conditions: RunFilter) -> None:
+        """Select each cell with all its trials, and with what it builds on."""
+        file, cells = self.file, self._cells
+        all_seeds = file.source.file.sweep.seed_values
+        seeds, keys = list(filter(conditions.accepts_seed, all_seeds)), set()
+        for cell in cells:
+            chosen = [*cell.space, *file.source.searches[cell.variant].inherited]
+            if seeds and conditions.accepts(self._finals[cell.key], ignored=["seed", *chosen]):
+                if tuned := [key for key in conditions.keys if key in chosen]:
+                    raise ConfigError(f"--only: tuning chooses {tuned[0]} for {cell.variant}; select by another key")
+                if seeds != all_seeds:
+                    cell.only_seeds, cell.seeds = seeds, min(cell.seeds, len(seeds))
+                keys.add(cell.key)
+        keys, sources = add_prerequisites(file, cells, keys) if cells else (keys, set())
+        self._cells = [cell for cell in cells if cell.key in keys]
+        self._other_cells = [cell for cell in cells if cell.key not in keys]
+        rows = (set(map(_row, file.runs)) - _rows_of(cells)) | _rows_of(self._cells)
+        file.select(lambda run: _row(run) in rows or variant_name(run) in sources)
+        file.variants |= {cell.variant for cell in self._cells}
+
+    def samples(self) -> list[Run]:
+        """Return a trial and a final run for each cell."""
+        trials = [sample_run(cell, self.file.whole) for cell in self._cells]
+        return [*trials, *(self._finals[cell.key] for cell in self._cells)]
+
+    def prepare(self) -> None:
+        """Give each climb its start."""
+        for assumption in find_starts(self.file.source, self.file.whole, self._cells, self.file.site.find_defaults):
+            print_notice(assumption)
+
+    def revise(self, draft: Draft) -> None:
+        """Choose the winners that are known, and drop the rows that the file no longer needs."""
+        file, sweep = self.file, self.file.source.file.sweep
+        if not self._cells and not any(state.stage in {"tuning", "final"} for state in draft.states.values()):
+            return
+        found = dict(zip(map(_row, file.runs), draft.expanded.runs, strict=False))
+        for cell in self._cells:
+            for trial in cell.trials:
+                trial.runs = [found[run, cell.variant].id for run in trial.runs]
+        folder = SweepFolder(file.source.folder.absolute())
+        earlier = Study.read(folder) or Study(folder)
+        study = self._study = Study(folder, list(self._cells), [file.stored], climb_version=earlier.climb_version)
+        going_on, deleted = self._sort_earlier_cells(earlier, renamed=draft.want([], sweep.variants))
+        for cell in going_on:
+            _keep_cell(cell, earlier, study)
+        derived = self._advance_cells(draft, study, earlier)
+        renamed = draft.want(derived, {*sweep.variants, *(cell.variant for cell in going_on)})
+
+        plain = self._find_plain_rows(draft, earlier)
+        study.untuned = sorted({run for run, _ in plain})
+        wanted = plain | study.rows | set(map(_row, draft.other_runs))
+        definitions = {cell.definition for cell in self._cells}
+        for cell in deleted:
+            if not (cell.variant in renamed if cell.runs else cell.definition in definitions):
+                kept = _keep_deleted_cell(cell, earlier, study, is_partial=file.is_partial)
+                wanted.update((run, cell.variant) for run in kept)
+        if study.cells and (sweep.halving or folder.halving_file.exists() or sweep.sampler != "random"):
+            raise ConfigError(
+                f"run_dir: {file.source.folder} cannot hold both tune and halving or tpe; choose another folder"
+            )
+        self._drop_rows(draft, wanted, searched={run for cell in earlier.cells for run in cell.runs})
+
+    def _sort_earlier_cells(self, earlier: Study, renamed: Collection[str]) -> tuple[list[Cell], list[Cell]]:
+        """Return the earlier cells that stay as they are, and those of deleted variants. The file replaces the others.
+
+        A cell stays if ``--only`` leaves it out, or if it belongs to another study that shares the folder: to another
+        file, with other variants.
+        """
+        file, unselected = self.file, {cell.key for cell in self._other_cells}
+        all_variants = file.source.file.sweep.variants
+        own_files = {"", file.path, *(cell.sweep_file for cell in earlier.cells if cell.variant in all_variants)}
+        going_on, deleted = [], []
+        for cell in earlier.cells:
+            if cell.variant in renamed or (cell.variant in file.variants and cell.key not in unselected):
+                continue
+            if cell.variant in all_variants or cell.sweep_file not in own_files:
+                going_on.append(cell)
+            else:
+                deleted.append(cell)
+        return going_on, deleted
+
+    def _advance_cells(self, draft: Draft, study: Study, earlier: Study) -> list[Run]:
+        """Give the submitted cells their results and what follows from them, and return the runs that follow."""
+        file, source, derived = self.file, self.file.source, list[Run]()
+        # `--only` leaves the other variants as they are. The trials of a renamed climb still have its old name.
+        left_out = source.file.sweep.variants.keys() - file.variants
+
+        @cache
+        def read(run: str) -> Progress:
+            progress = read_progress(study.folder.run_dir(run), draft.trainings.rules.get(run))
+            is_restarting = run in draft.restarting and not left_out.issuperset(draft.listed[run].names)
+            return progress._replace(state="open") if is_restarting else progress
+
+        planner = CellPlanner(study, source, Surroundings(draft.listed, draft.trainings.find, read, file.site.place))
+        order = order_variants(
+            {name: source.searches.get(name, VariantSearch()) for name in source.file.sweep.variants}
+        )
+        before = {cell.key: cell for cell in earlier.cells}
+        all_finals = _finals_by_winner(earlier.cells)
+        for cell in sorted(self._cells, key=lambda cell: order.index(cell.variant)):
+            cell.sweep_file = file.path
+            shown: list[Run] = []
+            # A shared trial may have won for another variant, so the cell's own winner comes first.
+            own = _finals_by_winner([before[cell.key]] if cell.key in before else [])
+            earlier_finals = all_finals if own.keys().isdisjoint(cell.trial_runs) else own
+            for index, trial in enumerate(cell.trials):
+                cell.read_trial(trial, read)
+                if finals := earlier_finals.get(trial.runs[0]):
+                    of_file = planner.final_runs(replace(cell, only_seeds=None), index)
+                    cell.winner, cell.final = index, [run.id for run in of_file if run.id in finals]
+                    shown = [run for run in planner.final_runs(cell, index) if run.id in cell.final]
+            derived += planner.advance(cell) if cell.is_due else shown
+            if file.is_partial and (cell.key not in before or before[cell.key].final != cell.final):
+                for other in study.dependents(cell):  # `retry`, or the job that decides this cell, lets them follow
+                    other.decided = False
+        return derived
+
+    def _find_plain_rows(self, draft: Draft, earlier: Study) -> set[tuple[str, str]]:
+        """Return the rows that a file has named itself. An earlier file's stay, unless this one has their variant."""
+        named = {_row(run) for run in (*draft.expanded.runs[: len(self.file.runs)], *draft.other_runs)}
+        searched = earlier.rows
+        plain = set()
+        for run in draft.listed.values():
+            for row in run.rows:
+                if run.obsolete or (row.variant and row.variant.stage == "tuning"):
+                    continue
+                is_earlier = (run.id, row.name) not in searched and row.name not in self.file.variants
+                if is_earlier or (run.id, row.name) in named:
+                    plain.add((run.id, row.name))
+        return plain
+
+    def _drop_rows(self, draft: Draft, wanted: Collection[tuple[str, str]], searched: Collection[str]) -> None:
+        """Drop all other rows, and say which runs become obsolete. Those of an untuned variant keep their jobs."""
+        spared = {run.id for run in draft.other_runs} | {run for run, _ in wanted}
+        obsolete = []
+        for run in list(draft.listed.values()):
+            names = [name for name in run.names if (run.id, name) not in wanted]
+            if run.obsolete or not names or (names == run.names and run.id in spared):
+                continue
+            draft.listed[run.id] = run.without_rows(names)
+            if names == run.names:
+                obsolete.append(run)
+        draft.stopped += [run.id for run in obsolete if run.is_trial or run.id in searched]
+        draft.has_exact_rows = True
+        outdated = draft.set_aside(obsolete, self.file.variants)
+        obsolete = [run for run in obsolete if run.id not in outdated]
+        if dropped := [run for run in obsolete if run.is_trial]:
+            variants = ", ".join(dict.fromkeys(name for run in dropped for name in run.names))
+            print_notice(
                 f"not in this file, and so no longer competing: {format_count(len(dropped), 'earlier trial run')} "
                 f"of {variants}; the unfinished ones are cancelled"
             )
-        if replaced:
-            sentences.append(
+        if replaced := [run for run in obsolete if not run.is_trial]:
+            print_notice(
                 f"this file replaces {format_count(len(replaced), 'final run')} in the tables, such as "
                 f"{replaced[0].label}. Their folders stay, and a file that lists them too shows them again"
             )
-        return sentences
+
+    def runs_to_come(self, missing: Sequence[PlannedRun]) -> list[PlannedRun]:
+        """Return the trials up to each climb's limit, and the runs of the winners."""
+        trials, finals = stand_in_runs(self.file.source, self.file.whole, self._cells)
+        return list(map(PlannedRun.of, [*trials, *finals]))
+
+    def summarize(self, draft: Draft) -> dict[str, Any]:
+        """Return the number of `runs` with those that will follow, and the `stages`."""
+        cells = self._cells
+        if not cells:
+            return {}
+        to_come = sum(cell.runs_to_come for cell in cells)
+        runs, trials = len(draft.runs) + to_come, len({run for cell in cells for run in cell.trial_runs})
+        stages = {
+            "cells": sum(bool(cell.space) for cell in cells),
+            "tuning": trials,
+            "final": runs - trials,
+            "final_to_come": to_come,
+        }
+        if any(cell.trial_limit for cell in cells):
+            stages["trial_limit"] = max(cell.trial_limit for cell in cells)
+            stages["tuning_to_come"] = len(stand_in_runs(self.file.source, self.file.whole, cells)[0])
+        return {"runs": runs, "stages": stages}
+
+    def save(self) -> None:
+        """Write ``tuning.json``."""
+        if self._study:
+            self._study.save()
 
 
-class Submitted(NamedTuple):
-    """A sweep file, and the part of it that a submission is about. Without ``--only``, that is all of it.
-
-    Attributes:
-        source: the file.
-        path: its path, relative to the working directory.
-        runs: the part's runs that the file lists itself.
-        cells: the cells of the part.
-        other_runs: the ids of the file's further runs.
-        other_cells: the file's further cells.
-        is_partial: whether the submission has ``--only``.
-    """
-
-    source: SweepSource
-    path: str
-    runs: Sequence[Run]
-    cells: list[Cell]
-    other_runs: frozenset[str] = frozenset()
-    other_cells: Sequence[Cell] = ()
-    is_partial: bool = False
-
-    @property
-    def variants(self) -> set[str]:
-        """The names of the variants whose rows are to follow the file."""
-        if self.is_partial:
-            return {*(run.variant.name for run in self.runs if run.variant), *(cell.variant for cell in self.cells)}
-        return set(self.source.file.sweep.variants)
+def _row(run: Run) -> tuple[str, str]:
+    return run.id, variant_name(run)
 
 
-def plan_study(
-    submitted: Submitted,
-    restarting: Collection[str],
-    place: Callable[[Resources], Resources],
-    adopt: Callable[[Run], object],
-) -> StudyRevision:
-    """Return the folder's study after a submission. Nothing is written.
-
-    The submitted cells follow from the file and the results alone. Of the earlier state, listed trials take only a
-    winner to show until they are decided.
-
-    Args:
-        submitted: the file. Its cells get their results.
-        restarting: the runs that the submission trains, even if they were cancelled.
-        place: returns resources as the cluster gets them.
-        adopt: called with each run that follows from results, before its own is read.
-
-    Raises:
-        ConfigError: the folder's state is damaged, or the folder or the file has another kind of search.
-    """
-    source, sweep = submitted.source, submitted.source.file.sweep
-    folder = SweepFolder(source.folder.absolute())
-    earlier = Study.read(folder) or Study(folder)
-    study = Study(folder, list(submitted.cells), [StoredFile.of(source, place(source.file.resources))])
-    study.climb_version = earlier.climb_version
-    listed = folder.runs_with(submitted.runs, kept_names=sweep.variants)
-    going_on, deleted = _sort_earlier_cells(earlier, submitted, listed)
-    for cell in going_on:
-        _keep_cell(cell, earlier, study)
-    searched = {run for cell in earlier.cells for run in cell.runs}
-    plain = _find_plain_runs(submitted, listed, searched)
-    study.untuned = sorted(plain - {run for cell in going_on for run in cell.runs})
-
-    # What the submitted cells had before is free, because their variants may have other names now.
-    owners = {run.id: run.variant.name for run in submitted.runs if run.variant}
-    owners |= {run: cell.variant for cell in (*going_on, *submitted.other_cells) for run in cell.runs}
-    around = Surroundings(listed, owners, restarting, place, adopt)
-    derived = _advance_cells(study, submitted, earlier, around)
-
-    wanted = {*plain, *submitted.other_runs, *(run for cell in study.cells for run in cell.runs)}
-    definitions = {cell.definition for cell in submitted.cells}
-    for cell in deleted:
-        is_renamed = not wanted.isdisjoint(cell.runs) if cell.runs else cell.definition in definitions
-        if not is_renamed:
-            wanted.update(_keep_deleted_cell(cell, earlier, study, is_partial=submitted.is_partial))
-    if study.cells and (sweep.halving or folder.halving_file.exists() or sweep.sampler != "random"):
-        raise ConfigError(f"run_dir: {source.folder} cannot hold both tune and halving or tpe; choose another folder")
-    obsolete = [run for run in listed.values() if run.id not in wanted and not run.obsolete]
-    return StudyRevision(
-        study,
-        derived,
-        dropped=[run for run in obsolete if run.is_trial],
-        replaced=[run for run in obsolete if not run.is_trial],
-        stopped=[run.id for run in obsolete if run.is_trial or run.id in searched],
-    )
+def _rows_of(cells: Sequence[Cell]) -> set[tuple[str, str]]:
+    return {(run, cell.variant) for cell in cells for run in cell.runs}
 
 
-def _sort_earlier_cells(
-    earlier: Study, submitted: Submitted, listed: Mapping[str, PlannedRun]
-) -> tuple[list[Cell], list[Cell]]:
-    """Return the earlier cells that stay as they are, and those of deleted variants. The file replaces the others.
-
-    A cell stays if ``--only`` leaves it out, or if it belongs to another study that shares the folder: to another
-    file, with other variants.
-    """
-    variants, present = submitted.variants, {run.id for run in submitted.runs}
-    unselected = {cell.key for cell in submitted.other_cells}
-    all_variants = submitted.source.file.sweep.variants
-    own_files = {"", submitted.path, *(cell.sweep_file for cell in earlier.cells if cell.variant in all_variants)}
-    going_on, deleted = [], []
-    for cell in earlier.cells:
-        # The list has followed a change of names.
-        renamed = [listed[run].variant for run in cell.runs if run in listed]
-        is_submitted = not variants.isdisjoint({cell.variant, *(variant.name for variant in renamed if variant)})
-        if not present.isdisjoint(cell.runs) or (is_submitted and cell.key not in unselected):
-            continue
-        if cell.variant in all_variants or cell.sweep_file not in own_files:
-            going_on.append(cell)
-        else:
-            deleted.append(cell)
-    return going_on, deleted
-
-
-def _find_plain_runs(submitted: Submitted, listed: Mapping[str, PlannedRun], searched: Collection[str]) -> set[str]:
-    """Return the runs that a file has named itself. An earlier file's stay, unless this one has their variant."""
-    trials = {run for cell in (*submitted.cells, *submitted.other_cells) for run in cell.trial_runs}
-    plain, variants = {*(run.id for run in submitted.runs), *submitted.other_runs} - trials, submitted.variants
-    for run in listed.values():
-        if not (run.obsolete or run.is_trial or run.id in searched or (run.variant and run.variant.name in variants)):
-            plain.add(run.id)
-    return plain
+def _finals_by_winner(cells: Sequence[Cell]) -> dict[str, list[str]]:
+    return {cell.trials[cell.winner].runs[0]: cell.final for cell in cells if cell.winner is not None}
 
 
 def _keep_cell(cell: Cell, earlier: Study, study: Study) -> None:
@@ -195,34 +266,3 @@ def _keep_deleted_cell(cell: Cell, earlier: Study, study: Study, *, is_partial: 
     _keep_cell(cell, earlier, study)
     study.cells[-1].is_frozen = True
     return [*cell.final, *(run for trial in cell.trials if trial.is_finished for run in trial.runs)]
-
-
-def _advance_cells(study: Study, submitted: Submitted, earlier: Study, around: Surroundings) -> list[Run]:
-    """Give the submitted cells their results and what follows from them, and return the runs that follow."""
-    if not submitted.cells:
-        return []
-    source, derived = submitted.source, list[Run]()
-    planner = CellPlanner(study, source, around)
-    order = order_variants({name: source.searches.get(name, VariantSearch()) for name in source.file.sweep.variants})
-    before = {cell.key: cell for cell in earlier.cells}
-    earlier_finals = {cell.trials[cell.winner].runs[0]: cell.final for cell in earlier.cells if cell.winner is not None}
-    for cell in sorted(submitted.cells, key=lambda cell: order.index(cell.variant)):
-        cell.sweep_file = submitted.path
-        shown: list[Run] = []
-        for index, trial in enumerate(cell.trials):
-            cell.read_trial(trial, study.folder, around.restarting)
-            if trial.runs[0] in earlier_finals:
-                of_file = planner.final_runs(replace(cell, only_seeds=None), index)
-                cell.winner, cell.final = index, [run.id for run in of_file if run.id in earlier_finals[trial.runs[0]]]
-                selected = of_file if cell.only_seeds is None else planner.final_runs(cell, index)
-                shown = [run for run in selected if run.id in cell.final]
-        if cell.is_due:
-            derived += planner.advance(cell)
-        else:
-            for run in shown:  # a job that confirms this winner finds its runs known, and leaves them as they are
-                around.adopt(run)
-            derived += shown
-        if submitted.is_partial and (cell.key not in before or before[cell.key].final != cell.final):
-            for other in study.dependents(cell):  # `retry`, or the job that decides this cell, lets them follow
-                other.decided = False
-    return list({run.id: run for run in derived}.values())  # cells may share the trials of a proxy

@@ -1,39 +1,43 @@
 """What ``submit --only`` must add to a selection, so that the selected rows are those of a fresh folder."""
 
+from collections.abc import Container, Sequence
+
 from structlearn.hpc.runtime.console import print_notice
+from structlearn.jobs.sweep.file.run_kind import Run, variant_name
+from structlearn.jobs.sweep.search.proposed import Submitted
 from structlearn.jobs.sweep.search.tuning.cell import Cell
-from structlearn.jobs.sweep.search.tuning.planning import Submitted
 from structlearn.jobs.sweep.search.tuning.state import Study
-from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
-def add_prerequisites(file: Submitted, cells: set[str], runs: set[str]) -> tuple[set[str], set[str]]:
+def add_prerequisites(file: Submitted, all_cells: Sequence[Cell], cells: set[str]) -> tuple[set[str], set[str]]:
     """Add what the selected cells build on, unless the folder has it as the file describes it, and say so.
 
     Args:
-        file: the whole sweep file.
-        cells: the keys of the selected cells.
-        runs: the ids of the selected runs of untuned variants.
+        file: the sweep file, with the selected runs of untuned variants.
+        all_cells: its cells.
+        cells: the keys of the selected ones.
 
     Returns:
-        Both sets, with the additions.
+        These keys with the additions, and the untuned variants whose runs are needed.
     """
-    folder = SweepFolder(file.source.folder)
+    folder = file.folder
     stored = {cell.key: cell for cell in (Study.read(folder) or Study(folder)).cells}
-    missing_runs = _find_missing_runs(file, folder)
-    needed_cells, needed_runs, added = set(cells), set(runs), set[str]()
+    with_cells = {cell.variant for cell in all_cells}
+    listed = [run for run in folder.runs().values() if not run.obsolete]
+    present = {(run.training.key, run.training.rule) if run.training else run.id for run in listed}
+    coming = {variant_name(run) for run in file.runs if _is_missing(run, present)}
+    lacking = {variant_name(run) for run in file.other_runs if _is_missing(run, present)} - with_cells
+    needed_cells, added = set(cells), set[str]()
     has_new_source: dict[str, bool] = {}
 
     def add_sources(cell: Cell) -> bool:
         """Add what a cell lacks, and return whether there is any."""
         if cell.key in has_new_source:
             return has_new_source[cell.key]
-        models = missing_runs.get(cell.starts_from, set())
-        needed_runs.update(models)
-        if models - runs:
+        if cell.starts_from in lacking:
             added.add(cell.starts_from)
-        has_new_source[cell.key] = bool(models)
-        for source in filter(cell.builds_on, file.cells):
+        has_new_source[cell.key] = cell.starts_from in lacking | coming
+        for source in filter(cell.builds_on, all_cells):
             needs_models = source.variant == cell.starts_from
             if add_sources(source) or not _is_stored(source, stored.get(source.key), with_all_seeds=needs_models):
                 has_new_source[cell.key] = True
@@ -42,24 +46,17 @@ def add_prerequisites(file: Submitted, cells: set[str], runs: set[str]) -> tuple
                     added.add(source.variant)
         return has_new_source[cell.key]
 
-    for cell in file.cells:
+    for cell in all_cells:
         if cell.key in cells:
             add_sources(cell)
     if added:
         names = ", ".join(sorted(added))
         print_notice(f"--only: the selected runs build on new or changed runs of {names}, so those are submitted too")
-    return needed_cells, needed_runs
+    return needed_cells, added & lacking
 
 
-def _find_missing_runs(file: Submitted, folder: SweepFolder) -> dict[str, set[str]]:
-    """Return the ids of the runs that the folder lacks, for each variant without cells."""
-    present = {run.id for run in folder.runs().values() if not run.obsolete}
-    with_cells = {cell.variant for cell in file.cells}
-    missing: dict[str, set[str]] = {}
-    for run in file.runs:
-        if run.variant and run.variant.name not in with_cells and run.id not in present:
-            missing.setdefault(run.variant.name, set()).add(run.id)
-    return missing
+def _is_missing(run: Run, present: Container[object]) -> bool:
+    return run.id not in present and (run.training.key, run.training.rule) not in present
 
 
 def _is_stored(cell: Cell, stored: Cell | None, *, with_all_seeds: bool) -> bool:

@@ -6,6 +6,7 @@ from typing import Any
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.search.interface import Outstanding, Room, Search
+from structlearn.jobs.sweep.search.results import Progress, read_progress
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.links import redirect_model
 from structlearn.jobs.sweep.search.tuning.state import Study
@@ -44,14 +45,17 @@ class TuningSearch(Search):
         for cell in cells:
             for trial in cell.trials:
                 if any(run in runs for run in trial.runs):
-                    cell.read_trial(trial, self._study.folder)
+                    cell.read_trial(trial, self._read)
             # Another trial's job may have died before it could report. One open trial settles that the cell waits.
             for trial in cell.trials:
                 if not trial.is_finished:
-                    cell.read_trial(trial, self._study.folder)
+                    cell.read_trial(trial, self._read)
                 if trial.state == "open":
                     break
         self._decide(cells)
+
+    def _read(self, run: str) -> Progress:
+        return read_progress(self._study.folder.run_dir(run))
 
     def _decide(self, cells: Sequence[Cell]) -> None:
         self._is_changed = self._is_changed or bool(cells)
@@ -78,7 +82,7 @@ class TuningSearch(Search):
         for cell in cells:
             for trial in cell.trials:
                 if not trial.is_finished or not retried.isdisjoint(trial.runs):
-                    cell.read_trial(trial, study.folder)
+                    cell.read_trial(trial, self._read)
         self._decide(cells)
         listed = study.folder.runs()
         wanted = [run for run in runs if not listed[run].obsolete]

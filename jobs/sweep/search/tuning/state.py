@@ -58,6 +58,11 @@ class Study:
         return [other for other in self.cells if other.builds_on(cell)]
 
     @property
+    def rows(self) -> set[tuple[str, str]]:
+        """Each run of a cell, with the name of that cell's variant."""
+        return {(run, cell.variant) for cell in self.cells for run in cell.runs}
+
+    @property
     def undecided(self) -> list[Cell]:
         """The cells whose winner is still to be chosen."""
         return [cell for cell in self.cells if not cell.decided]

@@ -298,7 +298,7 @@ def test_after_the_advised_command_the_edited_file_trains_only_new_seeds(search,
     capsys.readouterr()
     submit(values, sweep=SEARCHES[search] | {"seeds": 2})
     assert len(records() - before) == rows
-    follow_advice(capsys)
+    assert "structlearn evaluate" not in capsys.readouterr().err, "the new seeds record the metric"
     assert len(shown()) == 2 * rows
     assert has_right_hits(shown())
 
@@ -340,11 +340,11 @@ def test_one_data_set_may_gain_a_metric(capsys):
     assert records() == before
 
 
-def test_a_metric_is_trained_for_if_it_was_not_evaluated_or_is_monitored(capsys):
+def test_a_metric_is_trained_for_only_if_it_is_monitored(capsys):
     submit(SHORT)
     submit(SHORT, metrics=["perplexity"])
-    assert len(run_dirs()) == 2
-    evaluate()
+    assert len(run_dirs()) == 1
+    follow_advice(capsys)
     capsys.readouterr()
     submit(SHORT, metrics=["perplexity"])
     submit(SHORT, metrics=[HITS], epochs=3, dry_run=True)

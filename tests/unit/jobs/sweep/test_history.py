@@ -33,10 +33,10 @@ NO_CHOICE = random.Random(0)
 """For events that draw nothing."""
 
 
-def check(seed, *, may_repeat=False):
+def check(seed):
     sequence = events.draw_events(seed)
     print(replay_command(seed, sequence))
-    check_faults(play(seed, sequence), may_repeat=may_repeat)
+    check_faults(play(seed, sequence))
 
 
 @pytest.mark.parametrize("seed", [0, 4, 11])
@@ -48,7 +48,7 @@ def test_the_advice_leads_to_the_table_of_a_fresh_folder(seed):
 @pytest.mark.parametrize("first", [10, 20, 30])
 def test_ten_further_histories_end_right(first):
     for seed in range(first, first + 10):
-        check(seed, may_repeat=True)
+        check(seed)
 
 
 def test_a_variant_that_was_cancelled_and_deleted_gets_no_winner():
@@ -139,7 +139,7 @@ def test_a_purged_trial_of_a_deleted_variant_does_not_train_again():
 def test_a_run_that_passes_to_another_variant_renames_no_row():
     variants = (Variant("A", "a", (3, 6), climbs=True), Variant("B", "b", (5, 6), extends="A"))
     added = (Variant("C", "b", (5,), is_tuned=False), Variant("D", "a", (1, 3)))
-    with scenario(StudyFile(variants=variants, seeds=2, trial_seeds=2, pack=2), may_repeat=True) as world:
+    with scenario(StudyFile(variants=variants, seeds=2, trial_seeds=2, pack=2)) as world:
         end_all(world)
         assert len(finished(world, method="a", x=3, is_trial=True)) == 2, "D lists a value that A has tried"
         edit(world, variants=(*variants, added[0]))

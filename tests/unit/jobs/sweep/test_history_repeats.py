@@ -7,7 +7,7 @@ import pytest
 from tests.support.histories.courses import undisturbed_course
 from tests.support.histories.product import Order
 from tests.support.histories.repeats import Training, find_repeated
-from tests.support.histories.scenarios import RepeatError, edit, end_all, finished, purge, reach_run, scenario
+from tests.support.histories.scenarios import edit, end_all, finished, purge, reach_run, scenario
 from tests.support.histories.study import EPOCHS, Rule, Setting, StudyFile, Variant
 from tests.support.histories.world import Project
 
@@ -16,11 +16,9 @@ PLAIN = Variant("B", "b", (6,), is_tuned=False)
 CONFIGURED = StudyFile(variants=(TUNED, PLAIN), is_configured=True)
 WINNER = undisturbed_course(CONFIGURED, TUNED, 1).winner
 
-trains_twice = pytest.mark.xfail(strict=True, raises=RepeatError, reason="a run is found by its id alone")
 both_kinds = pytest.mark.parametrize("is_configured", [False, True], ids=["script", "configured"])
 
 
-@trains_twice
 @pytest.mark.parametrize(("before", "after"), [((), ("f1",)), (("f1",), ())], ids=["added", "removed"])
 def test_a_changed_list_of_metrics_trains_nothing(before, after):
     with scenario(replace(CONFIGURED, metrics=before)) as world:
@@ -29,7 +27,6 @@ def test_a_changed_list_of_metrics_trains_nothing(before, after):
         edit(world, metrics=after)
 
 
-@trains_twice
 def test_a_seed_that_is_added_after_a_metric_joins_the_row_of_the_others():
     with scenario(CONFIGURED) as world:
         end_all(world)
@@ -38,7 +35,6 @@ def test_a_seed_that_is_added_after_a_metric_joins_the_row_of_the_others():
     assert len(finished(world, seed=1)) == 2
 
 
-@trains_twice
 def test_a_run_that_trains_while_a_metric_is_added_ends_once():
     with scenario(CONFIGURED) as world:
         reach_run(world, method="b")
@@ -55,7 +51,6 @@ def test_a_seed_that_is_added_after_a_change_of_the_rule_joins_the_row_of_the_ot
     assert {each.setting.seed: each.order.rule for each in finished(world, method="b")} == {0: Rule(), 1: rule}
 
 
-@trains_twice
 def test_a_monitor_that_the_records_have_trains_nothing_although_another_metric_goes():
     with scenario(replace(CONFIGURED, metrics=("f1", "recall"))) as world:
         end_all(world)
@@ -91,7 +86,6 @@ def test_variants_that_swap_their_names_keep_their_runs(is_configured):
     assert [(variant.name, variant.method) for variant in world.project.file.variants] == [("B", "a"), ("A", "b")]
 
 
-@trains_twice
 @both_kinds
 def test_variants_with_a_common_value_swap_their_names(is_configured):
     file = StudyFile(variants=(TUNED, Variant("B", "a", (4, 2))), is_configured=is_configured)
@@ -101,7 +95,6 @@ def test_variants_with_a_common_value_swap_their_names(is_configured):
         world.submit(file.with_swapped_names("A", "B"))
 
 
-@trains_twice
 @both_kinds
 @pytest.mark.parametrize(
     "twin",
@@ -116,7 +109,6 @@ def test_a_value_that_two_variants_try_trains_once(is_configured, twin):
         assert 1 in undisturbed_course(world.project.file, twin, 1).tried
 
 
-@trains_twice
 @both_kinds
 @pytest.mark.parametrize(
     "twin",

@@ -17,7 +17,7 @@ from structlearn.jobs import cli
 from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.status import print_status
-from structlearn.jobs.sweep.planning import run_copy
+from structlearn.jobs.sweep.state import selection_rule
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.stepped_cluster import KilledError
 from tests.unit.jobs.sweep.test_selection_rule import (  # noqa: F401 - `project` is a fixture
@@ -51,14 +51,16 @@ def trained(monkeypatch):
 
 
 def wanted(folder="runs"):
-    return sorted(Path(folder, run.id) for run in SweepFolder(Path(folder)).runs().values() if not run.obsolete)
+    runs = sorted(SweepFolder(Path(folder)).runs().values(), key=lambda run: run.label)
+    return [Path(folder, run.id) for run in runs if not run.obsolete]
 
 
 def results(folder="runs"):
-    """Return what the commands show of the wanted runs, and the ids of the runs in the tables."""
-    records, hidden = analysis.load(folder), [*TIMES, "copied_from"]
-    runs = records.runs[records.runs["run"].isin([run_dir.name for run_dir in wanted(folder)])]
-    runs = runs.drop(columns=hidden, errors="ignore").sort_values("run")
+    """Return what the commands show of the wanted runs. Labels stand for the ids, which follow from the history."""
+    records, hidden = analysis.load(folder), [*TIMES, "run", "run_id"]
+    labels = {run.id: run.label for run in SweepFolder(Path(folder)).runs().values() if not run.obsolete}
+    runs = records.runs[records.runs["run"].isin(list(labels))].sort_values("run", key=lambda ids: ids.map(labels))
+    runs = runs.drop(columns=hidden, errors="ignore")
     rows = json.loads(runs.to_json(orient="records", default_handler=str))
     return {
         # Trials that no longer compete are loaded too, and may add columns.
@@ -66,8 +68,11 @@ def results(folder="runs"):
         "statuses": [
             {key: value for key, value in read_status(run).items() if key not in hidden} for run in wanted(folder)
         ],
-        "table": sorted(load_comparison(folder).finished["run"]),
-        "cells": [(cell.trial_runs, cell.winner) for cell in records.study.cells],
+        "table": sorted(map(labels.get, load_comparison(folder).finished["run"])),
+        "cells": [
+            (list(map(labels.get, cell.trial_runs)), cell.winner and (cell.winner.setting, cell.winner.score))
+            for cell in records.study.cells
+        ],
     }
 
 
@@ -122,7 +127,7 @@ def test_a_training_that_follows_the_monitor_is_repeated_and_keeps_one_row(value
     submit(values, monitor="valid_accuracy")
     assert any("must train again" in line and reason in line for line in capsys.readouterr().err.splitlines())
     assert len(trained) == 2
-    assert results()["table"] == [trained[1].name]
+    assert load_comparison("runs").finished["run"].tolist() == [trained[1].name]
 
 
 @pytest.mark.parametrize("tune", [RATES, ["optimizer.lr"]], ids=["listed", "climbed"])
@@ -172,7 +177,9 @@ def test_a_search_ranks_its_runs_by_the_new_rule(search, change, trained, capsys
         capsys.readouterr()
         print_status(Path(folder), everything=False, as_json=True)
         about = json.loads(capsys.readouterr().out)
-        return (about.get("halving") or about["search"])["best"]
+        best = (about.get("halving") or about["search"])["best"]
+        ranked = best if isinstance(best, list) else [best]
+        return [{key: value for key, value in each.items() if key != "runs"} for each in ranked]
 
     values = TRAINING | {"sweep": SEARCHES[search]}
     submit(values | change, "fresh")
@@ -181,19 +188,20 @@ def test_a_search_ranks_its_runs_by_the_new_rule(search, change, trained, capsys
     trained.clear()
     submit(values | change)
     assert ranking("runs") == ranking("fresh") != before
-    assert sorted(analysis.load("runs").runs["run"]) == [run_dir.name for run_dir in wanted("fresh")]
+    assert sorted(analysis.load("runs").runs["run"]) == sorted(run_dir.name for run_dir in wanted())
+    assert len(wanted()) == len(wanted("fresh"))
     assert all(len(read_status(run_dir)["curves"]["train_loss"]) == 8 for run_dir in trained), "only promotions train"
     submit(values)
     assert ranking("runs") == before
 
 
-def test_a_paused_copy_resumes_to_the_result_of_a_fresh_folder(trained):
+def test_a_paused_run_resumes_to_the_result_of_a_fresh_folder(trained):
     submit(BY_LOSS, "fresh", sweep={"grid": RATES})
     submit(BY_ACCURACY, sweep={"grid": RATES, "halving": {"from_epochs": 4, "factor": 3}})
     submit(BY_LOSS, sweep={"grid": RATES})
     resumed = [run_dir for run_dir in wanted() if run_dir.name in {started.name for started in trained[3:]}]
     assert resumed
-    assert all("copied from" in (run_dir / "logs/output.log").read_text() for run_dir in resumed)
+    assert len(list(Path("runs").glob("*/record.h5"))) == 3
     assert results() == results("fresh")
 
 
@@ -212,19 +220,20 @@ def are_equal(first, second):
 
 def test_export_and_load_have_the_reported_model_or_name_both_epochs(capsys):
     submit(BY_ACCURACY)
-    (original,) = wanted()
+    (run_dir,) = wanted()
+    epochs = [selected_epoch(run_dir)]
     submit(BY_LOSS)
-    (copy,) = wanted()
-    assert max(copy.glob("checkpoints/*/shared.h5")).samefile(max(original.glob("checkpoints/*/shared.h5")))
-    for use in (structlearn.load, structlearn.evaluate, lambda run_dir: exported(run_dir, "other")):
+    assert wanted() == [run_dir]
+    epochs.append(selected_epoch(run_dir))
+    for use in (structlearn.load, structlearn.evaluate, lambda folder: exported(folder, "other")):
         capsys.readouterr()
-        use(copy)
+        use(run_dir)
         said = capsys.readouterr().err
-        assert all(f"epoch {selected_epoch(run_dir)}" in said for run_dir in (original, copy))
+        assert all(f"epoch {epoch}" in said for epoch in epochs)
     submit(BY_LOSS, answer="last")
     submit(BY_LOSS, "fresh", answer="last")
     capsys.readouterr()
-    assert are_equal(exported(copy, "copy"), exported(*wanted("fresh"), "fresh"))
+    assert are_equal(exported(run_dir, "changed"), exported(*wanted("fresh"), "fresh"))
     assert "not kept" not in capsys.readouterr().err
 
 
@@ -240,7 +249,7 @@ def test_a_run_trains_again_if_another_variant_needs_a_model_that_is_gone(is_add
     assert results()["statuses"] == results("fresh")["statuses"]
 
 
-def test_a_variant_starts_from_a_copy_that_has_the_right_model(trained):
+def test_a_variant_starts_from_a_finished_run_that_has_the_right_model(trained):
     sweep = {"variants": {"A": {}, "B": {"model.weights": {"variant": "A"}, "epochs": 1}}}
     submit(BY_ACCURACY, sweep=sweep)
     submit(BY_ACCURACY, sweep=sweep, monitor="valid_accuracy")
@@ -274,56 +283,64 @@ def test_a_kill_at_any_write_is_harmless(then, trained, monkeypatch):
                 survived += 1
         submit(then)
         assert results() == expected
-    assert survived > 8
+    assert survived > 4
     assert len(trained) == 1
 
 
 def test_a_dry_run_counts_and_an_unchanged_monitor_opens_no_record(capsys, monkeypatch):
     values = TRAINING | {"epochs": 1, "sweep": {"seeds": 2}}
     submit(values)
-    Path("runs/sweep/monitors.json").unlink()  # as in a folder of an earlier version
     before = files()
     capsys.readouterr()
     submit(values, monitor=None, dry_run=True)
     said = capsys.readouterr()
-    assert "2 runs again, without training" in said.err
+    assert "2 finished runs" in said.err
     assert "nothing to submit" in said.out
     assert files() == before
     submit(values, monitor=None)
     collect_sweep(Path("runs"), Path("all.h5"), as_json=False)
-    assert sorted(analysis.load("all.h5").runs["run"]) == [run_dir.name for run_dir in wanted()]
+    assert sorted(analysis.load("all.h5").runs["run"]) == sorted(run_dir.name for run_dir in wanted())
     capsys.readouterr()
     monkeypatch.setattr(h5py, "File", lambda *_, **__: pytest.fail("an HDF5 file was opened"))
     submit(values, monitor=None)
     assert not capsys.readouterr().err
 
 
-def test_a_file_with_both_monitors_shows_both_and_a_lost_record_is_copied_again(trained):
+def test_a_file_with_both_monitors_shows_both_and_keeps_its_runs(trained):
     submit(BY_LOSS)
-    submit(BY_LOSS, sweep={"grid": {"monitor": ["valid_loss", "valid_accuracy"]}})
-    before = results()
-    assert len(before["table"]) == 2
-    (copy,) = set(wanted()) - {Path("runs", trained[0].name)}
-    (copy / "record.h5").unlink()
-    submit(BY_LOSS, sweep={"grid": {"monitor": ["valid_loss", "valid_accuracy"]}})
-    assert (results(), len(trained)) == (before, 1)
+    for _ in range(2):
+        submit(BY_LOSS, sweep={"grid": {"monitor": ["valid_accuracy", "valid_loss"]}})
+        assert [read_status(run_dir)["monitor"] for run_dir in trained] == ["valid_loss", "valid_accuracy"]
+        assert len(results()["table"]) == 2
 
 
-def test_outdated_results_are_not_copied(trained):
+def test_a_lost_record_is_restored_under_the_new_monitor():
+    submit(BY_ACCURACY)
+    submit(BY_LOSS)
+    (run_dir,) = wanted()
+    before = read_status(run_dir)
+    (run_dir / "record.h5").unlink()
+    assert submit(BY_LOSS) == 0
+    assert all(read_status(run_dir)[key] == before[key] for key in ("monitor", "answer_epoch", "test_loss"))
+
+
+def test_outdated_results_are_not_selected_again(trained):
     values = TRAINING | CASES["custom_pruner"] | {"epochs": 1}
     submit(values)
     Path("halving_pruner.py").write_text(Path("halving_pruner.py").read_text().replace("24", "20"))
     submit(values, monitor=None, outdated=True)
     assert len(trained) == 2
-    assert "copied_from" not in read_status(*wanted())
+    assert "monitor" not in read_status(*wanted())
 
 
-def test_a_run_trains_if_it_cannot_be_copied(trained, monkeypatch, capsys):
+def test_a_rule_that_cannot_be_written_is_reported_and_follows_later(trained, monkeypatch, capsys):
     def fail(*_):
         raise OSError("no space")
 
     submit(BY_LOSS, epochs=1)
-    monkeypatch.setattr(run_copy, "write_atomically", fail)
-    submit(BY_ACCURACY, epochs=1)
+    with monkeypatch.context() as patched:
+        patched.setattr(selection_rule, "write_atomically", fail)
+        submit(BY_ACCURACY, epochs=1)
     assert "no space" in capsys.readouterr().err
-    assert results()["table"] == [trained[1].name]
+    submit(BY_ACCURACY, epochs=1)
+    assert "monitor" not in read_status(*trained)

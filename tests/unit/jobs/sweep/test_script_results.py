@@ -13,7 +13,7 @@ from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.halving.state import HalvingState
-from structlearn.jobs.sweep.search.results import Objective, mean_result
+from structlearn.jobs.sweep.search.results import Objective, mean_result, read_progress
 from structlearn.jobs.sweep.search.tpe.sampler import Result
 from structlearn.jobs.sweep.search.tpe.state import SearchState
 from structlearn.jobs.sweep.search.tuning import cell
@@ -45,7 +45,7 @@ def test_the_result_of_a_finished_script(tmp_path, name, mode, answer, last, res
         assert read_record(run_dir / "record.h5").attributes["answer_epoch"] == (2 if result == 0.2 else 3)
 
     objective = Objective(name, mode)
-    assert objective.read_result(run_dir).score == (result and objective.signed(result))
+    assert objective.read_result(read_progress(run_dir)).score == (result and objective.signed(result))
     trial = Trial("run", "setting", 9)
     HalvingState(folder, Halving(metric=name, mode=mode)).refresh_trial(trial)
     assert [score and score[0] for score in trial.scores] == [0.6, result]
@@ -60,7 +60,7 @@ def test_the_result_of_a_finished_script(tmp_path, name, mode, answer, last, res
         folder, True, "", {}, None, "", {}, 0, 1, objective, False, results={"run": Result("done", 3, 9)}
     ).save()
     folder.search_file.write_text(folder.search_file.read_text().replace(',"follows_answer":true', ""))
-    assert SearchState.read(folder).results == {"run": objective.read_result(run_dir)}
+    assert SearchState.read(folder).results == {"run": objective.read_result(read_progress(run_dir))}
 
 
 def test_a_record_that_cannot_be_read_decides_no_search(tmp_path):
@@ -69,8 +69,8 @@ def test_a_record_that_cannot_be_read_decides_no_search(tmp_path):
     run_dir.mkdir()
     (run_dir / "status.json").write_text(json.dumps({"state": "done", "epoch": 3}))
     (run_dir / "record.h5").write_text("damaged")
-    result = Objective("valid_loss", "min").read_result(run_dir)
+    result = Objective("valid_loss", "min").read_result(read_progress(run_dir))
     assert (result.state, mean_result([result, Result("done", 3, 0.5)]).state) == ("unread", "open")
     trial = cell.Trial({}, 0, ["run"], "done", 0.5)
-    cell.Cell("A", "A", {}, {}, objective="valid_loss", mode="min").read_trial(trial, folder)
+    cell.Cell("A", "A", {}, {}, objective="valid_loss", mode="min").read_trial(trial, lambda _: read_progress(run_dir))
     assert (trial.state, trial.score) == ("open", None)

@@ -11,10 +11,11 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.loading import load_config
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep, load_sweep_source
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.search.halving.promotion import Trial, apply_halving_rule
-from structlearn.jobs.sweep.state.selection_rule import RuleChanges
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.trainings import Trainings
 
 
 @pytest.fixture
@@ -182,11 +183,14 @@ def test_a_negated_error_is_maximized_and_a_doubtful_name_needs_a_mode(expand):
 def test_a_sweep_that_began_with_a_guessed_direction_keeps_its_runs_and_warns(expand, name, mode):
     (begun,) = expand(f"command: python train.py\nmonitor: {{name: {name}, mode: min}}").runs
     begun.freeze()
+    SweepFolder(Path("runs")).add_runs([begun])
     Path("runs", begun.id, "status.json").write_text('{"state": "done"}')
     expanded = expand(f"command: python train.py\nmonitor: {name}")
     assert [(run.id, run.launch.mode) for run in expanded.runs] == [(begun.id, mode)]
-    changes = RuleChanges()
-    for run in expanded.runs:
-        changes.note(run, Path("runs", run.id))
-    (message,) = [*expanded.kind.warnings(expanded.runs), *changes.describe()]
+    trainings, source = (
+        Trainings(SweepFolder(Path("runs")), lambda: expanded.runs),
+        load_sweep_source(Path("sweep.yaml")),
+    )
+    found = [trainings.find(run, source) for run in expanded.runs]
+    (message,) = [*expanded.kind.warnings(expanded.runs), *trainings.describe(found)]
     assert name in message

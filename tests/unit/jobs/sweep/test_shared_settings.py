@@ -61,7 +61,7 @@ def test_each_run_equals_the_one_that_is_built_alone(text):
     for run, combination in zip(runs, combinations, strict=True):
         alone = build_run(load_sweep_source(path), combination, run.config.defaults_version)
         assert config_to_yaml(run.config) == config_to_yaml(alone.config)
-        assert run.id == alone.id == hash_run(training_runs.run_identity(run.config), run.resources, "")
+        assert run.id == alone.id == hash_run(training_runs.run_identity(run.config), run.resources.ranks)
 
 
 def test_a_cache_key_tells_unquoted_words_from_text():

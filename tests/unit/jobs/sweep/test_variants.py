@@ -66,7 +66,6 @@ def test_variants_of_a_script_may_have_their_own_commands() -> None:
 @pytest.mark.parametrize(
     ("sweep", "message"),
     [
-        ("variants: {A: {}, B: {optimizer.lr: 0.1}}", "A and B make the same run"),
         ("variants: {A: {optimizer: {lr: 1}}}, grid: {optimizer.lr: [2]}", "also varies optimizer.lr"),
         ("variants: {A: {optimizer.name: adam}}, grid: {optimizer: [{name: sgd}]}", "also varies optimizer"),
         ("variants: {A: {seed: 1}}, seeds: 2", "also varies seed"),

@@ -215,7 +215,7 @@ def test_retry_continues_if_the_last_job_could_not_create_the_runs_of_the_winner
     lab.send()
     with monkeypatch.context() as patch:
         patch.setattr(
-            *((cell_planner, "build_run") if isinstance(error, ConfigError) else (SweepFolder, "add_runs")), fail
+            *((cell_planner, "build_run") if isinstance(error, ConfigError) else (SweepFolder, "save_runs")), fail
         )
         lab.finish()
     assert lab.runs() == []
