@@ -8,8 +8,14 @@ from structlearn.arguments.auto_declarations import Declarations
 
 PLAIN_RULE: Final = 1
 """The rule that takes the steps of `ScheduleFreeAdamW`, and so the rule for an optimizer of that class."""
-OLD_RULES: Final = {1: "structlearn._compat.auto.by_loss:LossRule", 2: "structlearn._compat.auto.by_model:ModelRule"}
+OLD_RULES: Final = {
+    1: "structlearn._compat.auto.by_loss:LossRule",
+    2: "structlearn._compat.auto.by_model:ModelRule",
+    3: "structlearn._compat.auto.by_layer:LayerRule",
+}
 """The subclass of `Rule` for each old number. It is loaded by name when an option or a stored state asks for it."""
+MIN_OUTPUT_ROWS: Final = 512
+"""Rules 2 and 3 rotate a matrix's outputs only from so many rows in a step."""
 
 
 def unsupported_options(rule: int, options: object) -> list[str]:
@@ -26,9 +32,9 @@ def has_special_steps(rule: int) -> bool:
     return rule >= 3
 
 
-def rotates_axes_together(rule: int) -> bool:
-    """Return whether a rule rotates a matrix's outputs from as few rows as its inputs."""
-    return rule >= 4
+def may_rotate_outputs(rule: int, rows: float) -> bool:
+    """Return whether a rule rotates a matrix's outputs as well as its inputs, with so many rows in a step."""
+    return rule >= 4 or rows >= MIN_OUTPUT_ROWS
 
 
 def upgrade_optimizer(attributes: dict[str, Any]) -> None:

@@ -84,11 +84,10 @@ class auto(ScheduleFreeMethod):
     """Schedule-Free training with matrix steps. It needs no learning rate, schedule, length or value of the loss.
 
     **Direction.** A weight matrix takes Adam's step, without momentum, in the eigenbasis of its gradients (SOAP, Vyas
-    et al. 2024), in blocks of up to 160. Its inputs are rotated if the first step multiplies the average weight by at
-    least 16 rows (samples, tokens or pixels, of all accumulated batches and ranks), and its outputs from
-    512. A compiled model, or parameters without their model, count as 1,024 rows a rank, and the first step says so.
-    Embeddings, vectors and trained layers keep Adam's direction. The gradient is clipped at twice its highest recent
-    norm.
+    et al. 2024), in blocks of up to 160. Both axes are rotated if the first step multiplies the average weight by at
+    least 16 rows (samples, tokens or pixels, of all accumulated batches and ranks). A compiled model, or parameters
+    without their model, count as 1,024 rows a rank, and the first step says so. Embeddings, vectors and trained layers
+    keep Adam's direction. The gradient is clipped at twice its highest recent norm.
 
     **Layers.** Each layer counts as trained or as new. It is trained if a weight matrix has a stronger direction than
     random draws have, and new if its values look like an initialization. Other layers follow a neighbor. The first step
@@ -97,22 +96,35 @@ class auto(ScheduleFreeMethod):
     **Rate.** For either kind of layer, let w be the median root mean square of its initial matrices, and d their
     typical shorter side. Frozen layers do not count.
 
+    A model trains from scratch if all its matrices are new, and it is no linear probe and has no opponent. Then:
+
+    - A matrix with n inputs gets the lower of w and 0.2 b / sqrt(n). For a convolution, n is its input channels times
+      its kernel's size, but at least the n of the model's typical matrix or convolution. Pruning does not change n.
+    - Other parameters, such as biases and stacks of matrices, get that rate for n = d.
+    - The batch factor b is sqrt(rows / d), or with layer normalization sqrt(rows / (12 d)), but at most 1.
+    - The rates warm up over 50 + d / 2 steps. The first step says so if the training is known to be shorter.
+
+    In other models:
+
     - New layers get the lowest of w, 0.2 / sqrt(d) and 0.015. Beside trained matrices they get at most 3 / n, where n
       is their typical number of input features or channels, and beside frozen ones 6 / n. Adapters, such as LoRA's,
       get at most 0.5 / n.
-    - A new model with layer normalization and d above 400 needs 8 (d - 400) rows in a step. With fewer, its rate is
-      multiplied by the root of their share, but at least by 0.2.
-    - Trained layers get 0.003 w (with BatchNorms: 0.012 w), but no more than they would get as new ones.
-    - A new embedding table gets 0.001 sqrt(rows) times its own root mean square, if that is more than other new layers
-      get. The factor is at most 0.1, and at least 0.025 in a model without new matrices.
+    - Trained layers get 0.003 w (with BatchNorms: 0.012 w), but no more than the lower of 0.2 / sqrt(d) and 0.015.
     - If one new linear layer holds the only trainable matrix, as in a linear probe, it gets 0.2 / sqrt(1 + s). Here s
       is the mean squared norm of its inputs in the first step, but at most their number. A compiled model does not
       show these inputs, and gets the rate of other new layers.
-    - The rates warm up over 200 rate / w steps, at least 10. Fine-tuning and linear probes take 10. They are divided by
-      sqrt(1 + step / 1000).
+    - Against an opponent, a new model with layer normalization and d above 400 needs 8 (d - 400) rows in a step. With
+      fewer, its rate is multiplied by the root of their share, but at least by 0.2.
+    - The rates warm up over 200 rate / w steps, at least 10. Fine-tuning and linear probes take 10.
+
+    In all models:
+
+    - A new embedding table gets 0.001 sqrt(rows) times its own root mean square, if that is more than new biases get.
+      The factor is at most 0.1, and at least 0.025 in a model without new matrices.
+    - The rates are divided by sqrt(1 + step / 1000).
     - While successive gradients oppose each other, as with very large batches, Schedule-Free's beta rises from 0.8.
-      The default weight decay falls with 1 - beta, and the rate with its root. That decay also fades while successive
-      gradients agree.
+      The default weight decay falls with 1 - beta. Above a beta of 0.96, the rates fall with the root of 1 - beta.
+      That decay also fades while successive gradients agree.
 
     **Ranks.** Under `local_sgd`, `gossip` and `async_mean`, each of N ranks divides its step by its own noisy
     gradients, so their mean step is shorter than that of all-reduce. The rates of all layers are therefore multiplied
@@ -121,7 +133,7 @@ class auto(ScheduleFreeMethod):
     - T is the number of steps in which the exchange mixes the ranks: 1 for `async_mean`, `tau` for local SGD, and about
       4 / `rho` for gossip, or more on a ring. It comes from the options, so a slow link does not lower the factor.
     - A sharded group counts as one rank. The factor follows when the ranks change, but the matrix steps stay those of
-      the first step. The rows that a wide model needs for its full rate are those of one rank.
+      the first step. The rows in the batch factor b are those of one rank.
     - With T of 65 or more, an outer step, a parameter server or the exchange `none`, there is no factor, and a rank
       counts only its own rows. Nor is there a factor against an opponent. `averaged_ranks` replaces these choices.
 
@@ -138,15 +150,15 @@ class auto(ScheduleFreeMethod):
     In your own loop, the notes of `schedule_free` apply, and:
 
     - Call `run.optimizer()` without arguments. `run.learning_rate` is the rate of the trained layers, or without any
-      that of the new ones. Setting the logger `structlearn` to WARNING hides the first step's message.
+      that of new biases. Setting the logger `structlearn` to WARNING hides the first step's message.
     - A scheduler, or an `lr` that the script sets, is ignored with one warning, whereas the `schedule` of a run's
       configuration multiplies the rates. But an `lr` of 0 freezes a parameter group, and a group whose `lr` is more
       than a hundredth of the highest one gets that fraction of the rate.
     - Two optimizers train against each other if the backward pass of one goes through the other's model, which takes no
       step from it, and is called both on the first model's outputs and on data: a GAN, or an actor and its critic. Beta
-      is then 0.1, new layers get a tenth of their rate, and a warning says so. `adversarial` replaces this guess.
-      Cooperating models that step in turn can be mistaken for such a pair if one of them is compiled, is frozen during
-      the other's step, or has a torch optimizer.
+      is then 0.1, new layers get a tenth of the rate for "other models" above, and a warning says so. `adversarial`
+      replaces this guess. Cooperating models that step in turn can be mistaken for such a pair if one of them is
+      compiled, is frozen during the other's step, or has a torch optimizer.
     - Any loss will do, and so will your own clipping.
     - Warm-up and average start again when unfrozen or added parameters more than double the trained weights.
     - The ranks of DistributedDataParallel must have the same kind of device, or rounding lets their weights drift.
@@ -164,26 +176,18 @@ class auto(ScheduleFreeMethod):
     adversarial: Annotated[Flag | None, IfNull(reason="the model has no opponent")] = None
     """Whether the model trains against another one, as in a GAN. null: in your own loop, this is detected."""
     lr_scale: Positive = 1.0
-    """A factor on all the learning rates that `auto` chooses. For a small model that trains from scratch, try 2
-    first, unless its batches are small. Try 0.3 if `auto` reports a divergence. For fine-tuning, try both
-    directions."""
+    """A factor on all the learning rates that `auto` chooses. For a model that trains from scratch, try 0.5 before
+    2, and expect little. Try 0.3 if `auto` reports a divergence. For fine-tuning, try both directions."""
     averaged_ranks: Annotated[Count | None, IfNull(reason="the rates have no factor for other ranks")] = None
     """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The
     factor for the ranks is then its root, however slowly they mix; 1 turns it off. null: it follows the exchange."""
     rule: Annotated[Int, Field(ge=1, le=4)] = 4
-    """Give 2 or 1 only to repeat an experiment of version 0.1.3 or 0.1.2. A resumed training keeps its value by itself.
-    With 2, the whole model counts as new or as trained, by the majority of its weights. With 1, there are also no
-    matrix steps and no default weight decay. The rate then comes from the first gradients and losses (those of
-    `run.loss`), for which one step waits for the device.
-
-    Rule 4 is experimental. It rotates both axes of a matrix from 16 rows on, and the rates fall with the root of
-    1 - beta only below 0.04. If all matrices are new, and the model is no linear probe and has no opponent, then:
-
-    - A matrix or convolution with n weights for each output gets the lower of w and 0.2 b / sqrt(n). Other parameters
-      get that rate for n = d, unless they are tables with a higher one.
-    - The factor b is sqrt(rows / d), or with layer normalization sqrt(rows / (12 d)), but at most 1.
-    - The rates warm up over 50 + d / 2 steps.
-    """
+    """Set this only to repeat an experiment of versions 0.2.0 to 0.4.0 (give 3), 0.1.3 (give 2) or 0.1.2 (give 1). A
+    resumed training keeps its value by itself. With 3, the new layers of a model that trains from scratch share one
+    rate of at most 0.015, with a shorter warm-up. The rates fall as soon as beta rises, and a matrix's outputs are
+    rotated only from 512 rows. With 2, the whole model also counts as new or as trained, by the majority of its
+    weights. With 1, there are also no matrix steps and no default weight decay. The rate then comes from the first
+    gradients and losses (those of `run.loss`), for which one step waits for the device."""
 
     chooses_lr = True
 
@@ -195,7 +199,7 @@ class auto(ScheduleFreeMethod):
     def overridden_options(self) -> "Iterator[tuple[str, str]]":
         """Yield the declarations that the rule cannot follow."""
         for option in unsupported_options(self.rule, self):
-            yield option, f"rule {self.rule} does not have this option; leave it out, or give rule 3"
+            yield option, f"rule {self.rule} does not have this option; leave out the option or the rule"
 
     def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
         from structlearn.schedule_free.auto_optimizer import AutoOptimizer
@@ -210,7 +214,9 @@ class auto(ScheduleFreeMethod):
         from structlearn.schedule_free import AutoRate
 
         declared = Declarations(**{name: getattr(self, name) for name in DECLARED_OPTIONS})
-        return AutoRate(model, pretrained=setting.trained, ranks=setting.ranks, declared=declared, rule=self.rule)
+        hook = AutoRate(model, pretrained=setting.trained, ranks=setting.ranks, declared=declared, rule=self.rule)
+        hook.planned_steps = setting.steps
+        return hook
 
 
 @section

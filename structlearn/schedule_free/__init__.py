@@ -38,11 +38,12 @@ This is how `auto` trains one weight matrix. A test runs this code against the r
 
 The code leaves out:
 
-- Where the settings come from. `rules/by_layer.py` and `rate_rule.py` choose the rate and the warm-up.
-  `step_control.py` adapts beta, from 0.8, and the decay, from 0.1. With a higher beta, the peak also fades faster.
+- Where the settings come from. `rules/by_inputs.py` chooses each matrix's rate and the warm-up, for fine-tuning and
+  opponents with `rate_rule.py`. `step_control.py` adapts beta, from 0.8, and the decay, from 0.1. With a higher beta,
+  the peak also fades faster.
 - Other parameters. The norm is that of all gradients together. Vectors, embeddings and trained layers have no bases,
   and their V decays by 0.99.
-- That a long axis is rotated in blocks, and that a small batch rotates only one axis, or none (`matrix_steps.py`).
+- That a long axis is rotated in blocks, and that a batch below 16 rows rotates nothing (`matrix_steps.py`).
 - That U is zero wherever G is, so that a masked weight does not follow its neighbors (`stack_rotation.py`).
 - Recovery (`auto_rate.py`), 16-bit weights (`low_precision.py`) and several ranks (`rank_factor.py`).
 

@@ -12,14 +12,14 @@ import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
 
-from structlearn._compat.auto_features import PLAIN_RULE, has_special_steps, rotates_axes_together, upgrade_optimizer
+from structlearn._compat.auto_features import PLAIN_RULE, has_special_steps, may_rotate_outputs, upgrade_optimizer
 from structlearn.arguments import method_defaults as defaults
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.schedule_free.lead_update import LeadUpdate
 from structlearn.schedule_free.low_precision import RESIDUAL, as_float32, has_low_precision, in_float32
 from structlearn.schedule_free.matrix_batch import StackBatcher
-from structlearn.schedule_free.matrix_steps import MatrixStack, choose_blocks
+from structlearn.schedule_free.matrix_steps import OUTPUTS, MatrixStack, block_lengths
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.schedule_free.row_steps import ROW_STEPS, has_sparse_rows, missed_steps, step_rows
 from structlearn.torch_utils.reductions import accumulation_dtype
@@ -270,7 +270,10 @@ class AutoOptimizer(ScheduleFreeAdamW):
     def _blocks(self, parameter: Tensor) -> dict[int, int]:
         if parameter not in self.matrices or not parameter.numel():
             return {}
-        return choose_blocks(parameter.shape, self.rows, together=rotates_axes_together(self.rule))
+        blocks = block_lengths(parameter.shape, self.rows)
+        if not may_rotate_outputs(self.rule, self.rows):
+            blocks.pop(OUTPUTS, None)
+        return blocks
 
     def _alike(self, parameters: list[Tensor]) -> Iterator[list[Tensor]]:
         kinds = defaultdict(list)

@@ -22,7 +22,6 @@ from structlearn.schedule_free.last_good_state import LastGoodState
 from structlearn.schedule_free.rate_probe import PROBE_STEPS, RateProbe
 from structlearn.schedule_free.rules.base import PROBE_EVERY, SUSPICIOUS, Declarations, Rule, is_measured
 from structlearn.schedule_free.rules.by_inputs import InputsRule
-from structlearn.schedule_free.rules.by_layer import LayerRule
 from structlearn.schedule_free.step_control import StepControl
 from structlearn.torch_utils.delayed_read import DelayedRead
 
@@ -57,9 +56,8 @@ class Health:
 
 
 def _rule_class(number: int) -> type[Rule]:
-    for rule in (LayerRule, InputsRule):
-        if number == rule.number:
-            return rule
+    if number == InputsRule.number:
+        return InputsRule
     old_rule: type[Rule] = pkgutil.resolve_name(OLD_RULES[number])
     return old_rule
 
@@ -81,9 +79,11 @@ class AutoRate(LastGoodState, RateControl):
     Attributes:
         replicas: The processes that hold the same model after each step.
         recovers_alone: Whether to call :meth:`recover` in the step. If not, the caller watches :attr:`has_diverged`.
+        planned_steps: The length of the training, if it is known. Only the account uses it.
     """
 
     chooses_lr = True
+    planned_steps: int | None = None
 
     def __init__(
         self,
@@ -213,9 +213,13 @@ class AutoRate(LastGoodState, RateControl):
 
     def describe_rate(self) -> str:
         """Return a few lines that state the learning rates in use, and what was assumed."""
-        summary = self.rule.summary()
-        assumption = "" if self._step_control is None else self._step_control.describe_assumed_rows()
-        return f"{summary}\n  {assumption}" if assumption else summary
+        lines = [self.rule.summary()]
+        if self._step_control is not None:
+            lines.append(self._step_control.describe_assumed_rows())
+        warmup = self.optimizer.param_groups[0]["warmup_steps"]
+        if self.planned_steps and self.planned_steps < warmup:
+            lines.append(f"The warm-up takes {warmup:,} steps, but this training has only {self.planned_steps:,}.")
+        return "\n  ".join(filter(None, lines))
 
     def explain(self) -> str:
         """Return the full account of what has been decided so far."""

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 OUTPUTS: Final = 1
 INPUTS: Final = 2
 """The axes of a stack of matrices. A convolution's inputs are its channels times its kernel."""
-MIN_ROWS: Final = {INPUTS: 16, OUTPUTS: 512}
-"""The rows in a step from which an axis is rotated. Inputs are the more correlated, so they gain more."""
+MIN_ROTATED_ROWS: Final = 16
+"""The rows in a step from which a matrix is rotated."""
 MIN_BLOCK: Final = 64
 MAX_BLOCK: Final = 160
 """Between these, a block is half as long as a step has rows. An axis then adds at most 0.4 of the layer's FLOPs."""
@@ -49,17 +49,14 @@ MAX_RENEWED: Final = 2**21
 """Bases are renewed together up to this many entries, which bounds the temporary memory."""
 
 
-def choose_blocks(shape: Sequence[int], rows: float, *, together: bool = False) -> dict[int, int]:
-    """Return the length of the blocks on each axis that is worth rotating, for so many rows in a step.
-
-    With `together`, the outputs need only as many rows as the inputs.
-    """
+def block_lengths(shape: Sequence[int], rows: float) -> dict[int, int]:
+    """Return the length of the blocks on each axis that is worth rotating, for so many rows in a step."""
     outputs, inputs = shape[0], math.prod(shape[1:])
     longest = min(max(rows / 2, MIN_BLOCK), MAX_BLOCK)
     blocks = {}
     for axis, length, thickness in ((OUTPUTS, outputs, inputs), (INPUTS, inputs, outputs)):
         is_too_thin = thickness < MIN_THICKNESS and length > MAX_THIN_LENGTH
-        if rows >= MIN_ROWS[INPUTS if together else axis] and length > 1 and not is_too_thin:
+        if rows >= MIN_ROTATED_ROWS and length > 1 and not is_too_thin:
             count = math.ceil(length / longest)
             count = next((even for even in range(count, 2 * count) if length % even == 0), count)
             blocks[axis] = length // count
@@ -105,7 +102,7 @@ class MatrixStack:
 
     Args:
         parameters: The matrices, of one dtype and on one device.
-        blocks: The result of :func:`choose_blocks`.
+        blocks: The result of :func:`block_lengths`.
         eps: The smallest denominator of a step.
 
     Attributes:

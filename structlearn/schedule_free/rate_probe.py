@@ -1,4 +1,4 @@
-"""What `auto` knows about a model's weights. `rate_rule.py` turns it into a learning rate."""
+"""What `auto` knows about a model's weights. A rule turns it into a learning rate."""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
-"""The learning rate of `auto` for a set of layers, from their initial weights alone.
+"""One learning rate for a set of layers, from their initial weights alone, and its warm-up.
 
 A step moves each weight by about the rate, whatever the scale of the loss. So the rate is at most the typical
 weight. A whitened step changes a layer's outputs by the rate times the root of its width, which bounds it too.
+
+This rate has a cap. It serves fine-tuning and opponents. In a model that trains from scratch, `rules/by_inputs.py`
+applies the two bounds to each matrix, without the cap, and has a warm-up of its own.
 
 Rejected: a rate for each matrix from its own weights, which is worse for MLPs and no better for CNNs.
 """

@@ -96,11 +96,6 @@ class StepControl:
 
     # --- beta ------------------------------------------------------------------------------------------
 
-    @property
-    def rate_factor(self) -> float:
-        """The factor by which the learning rate follows a higher beta."""
-        return math.sqrt(min(self.optimizer.lead_share / FULL_SHARE, 1.0))
-
     def remember_gradient(self, norm: Tensor) -> None:
         """Keep what :meth:`compare_gradient` needs in the next step."""
         self._earlier = {"norm": norm, "sample": self._sample(norm.device)}

@@ -28,7 +28,7 @@ PARTS = ("references", "resizing", "recovery")
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
-@pytest.mark.parametrize("rule", ["1", "2"])
+@pytest.mark.parametrize("rule", ["1", "2", "4"])
 def test_two_ranks(rule, part, ranks, tmp_path):
     done = ranks(2, __file__, part, str(tmp_path), rule, path=Path(__file__).parents[1] / "support")
     assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["passed"]), done.stdout + done.stderr
@@ -49,7 +49,7 @@ def sync_equals_one_rank(comm, folder):
     model = {"name": "auto_runs:Float64MLP"}
     with mock.patch.object(matrix_steps, "_power_iteration", wraps=matrix_steps._power_iteration) as iteration:
         two = Run(folder / "two", comm, epochs=1, model=model).train()
-    if RULE == 2:  # each basis is computed by one rank
+    if RULE > 1:  # each basis is computed by one rank
         computed = comm.all_gather(sum(len(call.args[0]) for call in iteration.call_args_list[:2]), "count the bases")
         stacks = two.parts.optimizer.shared_state()["stacks"]
         assert sum(computed) == sum(len(stack["tensors"][0]) for _, stack in stacks)
@@ -58,7 +58,7 @@ def sync_equals_one_rank(comm, folder):
         return
     one = Run(folder / "one", epochs=1, model=model, data=SMALL["data"] | {"batch_size": 32}).train()
     assert two.epochs["lr"] == pytest.approx(one.epochs["lr"], rel=1e-4)
-    assert RULE == 2 or one.epochs["lr"][0] < 0.01  # it was measured, and is not the upper limit
+    assert RULE > 1 or one.epochs["lr"][0] < 0.01  # it was measured, and is not the upper limit
     images, _ = next(iter(one.parts.loader.epoch_batches(0)))
     torch.testing.assert_close(two.answer(images.cpu()), one.answer(images.cpu()), rtol=0, atol=1e-5)
     torch.testing.assert_close(two.answer.state_dict(), one.answer.state_dict(), rtol=0, atol=1e-5)

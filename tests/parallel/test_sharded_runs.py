@@ -186,7 +186,7 @@ class Cases:
 
         sections = {**AUTO, "model": {"name": "mlp", "widths": [18, 18, 18]}}
         with (
-            mock.patch.dict(matrix_steps.MIN_ROWS, {matrix_steps.OUTPUTS: 1}),
+            mock.patch.object(matrix_steps, "MIN_ROTATED_ROWS", 1),
             mock.patch.object(matrix_steps, "MAX_BLOCK", 6),
             mock.patch.object(auto_optimizer, "MAX_BATCH_WEIGHTS", 18 * 18),
         ):

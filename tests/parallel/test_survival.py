@@ -14,7 +14,7 @@ from devices import DEVICE
 from structlearn.hpc.exchange import push_sum
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec
 from structlearn.schedule_free.auto_rate import BACKOFF
-from structlearn.schedule_free.rate_rule import HIGHEST_RATE
+from structlearn.schedule_free.rate_rule import WIDTH_RATE
 
 ROOT = Path(__file__).parents[2]
 MORTAL = ROOT / "tests" / "support" / "mortal.py"
@@ -159,7 +159,7 @@ def test_auto_recovers_before_and_after_the_loss_of_a_rank(ranks, tmp_path):
     assert all(0 < each < 10 for each in tables["epochs"]["train_loss"])
     with h5py.File(run_dir / "record.h5") as file:
         assert b"a factor of 1.34, because 2 ranks" in file.attrs["optimizer_account"]
-    assert tables["epochs"]["lr"][-1] < 1.01 * 1.34 * HIGHEST_RATE / BACKOFF**2
+    assert tables["epochs"]["lr"][-1] < 1.01 * 1.34 * WIDTH_RATE / 32**0.5 / BACKOFF**2
     assert tables["epochs"]["test_loss"][-1] < tables["epochs"]["test_loss"][2]
 
 

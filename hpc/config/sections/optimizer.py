@@ -249,7 +249,7 @@ class Auto(methods.auto, OptimizerSection):
     """Chooses its learning rate, needs no schedule or warm-up, and recovers from divergence.
 
     `structlearn.methods.auto` has the rule, and the notes of `schedule_free` apply. The run prints the rates at its
-    first step. The record's `lr` holds the rate of the trained layers, or that of the new ones if none is trained.
+    first step. The record's `lr` holds the rate of the trained layers, or that of new biases if none is trained.
 
     Each layer is judged as trained or new by its weights. In a built-in model without `model.weights`, all layers are
     new. With `model.weights`, at least some count as trained. The option `pretrained` replaces these decisions.

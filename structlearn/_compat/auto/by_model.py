@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from structlearn._compat.auto.beta_factor import rate_factor
 from structlearn._compat.auto.whole_model import WholeModelRule
 from structlearn.schedule_free.rate_rule import choose_rates, choose_warmup
 from structlearn.schedule_free.rules.controlled import ControlledRule
@@ -20,7 +21,7 @@ class ModelRule(WholeModelRule, ControlledRule):
     def rates(self, step: int) -> tuple[float, dict[Tensor, float]]:
         """Return the rate, and the factor of a pretrained model's new linear layers."""
         rate, factor = choose_rates(self.probe, step)
-        return rate * self.control.rate_factor, dict.fromkeys(self._new_parameters(), factor)
+        return rate * rate_factor(self.control), dict.fromkeys(self._new_parameters(), factor)
 
     def warmup_steps(self) -> int:
         """Return the number of steps over which the rate rises."""

@@ -24,11 +24,12 @@ def spoil(factor, step):
 
 @pytest.mark.parametrize("factor", ["nan", 1e6])
 @pytest.mark.parametrize("step", [10, 210, 240], ids=["early", "late", "last"])
-@pytest.mark.parametrize("rule", [1, 2])
+@pytest.mark.parametrize("rule", [1, 2, 4])
 def test_a_run_recovers_and_says_so(rule, factor, step, run, tmp_path):
     done = run(tmp_path, epochs=3, optimizer={"name": "auto", "rule": rule}, callbacks=spoil(factor, step)).train()
     done.assert_recovered(1)
-    rate = done.average.probe.rate(240) if rule == 1 else 0.015 / math.sqrt(1.24)
+    first_rates = {2: 0.015, 4: 0.2 * math.sqrt(16 / 24) / math.sqrt(24)}
+    rate = done.average.probe.rate(240) if rule == 1 else first_rates[rule] / math.sqrt(1.24)
     assert done.epochs["lr"][-1] == pytest.approx(rate / BACKOFF)
 
 

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import math
 import sys
 from copy import deepcopy
 from itertools import islice
@@ -61,7 +62,10 @@ def test_auto_equals_the_loop_and_states_its_rate_once(epochs, run, tmp_path):
     torch.testing.assert_close(ours.train().answer.state_dict(), loop.export_model().state_dict())
     assert ours.epochs["lr"] == pytest.approx(rates[79::80])
     (message,) = ours.said("learning rate")
-    assert message.startswith(f"auto: chose the learning rate {rates[0]:.2g} for new layers: the whole model\n")
+    batch_factor = math.sqrt(16 / 24)
+    assert rates[0] == pytest.approx(0.2 * batch_factor / math.sqrt(24))
+    span = f"{0.2 * batch_factor / math.sqrt(64):.2g} to {rates[0]:.2g}"
+    assert message.startswith(f"auto: chose the learning rate {span} for new layers: the whole model\n")
 
 
 def test_a_file_declares_the_trained_layers_and_the_record_keeps_the_account(run, tmp_path):
@@ -77,7 +81,7 @@ def test_a_file_declares_the_trained_layers_and_the_record_keeps_the_account(run
     "keys", [{"optimizer": {"name": "auto"}}, {"pruning": {"name": "scalp", "target": {"flops": 0.5}}}]
 )
 def test_the_defaults_of_a_begun_run_keep_its_rule(keys):
-    assert [resolve_config(keys, version).optimizer.rule for version in (10, 11)] == [2, 3]
+    assert [resolve_config(keys, version).optimizer.rule for version in (10, 11, 12, 13)] == [2, 3, 3, 4]
 
 
 class KilledError(Exception):

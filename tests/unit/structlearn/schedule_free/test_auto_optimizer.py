@@ -68,7 +68,8 @@ def test_the_code_in_the_docstring_takes_the_real_steps():
     initial, settings, gradients, points = weight.detach().clone(), [], [], []
     (group,) = optimizer.param_groups
     for targets in noise:
-        settings.append((optimizer.scale, 1 - optimizer.lead_share, optimizer.decay_of(weight, group)))
+        rate = optimizer.scale * optimizer.factors.get(weight, 1.0)
+        settings.append((rate, 1 - optimizer.lead_share, optimizer.decay_of(weight, group)))
         mse_loss(run.model(inputs), inputs @ (0.9 * initial).T + targets).backward()
         points.append(weight.detach().clone())
         gradients.append(weight.grad.clone())
@@ -114,17 +115,20 @@ def test_scale_and_offset_of_the_loss_change_no_bit(scale, offset):
 
 
 @pytest.mark.parametrize("at", [0, 30, 31, 63])
-def test_a_spike_in_the_wrong_direction_costs_little_and_is_no_divergence(at):
-    spiked = train(started(), range(150), lambda loss, number: -1e8 * loss if number == at else loss)
-    models = spiked.export_model(), train(started(), range(150)).export_model()
+@pytest.mark.parametrize(("rule", "bound"), [(3, 1.25), (4, 1.5)])
+def test_a_spike_in_the_wrong_direction_costs_little_and_is_no_divergence(at, rule, bound):
+    """Rule 4 has three times the rate here, so its clipped step goes further, and its loss without a spike is lower."""
+    spiked = train(started(m.auto(rule=rule)), range(150), lambda loss, number: -1e8 * loss if number == at else loss)
+    models = spiked.export_model(), train(started(m.auto(rule=rule)), range(150)).export_model()
     loss, expected = (cross_entropy(model(INPUTS).flatten(0, 1), CLASSES.flatten()) for model in models)
-    assert loss < 1.25 * expected
+    assert loss < bound * expected
     assert not spiked.rate_control.recoveries
 
 
-def test_beta_rises_only_in_a_fit_without_noise_which_then_gets_precise():
+@pytest.mark.parametrize("controlled", [2, 4])
+def test_beta_rises_only_in_a_fit_without_noise_which_then_gets_precise(controlled):
     losses = []
-    for rule in (1, 2):
+    for rule in (1, controlled):
         run = started(m.auto(rule=rule))
         for _ in range(400):
             step(run, mse_loss(run.model(INPUTS[0]), INPUTS[1, :, :3]))

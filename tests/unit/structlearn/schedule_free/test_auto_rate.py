@@ -15,7 +15,6 @@ from structlearn import methods as m
 from structlearn.schedule_free import AutoRate
 from structlearn.schedule_free import rate_probe as rule
 from structlearn.schedule_free.auto_rate import BACKOFF, CHECK_EVERY, MAX_RECOVERIES, PROBE_EVERY, SNAPSHOT_EVERY
-from structlearn.schedule_free.rate_rule import choose_rates
 
 INPUTS = 10 * torch.randn(8, 16, 24, generator=torch.Generator().manual_seed(0))
 CLASSES = INPUTS[..., :3].argmax(-1)
@@ -143,7 +142,7 @@ def test_healthy_training_from_a_zero_head_learns_and_only_states_its_rate(caplo
     nn.init.zeros_(model[3].weight)
     run = train(prepared(model=model), rule.PROBE_STEPS + 2 * CHECK_EVERY)
     (message,) = caplog.messages
-    assert message.startswith("auto: chose the learning rate 0.015 for new layers: the whole model\n")
+    assert message.startswith("auto: chose the learning rate 0.024 to 0.033 for new layers: the whole model\n")
     assert run.export_model()(INPUTS).argmax(-1).equal(CLASSES)
 
 
@@ -157,7 +156,7 @@ def test_a_bad_batch_before_the_first_snapshot_returns_to_the_initial_state(bad,
     initial = network(batch_norm=True)
     initial[1].num_batches_tracked += noticed
     torch.testing.assert_close(run.state_dict()["model"], initial.state_dict(), rtol=0, atol=0)
-    assert run.learning_rate == choose_rates(hook(run).probe, noticed)[0] / BACKOFF
+    assert run.learning_rate == train(prepared(model=network(batch_norm=True)), noticed).learning_rate / BACKOFF
     assert caplog.messages == [
         (
             f"auto: training had diverged by step {noticed}; it continues from the weights of step 0, with the lower "

@@ -2,6 +2,7 @@
 
 import copy
 import math
+import pickle
 import re
 import textwrap
 
@@ -12,10 +13,11 @@ from torch import nn
 import structlearn
 from structlearn import methods as m
 from structlearn import schedule_free
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 
 def train(model, inputs, optimizer=None, steps=1, **options):
-    optimizer = optimizer or structlearn.optimizer(model, m.auto(**{"rule": 4, **options}))
+    optimizer = optimizer or structlearn.optimizer(model, m.auto(**options))
     for _ in range(steps):
         (model(inputs) - 1).square().mean().backward()
         optimizer.step()
@@ -37,11 +39,32 @@ def layers(*modules, std=0.08):
 
 
 def test_each_matrix_has_the_rate_of_its_inputs_up_to_the_typical_weight():
-    model = layers(nn.Conv1d(1, 20, 4), nn.Conv1d(20, 64, 5), nn.Flatten(), nn.Linear(64, 64))
-    found = rates(model, train(model, torch.randn(64, 1, 8), pretrained=False))
+    model = layers(nn.Linear(4, 100), nn.Linear(100, 64), nn.Linear(64, 64))
+    found = rates(model, train(model, torch.randn(64, 4), pretrained=False))
     assert found.pop("0.weight") == pytest.approx(0.08, rel=0.05)
     assert found.pop("1.weight") == pytest.approx(0.2 / 10)
     assert found == pytest.approx(dict.fromkeys(found, 0.2 / 8))
+
+
+def test_a_convolution_counts_its_kernel_and_at_least_the_inputs_of_the_typical_matrix():
+    model = layers(nn.Conv1d(1, 20, 4), nn.Conv1d(20, 64, 5), nn.Conv1d(64, 4, 4), nn.Flatten(), nn.Linear(4, 64))
+    found = rates(model, train(model, torch.randn(64, 1, 11), pretrained=False))
+    assert [found[f"{layer}.weight"] for layer in range(3)] == pytest.approx([0.2 / 10, 0.2 / 10, 0.2 / 16])
+    assert found["4.weight"] == pytest.approx(0.08, rel=0.05)
+
+
+class Conv1D(TransposedLinear):
+    def __init__(self, inputs, outputs):
+        super().__init__()
+        self.weight = nn.Parameter(torch.empty(inputs, outputs))
+
+    def forward(self, inputs):
+        return inputs @ self.weight
+
+
+def test_the_linear_layers_of_gpt2_have_their_inputs_on_the_first_axis():
+    model = layers(Conv1D(64, 256), Conv1D(256, 64))
+    assert rates(model, train(model, torch.randn(64, 64))) == pytest.approx({"0.weight": 0.2 / 8, "1.weight": 0.2 / 16})
 
 
 def test_a_stack_of_matrices_has_the_typical_rate():
@@ -67,6 +90,32 @@ def test_the_warm_up_grows_with_the_width(width, steps):
     assert train(model, torch.randn(4, width)).param_groups[0]["warmup_steps"] == steps
 
 
+@pytest.mark.parametrize(("steps", "is_short"), [(None, False), (57, True), (58, False)])
+def test_the_account_has_the_batch_factor_and_says_if_the_training_ends_in_the_warm_up(steps, is_short, capsys):
+    model = layers(nn.Linear(16, 16), nn.Linear(16, 16))
+    account = train(model, torch.randn(4, 16), structlearn.optimizer(model, steps=steps)).explain()
+    assert "from 16 rows. It has 4, so the batch factor is 0.5." in account
+    assert ("takes 58 steps, but this training has only 57" in capsys.readouterr().err) == is_short
+
+
+def test_added_and_unfrozen_matrices_get_the_rates_of_their_inputs():
+    model, inputs = layers(nn.Linear(16, 64), nn.Linear(64, 64), nn.Linear(64, 100)), torch.randn(64, 16)
+    model[0].requires_grad_(False)
+    optimizer = train(model, inputs, steps=2)
+    model[0].requires_grad_()
+    optimizer.add_param_group({"params": list(model.append(nn.Linear(100, 3))[3].parameters())})
+    found = rates(model, train(model, inputs, optimizer))
+    assert [found[f"{layer}.weight"] for layer in (0, 1, 3)] == pytest.approx([0.2 / 4, 0.2 / 8, 0.2 / 10], rel=0.01)
+
+
+def test_a_cut_leaves_the_rates_of_the_initial_inputs():
+    model, inputs = layers(nn.Linear(16, 100), nn.ReLU(), nn.Linear(100, 16)), torch.randn(64, 16)
+    optimizer = train(model, inputs, structlearn.optimizer(model, m.budget(flops=0.5), steps=20), steps=20)
+    assert model[2].in_features <= 50
+    found = rates(model, optimizer)
+    assert [found["0.weight"], found["2.weight"]] == pytest.approx([0.2 / 4, 0.2 / 10], rel=0.02)
+
+
 @pytest.mark.parametrize("options", [{"pretrained": ["0"]}, {"pretrained": True}, {"adversarial": True}], ids=str)
 def test_fine_tuning_and_opponents_have_the_rates_of_rule_3(options):
     found = []
@@ -83,7 +132,7 @@ def test_a_small_batch_takes_the_documented_steps_on_both_axes():
     model[0].unused = nn.Linear(6, 5).double()  # or the model would be a linear probe
     inputs = torch.randn(16, 6).double().cumsum(1)
     targets = torch.randn(16, 5).double()
-    optimizer, weight = structlearn.optimizer(model, m.auto(rule=4, pretrained=False)), model[0].weight
+    optimizer, weight = structlearn.optimizer(model, m.auto(pretrained=False)), model[0].weight
     initial, settings, history, rate = weight.detach().clone(), [], [], 0.2 / math.sqrt(6)
     for step in range(1, 301):
         share = optimizer.lead_share
@@ -106,6 +155,20 @@ def test_a_small_batch_takes_the_documented_steps_on_both_axes():
     _, y = names["train"](initial, gradient_at, settings, 52)
     torch.testing.assert_close(y, weight)
     assert optimizer.lead_share < 0.04
+
+
+def test_rule_3_has_one_capped_rate_that_follows_beta_at_once_and_rotates_only_the_inputs_of_a_small_batch():
+    model = layers(nn.Linear(24, 48), nn.Linear(48, 16))
+    optimizer = train(model, torch.randn(32, 24), rule=3)
+    assert set(rates(model, optimizer).values()) == {0.015}
+    assert optimizer.param_groups[0]["warmup_steps"] == pytest.approx(200 * 0.015 / 0.08, abs=2)
+    assert [name.endswith(("{2: 24}", "{2: 48}")) for name, _ in optimizer.shared_state()["stacks"]] == [True, True]
+    optimizer.lead_share = 0.05
+    assert train(model, torch.randn(32, 24), optimizer, steps=3).scale == pytest.approx(0.015 / 2, rel=0.01)
+
+
+def test_a_pickle_of_a_release_names_the_class_of_rule_3():
+    assert pickle.loads(b"cstructlearn.schedule_free.rules.by_layer\nLayerRule\n.").number == 3
 
 
 @pytest.mark.parametrize(("begun", "given"), [(3, 4), (4, 3)])

@@ -62,12 +62,12 @@ def test_a_bottleneck_is_an_adapter_if_it_begins_at_zero_or_feeds_trained_layers
     assert [rate(optimizer, down), rate(optimizer, up)] == pytest.approx([expected] * 2)
 
 
+@pytest.mark.parametrize(("options", "share"), [({"rule": 3}, 1.0), ({"adversarial": True}, 0.1)], ids=str)
 @pytest.mark.parametrize(("rows", "factor"), [(4, 0.2), (200, 0.5), (900, 1.0)])
-def test_a_wide_new_model_with_layer_norm_gets_a_lower_rate_with_few_rows(rows, factor):
-    optimizer = train(
-        nn.Sequential(nn.Linear(500, 500), nn.LayerNorm(500), nn.Linear(500, 3)), inputs=torch.randn(rows, 500)
-    )
-    assert optimizer.scale == pytest.approx(factor * 0.2 / math.sqrt(500))
+def test_a_wide_new_model_with_layer_norm_gets_a_lower_capped_rate_with_few_rows(rows, factor, options, share):
+    model = nn.Sequential(nn.Linear(500, 500), nn.LayerNorm(500), nn.Linear(500, 3))
+    optimizer = train(model, inputs=torch.randn(rows, 500), **options)
+    assert optimizer.scale == pytest.approx(share * factor * 0.2 / math.sqrt(500))
 
 
 def test_a_new_model_without_embeddings_takes_the_steps_of_rule_2():
@@ -77,12 +77,19 @@ def test_a_new_model_without_embeddings_takes_the_steps_of_rule_2():
     torch.testing.assert_close(models[0].state_dict(), models[1].state_dict(), rtol=0, atol=0)
 
 
-def test_a_head_on_a_frozen_trunk_trains_as_it_does_alone():
+def test_under_rule_3_a_head_on_a_frozen_trunk_trains_as_it_does_alone():
     model, alone = fine_tuned(), fine_tuned().head
     model.trunk.requires_grad_(False)
-    train(model, steps=12)
-    train(alone, steps=12, inputs=model.trunk(INPUTS))
+    train(model, steps=12, rule=3)
+    train(alone, steps=12, inputs=model.trunk(INPUTS), rule=3)
     torch.testing.assert_close(model.head.state_dict(), alone.state_dict(), rtol=0, atol=0)
+
+
+def test_a_head_on_a_frozen_trained_trunk_has_the_capped_rate():
+    model = fine_tuned()
+    model.trunk.requires_grad_(False)
+    optimizer = train(model)
+    assert [rate(optimizer, model.head[0]), rate(optimizer, model.head[2])] == [0.015, 0.015]
 
 
 @pytest.mark.parametrize("size", [0.1, 1.0, 100.0])
@@ -106,11 +113,11 @@ def test_a_trunk_that_is_unfrozen_after_a_probe_gets_the_rate_of_trained_layers(
     assert rate(optimizer, model.head) == rate(expected, together.head)
 
 
-@pytest.mark.parametrize(("rows", "expected"), [(100, 0.015), (2500, 0.05), (40_000, 0.1)])
+@pytest.mark.parametrize(("rows", "expected"), [(100, 0.2 / 8), (2500, 0.05), (40_000, 0.1)])
 def test_a_new_table_gets_its_rate_from_its_rows_and_unused_rows_stay(rows, expected):
-    model = nn.Sequential(nn.Embedding(rows, 16), nn.Linear(16, 3))
+    model = nn.Sequential(nn.Embedding(rows, 64), nn.Linear(64, 64))
     before = model[0].weight.detach().clone()
-    optimizer = train(model, steps=3, inputs=torch.arange(5))
+    optimizer = train(model, steps=3, inputs=torch.arange(64) % 5)
     assert rate(optimizer, model[0]) == pytest.approx(expected, rel=0.1)
     assert (model[0].weight != before).any(1).nonzero().flatten().tolist() == [0, 1, 2, 3, 4]
 
@@ -168,7 +175,7 @@ def test_only_a_declaration_as_pretrained_reaches_methods_that_could_redraw_weig
     assert run.setting.trained is (pretrained or None)
 
 
-@pytest.mark.parametrize("rule", [2, 3])
+@pytest.mark.parametrize("rule", [2, 3, 4])
 def test_a_declaration_overrides_a_stored_verdict_or_says_that_it_cannot(rule, caplog):
     model, resumed = fine_tuned(), fine_tuned()
     state = train(model, rule=rule).state_dict()
@@ -176,7 +183,7 @@ def test_a_declaration_overrides_a_stored_verdict_or_says_that_it_cannot(rule, c
     resumed.load_state_dict(model.state_dict())
     optimizer.load_state_dict(state)
     assert optimizer.rule == rule
-    assert (rate(optimizer, resumed.trunk[0]) > 0.01) == (rule == 3)
+    assert (rate(optimizer, resumed.trunk[0]) > 0.01) == (rule >= 3)
     assert ("ignores the option pretrained" in caplog.text) == (rule == 2)
 
 

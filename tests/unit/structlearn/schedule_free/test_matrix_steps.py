@@ -5,7 +5,8 @@ import torch
 from torch import nn
 
 from structlearn.interfaces.replicas import SingleReplica
-from structlearn.schedule_free.matrix_steps import INPUTS, OUTPUTS, RELATIVE_EPS, SHIFT, MatrixStack, choose_blocks
+from structlearn.schedule_free import matrix_steps
+from structlearn.schedule_free.matrix_steps import INPUTS, OUTPUTS, RELATIVE_EPS, SHIFT, MatrixStack, block_lengths
 
 pytestmark = pytest.mark.device_ci
 
@@ -96,8 +97,8 @@ def test_a_masked_weight_takes_no_step():
     ("shape", "rows", "blocks"),
     [
         ((512, 128), 8, {}),
-        ((512, 128), 32, {INPUTS: 64}),
-        ((512, 128), 256, {INPUTS: 128}),
+        ((512, 128), 16, {OUTPUTS: 64, INPUTS: 64}),
+        ((512, 128), 256, {OUTPUTS: 128, INPUTS: 128}),
         ((3072, 768), 10**6, {OUTPUTS: 128, INPUTS: 128}),
         ((64, 32, 3, 3), 1000, {OUTPUTS: 64, INPUTS: 144}),
         ((1, 347), 1000, {INPUTS: 115}),
@@ -105,4 +106,9 @@ def test_a_masked_weight_takes_no_step():
     ],
 )
 def test_blocks_follow_from_the_shape_and_the_rows(shape, rows, blocks):
-    assert choose_blocks(shape, rows) == blocks
+    assert block_lengths(shape, rows) == blocks
+
+
+@pytest.mark.parametrize(("rows", "blocks"), [(8, {}), (32, {INPUTS: 64}), (512, {OUTPUTS: 128, INPUTS: 128})])
+def test_the_released_function_rotates_outputs_from_512_rows(rows, blocks):
+    assert matrix_steps.choose_blocks((512, 128), rows) == blocks

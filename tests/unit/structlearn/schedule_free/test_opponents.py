@@ -42,10 +42,9 @@ def play(models, optimizers, rounds, critic_steps=1, freezes=False):
 @pytest.mark.parametrize("habit", [{}, {"critic_steps": 5}, {"freezes": True}])
 def test_both_sides_of_a_gan_are_found_and_say_so_once(habit, caplog):
     models, optimizers = pair()
-    first_rate = optimizers[0].scale
     play(models, optimizers, range(12), **habit)
     assert [optimizer.lead_share for optimizer in optimizers] == [OPPONENT_SHARE] * 2
-    assert optimizers[0].scale == pytest.approx(first_rate / 10, rel=0.02)
+    assert optimizers[0].scale == pytest.approx(0.015 / 10, rel=0.02)
     assert caplog.text.count("against each other") == 2
 
 
