@@ -18,7 +18,7 @@ from unseen_tasks import UNSEEN
 
 TASKS: Final = DEVELOPMENT | UNSEEN
 WORKLOADS: Final[dict[str, Workload]] = {**TASKS, **HEAD_SIZES}
-OPTIMIZERS: Final = {"auto": UNTUNED["auto"], "not_pretrained": {"name": "auto", "pretrained": False}}
+OPTIMIZERS: Final = {"auto": UNTUNED["auto"], "not_pretrained": UNTUNED["auto"] | {"pretrained": False}}
 TASKS_OF_SIDE: Final = {
     "adamw": list(TASKS),
     "auto": list(WORKLOADS),

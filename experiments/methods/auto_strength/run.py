@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from structlearn.regularizers import Reve
 
-AUTO: Final = partial(methods.auto, weight_decay=0.0, decay="weights")
+AUTO: Final = partial(methods.auto, weight_decay=0.0, decay="weights", rule=2)
 """The optimizer of the tasks without a learning rate."""
 SEEDS: Final = (0, 1, 2)
 EVALUATIONS: Final = 20

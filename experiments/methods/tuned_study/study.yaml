@@ -16,4 +16,4 @@ sweep:
       regularizers: [{name: shade}]
       tune: {regularizers.0.strength: {log_uniform: [1.0e-5, 0.1]}, optimizer.lr: {log_uniform: [0.0003, 0.03]}}
     Alrao: {optimizer: {name: alrao}}
-    auto: {optimizer: {name: auto}}
+    auto: {optimizer: {name: auto, rule: 3}}
