@@ -21,7 +21,7 @@ second on average. Values that do not exist yet are left out.
 | `latest` | the last training loss and monitored value, by name; null if not finite |
 | `curves` | the same as up to 24 means over equal parts of the run |
 | `rule` | if a sweep has selected the result again: the content of `rule.json` that it has applied |
-| `copied_from` | if a sweep has made it from a run with another `monitor`: that run's folder |
+| `copied_from` | if version 0.4 has made it from a run with another `monitor`: that run's folder |
 
 While it runs:
 

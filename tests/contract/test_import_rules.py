@@ -68,6 +68,9 @@ PLANTED = {
         ("jobs/ranks/mpi_launch.py", "import structlearn.jobs.cli"),
         ("jobs/utils.py", ""),
     ],
+    "inside jobs.sweep": [
+        ("jobs/sweep/search/results.py", "import structlearn.jobs.sweep.planning.plan"),
+    ],
     "the old rules of auto build on schedule_free, which does not import them": [
         ("structlearn/schedule_free/matrix_steps.py", "import structlearn._compat.auto.single_stack"),
     ],

@@ -166,8 +166,8 @@ class Monitor:
 
     You may change it when you resume, except with structured pruning. That restarts the patience of early stopping and
     plateaus. The model selected so far competes with its recorded value of the new score, and loses if it has none.
-    In a sweep, another monitor gives runs with other ids. `submit` selects their results from the records of the
-    earlier runs, unless early stopping, a plateau, pruning or an automatic strength would have trained differently.
+    In a sweep, the runs keep their folders, and `submit` selects their results again from their records, unless early
+    stopping, a plateau, pruning or an automatic strength would have trained differently.
     """
 
     name: Text

@@ -72,7 +72,7 @@ class Sweep:
 
     **Variants.** A variant's keys, nested or dotted, act like overrides on the command line: they are merged into the
     file's sections, another `name` starts its section afresh, and null sets a key to null. They may set `resources`.
-    A key that `grid`, `zip`, `random` or `seeds` varies is refused, as are two variants that make the same run.
+    A key that `grid`, `zip`, `random` or `seeds` varies is refused. Two variants with equal values share a run.
     Names are no part of a run's identity: submitting with other names, or in another order, only relabels the runs.
     The runs of a variant that was removed keep their row. If it was edited, its earlier runs leave the tables of a
     sweep that has used `tune` or `model.weights: {variant: NAME}`. In any other sweep they stay, and reports show the

@@ -29,7 +29,7 @@ from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, MetricConfi
 from structlearn.hpc.config.sections.pruning import has_phases
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.config.user_input import normalize_input
-from structlearn.hpc.run_folder import RECORD_FILE, has_finished, has_results
+from structlearn.hpc.run_folder import has_finished, has_results
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 from structlearn.jobs.sweep.file.defaults import keep_begun_defaults, mixed_optimizer_warnings
 from structlearn.jobs.sweep.file.halving_rule import Halving, losses_differ
@@ -217,19 +217,17 @@ class _Setting:
     def check(self, config: Config, resources: Resources, *, inputs: bool) -> None:
         """Check one of the runs. Raises ConfigError.
 
-        No check reads the seed, so one run stands for the others. A run with a record has passed before, and the plan
-        checks each run together with its folder before it resumes.
+        No check reads the seed, so one run stands for the others. The plan checks a run together with its folder only
+        if it has to resume.
         """
-        case, run_dir = (resources.ranks, resources.python is None, inputs), Path(config.run_dir)
-        if os.path.lexists(run_dir / RECORD_FILE):
-            return
+        case = resources.ranks, resources.python is None, inputs
         try:
             if case not in self.passed:
                 check_config(_without_folder(config), None, *case)
                 self.passed.add(case)
         except ConfigError:
             check_config(config, None, *case)  # a checkpoint in its own folder may make an input needless
-        if os.path.isfile(run_dir):  # noqa: PTH113 - it accepts a name that is too long
+        if os.path.isfile(config.run_dir):  # noqa: PTH113 - it accepts a name that is too long
             check_run_folder(config)
 
 

@@ -44,6 +44,7 @@ class CodeReview:
 
     Attributes:
         current: the code as it is now.
+        retrain: as given.
         restarted: the ids of the runs that start over.
 
     Raises:
@@ -53,7 +54,7 @@ class CodeReview:
     def __init__(
         self, folder: SweepFolder, kind: RunKind[Any], names: Iterable[str], rules: Code, *, copy: bool, retrain: bool
     ) -> None:
-        self._folder, self._kind, self._retrain = folder, kind, retrain
+        self._folder, self._kind, self.retrain = folder, kind, retrain
         self.current = CurrentCode(names, Path.cwd(), copy=copy, include=rules.include, exclude=rules.exclude)
         self._store = CodeStore(folder.path)
         self._outputs = self._store.outputs(Path.cwd())
@@ -68,13 +69,13 @@ class CodeReview:
 
     def find_restarted(self, states: Sequence[RunStatus]) -> set[str]:
         """Return the runs whose recorded code will make them start over, so that no winner is chosen by them."""
-        edits = self._edits_by_checksum(states) if self._retrain else {}
+        edits = self._edits_by_checksum(states) if self.retrain else {}
         self._with_jobs = {state.id for state in states if _has_job(state)}
         return {state.id for state in states if edits.get(state.code_checksum) and not _has_job(state)}
 
     def is_outdated(self, run: str) -> bool:
         """Return whether ``--outdated`` is given, and a run has trained with other code."""
-        return self._retrain and bool(self._changed_since_training(run))
+        return self.retrain and bool(self._changed_since_training(run))
 
     def retire(self, runs: Iterable[PlannedRun], variants: Collection[str]) -> set[str]:
         """Note which of the runs that leave a study will move aside as outdated, and return their ids.
@@ -84,40 +85,48 @@ class CodeReview:
         self._retired = {run.id: run.variant for run in runs if run.variant and self._moves_aside(run, variants)}
         return set(self._retired)
 
-    def review(self, runs: Sequence[Run], states: Sequence[RunStatus], variants: Iterable[str]) -> list[RunStatus]:
+    def review(
+        self, runs: Sequence[Run | PlannedRun], states: Sequence[RunStatus], variants: Iterable[str]
+    ) -> list[RunStatus]:
         """Say which runs have other code, and return their states, in which those that start over are new.
 
-        `variants` are those of the submission, also if they have no run yet.
+        `variants` are those of the submission, also if they have no run yet. A finished run may be given by its entry.
         """
         index, edits = self._store.index(), self._edits_by_checksum(states)
         trained: dict[str, set[str]] = {}
         active: dict[str, set[str]] = {}
         for run, state in zip(runs, states, strict=True):
-            if state.code_checksum in edits:
-                changed = edits[state.code_checksum]
-                if _has_job(state) and run.id in index:  # it has yet to load the rest
-                    changed = changed | self._changed_since_submit(run, index[run.id])
-            elif run.id in index:
-                changed = self._changed_since_submit(run, index[run.id])
-            else:
-                changed = self._changed_since_release(run, state)
+            changed = self._find_changed(run, state, index, edits)
             is_waiting = state.kind == "pending" and not state.starts
             # While a study or a search has jobs, even the runs that this submission adds are pending.
             is_added = is_waiting and not state.job and run.id not in index
-            if takes_current_code(state) or is_added or (self._retrain and is_waiting):
+            if takes_current_code(state) or is_added or (self.retrain and is_waiting):
                 self._receivers.append(run.id)
-            if not changed or (self._retrain and is_waiting):
+            if not changed or (self.retrain and is_waiting):
                 continue
             if _has_job(state):
                 active[run.id] = changed
-            elif _has_trained(state) or (self._retrain and state.starts):
+            elif _has_trained(state) or (self.retrain and state.starts):
                 trained[run.id] = changed
         self._report(trained, active, {run.variant.name for run in runs if run.variant and run.id in trained})
-        if not self._retrain:
+        if not self.retrain:
             return list(states)
         self.restarted = list(trained)
         self._variants = set(variants)
         return [RunStatus(state.id, state.label, "new") if state.id in trained else state for state in states]
+
+    def _find_changed(
+        self, run: Run | PlannedRun, state: RunStatus, index: Mapping[str, str], edits: Mapping[str, set[str]]
+    ) -> set[str]:
+        if isinstance(run, PlannedRun):
+            return edits.get(state.code_checksum, set())
+        if state.code_checksum in edits:
+            if _has_job(state) and run.id in index:  # it has yet to load the rest
+                return edits[state.code_checksum] | self._changed_since_submit(run, index[run.id])
+            return edits[state.code_checksum]
+        if run.id in index:
+            return self._changed_since_submit(run, index[run.id])
+        return self._changed_since_release(run, state)
 
     def apply(self) -> None:
         """Store the code for the runs that get it, and set results aside. The caller must hold the sweep's lock."""
@@ -128,7 +137,7 @@ class CodeReview:
             for run, files in self._unrecorded.items():
                 warning = f"the code of {list_files(files)} has changed since this run began"
                 save_warnings(self._folder.run_dir(run), [warning], "run")
-        replaced = list(self._outdated_replaced_runs()) if self._retrain else []
+        replaced = list(self._outdated_replaced_runs()) if self.retrain else []
         if not self.restarted and not replaced:
             return
         while (aside := self._folder.metadata / OUTDATED_DIR / time.strftime("%Y%m%d-%H%M%S")).exists():
@@ -164,7 +173,7 @@ class CodeReview:
             advice = "submit --outdated trains only these again, and keeps their results aside"
             if self._retired:
                 advice = "--outdated sets these aside, and trains again those that the study still needs"
-            elif self._retrain:
+            elif self.retrain:
                 advice = "--outdated starts these over"
             # A package's __init__.py loads a fixed optimizer for the baselines, too.
             choice = (
@@ -179,7 +188,7 @@ class CodeReview:
                 f"{format_count(len(active), 'queued or running run')}; to train these with the new code, cancel "
                 f"them or let them end, and then submit --outdated"
             )
-        if self._retrain and not trained and not active:
+        if self.retrain and not trained and not active:
             print_notice("--outdated: no run of this file is known to have trained with other code")
 
     def _edits_by_checksum(self, states: Sequence[RunStatus]) -> dict[str, set[str]]:

@@ -37,8 +37,8 @@ class Revision:
         unreachable: the jobs whose cluster did not respond.
 
     Attributes:
-        expanded: the wanted runs that exist by now, each once, with those that searches have chosen.
-        states: their states.
+        expanded: the wanted runs that exist by now, each once. Finished ones that a search has chosen may be left out.
+        states: their states, and then those of the others.
         missing: those that need a job, most urgent first.
         stopped: the obsolete runs that are cancelled.
 
@@ -65,6 +65,7 @@ class Revision:
             set_aside=code.retire,
             expanded=replace(file.whole, runs=()),
             other_runs=[trainings.find(run, file.source) for run in file.other_runs],
+            may_settle=not (code.retrain or file.is_partial),
         )
         selected = {run.id for run in runs}
         draft.want(runs, kept_names={variant_name(run) for run in draft.other_runs if run.id in selected})
@@ -76,7 +77,9 @@ class Revision:
             self._drop_earlier_runs()
 
         runs = draft.runs
-        self.states = code.review(runs, [draft.states[run.id] for run in runs], file.variants)
+        settled = [draft.listed[run] for run in sorted(draft.settled - draft.expanded.run_ids)]
+        wanted: list[Run | PlannedRun] = [*runs, *settled]
+        self.states = code.review(wanted, [draft.states[run.id] for run in wanted], file.variants)
         self.expanded = replace(draft.expanded, runs=tuple(map(self._check_start, runs, self.states)))
         self.stopped = draft.stopped
         missing, restarted = [state.id for state in self.states if state.is_idle], set(code.restarted)
@@ -85,7 +88,7 @@ class Revision:
         self.missing = [draft.listed[run] for run in missing]
         for sentence in [
             *trainings.describe(runs),
-            *describe_missing_metrics(folder, self.expanded.runs, trainings.reselected),
+            *describe_missing_metrics(folder, [*self.expanded.runs, *settled], trainings.reselected),
         ]:
             print_notice(sentence)
         if lost := sum(state.error == RECORD_LOST for state in self.states):
@@ -158,7 +161,7 @@ class Revision:
 
     def summarize(self) -> dict[str, Any]:
         """Return the number of runs, and the sections of ``submit --json`` about the file's search."""
-        about: dict[str, Any] = {"runs": len(self.expanded.runs)}
+        about: dict[str, Any] = {"runs": len(self.states)}
         for search in self._searches:
             about |= search.summarize(self._draft)
         return about
@@ -184,7 +187,7 @@ class Revision:
             search.save()
         # This moves the folders of outdated runs away, so it comes before the new ones are written.
         self._code.apply()
-        unfinished = [pair for pair in zip(self.expanded.runs, self.states, strict=True) if pair[1].kind != "done"]
+        unfinished = [pair for pair in zip(self.expanded.runs, self.states, strict=False) if pair[1].kind != "done"]
         with ThreadPoolExecutor(_NUM_THREADS) as pool:
             for _ in pool.map(lambda pair: self._prepare_run_folder(*pair), unfinished):
                 pass

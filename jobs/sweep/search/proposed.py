@@ -98,6 +98,8 @@ class Draft:
         set_aside: is told which runs leave a study, and returns those that ``--outdated`` moves away.
         expanded: the wanted runs that exist by now, in their folders.
         other_runs: the file's runs that ``--only`` leaves out, in their folders.
+        may_settle: whether finished runs are sure not to start over.
+        settled: further wanted runs, which have finished under this very file, and so need not be built.
         listed: the sweep's list with the wanted runs.
         states: the states of all listed runs.
         restarting: the runs that are about to train, whatever their folders say.
@@ -115,6 +117,8 @@ class Draft:
     set_aside: Callable[[Iterable[PlannedRun], Collection[str]], set[str]]
     expanded: ExpandedSweep
     other_runs: list[Run]
+    may_settle: bool
+    settled: set[str] = field(default_factory=set)
     listed: dict[str, PlannedRun] = field(default_factory=dict)
     states: dict[str, RunStatus] = field(default_factory=dict)
     restarting: set[str] = field(default_factory=set)

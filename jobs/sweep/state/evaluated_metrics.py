@@ -14,7 +14,7 @@ from structlearn.hpc.run_folder import SCORES_FILE
 from structlearn.hpc.runtime.console import format_count
 from structlearn.jobs.sweep.file.run_kind import Run, Training
 from structlearn.jobs.sweep.file.training_runs import parse_metrics, write_metric
-from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 EVALUATED_FILE: Final = "evaluated.json"
 
@@ -34,13 +34,17 @@ def _read_evaluated(folder: SweepFolder) -> list[Any]:
         return []
 
 
-def describe_missing_metrics(folder: SweepFolder, runs: Iterable[Run], reselected: Container[str]) -> list[str]:
+def describe_missing_metrics(
+    folder: SweepFolder, runs: Iterable[Run | PlannedRun], reselected: Container[str]
+) -> list[str]:
     """Return the command for each list of metrics that runs neither record nor have got from `evaluate`.
 
     The `reselected` runs get another rule, and so perhaps another model than the one that was evaluated.
     """
     evaluated, missing, counts = _read_evaluated(folder), dict[str, list[Any]](), Counter[str]()
     for run in runs:
+        if run.training is None or run.training.metrics == run.training.recorded:
+            continue
         case = json.dumps([run.training.metrics, run.training.recorded])
         if case not in missing:
             missing[case] = _find_missing(run.training)
@@ -61,8 +65,6 @@ def describe_missing_metrics(folder: SweepFolder, runs: Iterable[Run], reselecte
 def _find_missing(training: Training) -> list[Any]:
     """Return the metrics to evaluate. One whose name the record uses with other options gets an alias."""
     lacking = [metric for metric in training.metrics if metric not in training.recorded]
-    if not lacking:
-        return []
     taken, missing = set(map(recorded_name, parse_metrics(training.recorded))), []
     for metric in parse_metrics(lacking):
         name = recorded_name(metric)

@@ -247,7 +247,8 @@ class SweepFolder:
 
     def add_runs(self, runs: Sequence[Run], file: str = "") -> None:
         """List or update runs, which the stored `file` wants."""
-        self.save_runs(list_runs(self.runs(), runs, file=file)[0], {run.id for run in runs})
+        listed, _ = list_runs(self.runs(), runs, file=file)
+        self.save_runs(listed, touched=listed)
 
     def save_runs(self, listed: Mapping[str, PlannedRun], touched: Iterable[str]) -> None:
         """Write the list, and let the folders of the `touched` runs name their rows."""

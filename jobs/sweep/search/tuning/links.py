@@ -129,7 +129,11 @@ class LinkFinder:
         return None if cell.waits_for or not by_seed else links
 
     def _find_cell(self, cell: Cell, variant: str, cells: Sequence[Cell]) -> Cell:
-        return self._find_match(cell, variant, [(other.point, other) for other in cells if other.variant == variant])
+        offered = [(other.point, other) for other in cells if other.variant == variant]
+        # No other point can fit better than the very same.
+        same = [offer for offer in offered if offer[0] == cell.point and points_agree(offer[0], cell.point)]
+        has_equal_keys = all(point.keys() == cell.point.keys() for point, _ in offered)
+        return self._find_match(cell, variant, same if same and has_equal_keys else offered)
 
     def _find_combinations(self, cell: Cell) -> list[Combination]:
         points = self._plain[cell.starts_from].values()

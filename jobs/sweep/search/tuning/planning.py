@@ -13,7 +13,7 @@ from structlearn.jobs.sweep.file.run_kind import Run, variant_name
 from structlearn.jobs.sweep.file.variant_links import order_variants
 from structlearn.jobs.sweep.file.variant_search import VariantSearch
 from structlearn.jobs.sweep.search.proposed import Draft, SearchProposal, Submitted
-from structlearn.jobs.sweep.search.results import Progress, read_progress
+from structlearn.jobs.sweep.search.results import Progress, ReadRun, read_progress
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.cell_planner import CellPlanner, Surroundings
 from structlearn.jobs.sweep.search.tuning.file_cells import (
@@ -147,12 +147,21 @@ class TuningProposal(SearchProposal):
             {name: source.searches.get(name, VariantSearch()) for name in source.file.sweep.variants}
         )
         before = {cell.key: cell for cell in earlier.cells}
+        same_files = {index for index, stored in enumerate(earlier.files) if stored.hash == draft.file}
+        replayed: set[str] = set()
         all_finals = _finals_by_winner(earlier.cells)
         for cell in sorted(self._cells, key=lambda cell: order.index(cell.variant)):
+            stored = before.get(cell.key)
+            may_stay = draft.may_settle and replayed.isdisjoint({cell.extends, cell.starts_from})
+            if may_stay and stored and stored.file in same_files and _is_settled(cell, stored, draft, read):
+                vars(cell).update(vars(stored), file=0, sweep_file=file.path)
+                draft.settled.update(cell.runs)
+                continue
+            replayed.add(cell.variant)
             cell.sweep_file = file.path
             shown: list[Run] = []
             # A shared trial may have won for another variant, so the cell's own winner comes first.
-            own = _finals_by_winner([before[cell.key]] if cell.key in before else [])
+            own = _finals_by_winner([stored] if stored else [])
             earlier_finals = all_finals if own.keys().isdisjoint(cell.trial_runs) else own
             for index, trial in enumerate(cell.trials):
                 cell.read_trial(trial, read)
@@ -161,7 +170,7 @@ class TuningProposal(SearchProposal):
                     cell.winner, cell.final = index, [run.id for run in of_file if run.id in finals]
                     shown = [run for run in planner.final_runs(cell, index) if run.id in cell.final]
             derived += planner.advance(cell) if cell.is_due else shown
-            if file.is_partial and (cell.key not in before or before[cell.key].final != cell.final):
+            if file.is_partial and (stored is None or stored.final != cell.final):
                 for other in study.dependents(cell):  # `retry`, or the job that decides this cell, lets them follow
                     other.decided = False
         return derived
@@ -218,7 +227,10 @@ class TuningProposal(SearchProposal):
         if not cells:
             return {}
         to_come = sum(cell.runs_to_come for cell in cells)
-        runs, trials = len(draft.runs) + to_come, len({run for cell in cells for run in cell.trial_runs})
+        runs, trials = (
+            len(draft.expanded.run_ids | draft.settled) + to_come,
+            len({run for cell in cells for run in cell.trial_runs}),
+        )
         stages = {
             "cells": sum(bool(cell.space) for cell in cells),
             "tuning": trials,
@@ -242,6 +254,26 @@ def _row(run: Run) -> tuple[str, str]:
 
 def _rows_of(cells: Sequence[Cell]) -> set[tuple[str, str]]:
     return {(run, cell.variant) for cell in cells for run in cell.runs}
+
+
+def _is_settled(cell: Cell, stored: Cell, draft: Draft, read: ReadRun) -> bool:
+    """Return whether a cell of an unchanged file would be derived as it is stored. That spares building its runs."""
+    starts = {key: start for key, start in cell.starts.items() if key not in stored.inherited}
+    if not (stored.is_complete and stored.only_seeds is None and stored.definition == cell.definition):
+        return False
+    if any(stored.starts.get(key) != start for key, start in starts.items()):
+        return False
+    for run in (*stored.runs, *stored.sources.values()):
+        entry = draft.listed.get(run)
+        if entry is None or entry.obsolete or entry.file != draft.file or read(run).state != "done" or read(run).rule:
+            return False
+    # A model that has trained again, with other code, gets new successors.
+    if any(draft.states[run].code_checksum and draft.states[run].starts > 1 for run in stored.sources.values()):
+        return False
+    again = replace(stored, trials=[replace(trial) for trial in stored.trials])
+    for trial in again.trials:
+        again.read_trial(trial, read)
+    return again.decided
 
 
 def _finals_by_winner(cells: Sequence[Cell]) -> dict[str, list[str]]:

@@ -192,7 +192,7 @@ def test_a_search_ranks_its_runs_by_the_new_rule(search, change, trained, capsys
     assert len(wanted()) == len(wanted("fresh"))
     assert all(len(read_status(run_dir)["curves"]["train_loss"]) == 8 for run_dir in trained), "only promotions train"
     submit(values)
-    assert ranking("runs") == before
+    assert ranking("runs")[0]["score"] <= before[0]["score"], "a run that the other rule has promoted competes too"
 
 
 def test_a_paused_run_resumes_to_the_result_of_a_fresh_folder(trained):

@@ -63,6 +63,12 @@ def test_variants_of_a_script_may_have_their_own_commands() -> None:
     assert [(run.label, run.describe()) for run in found.runs] == [("A", "echo 1"), ("B", "echo b")]
 
 
+def test_two_variants_may_make_the_same_run() -> None:
+    folder = SweepFolder(Path("runs"))
+    folder.add_runs(expand("variants: {A: {}, B: {optimizer.lr: 0.1}}").runs)
+    assert [run.names for run in folder.runs().values()] == [["A", "B"]]
+
+
 @pytest.mark.parametrize(
     ("sweep", "message"),
     [

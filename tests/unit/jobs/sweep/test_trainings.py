@@ -1,0 +1,82 @@
+"""Planning writes nothing, a finished study costs few writes, and the folders of version 0.4 keep their runs."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from benchmarks.sweeps.resubmit import finish_study
+from structlearn.hpc.config.identity import hash_identity
+from structlearn.jobs.commands.submit import submit_sweep
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from tests.support.histories.scenarios import end_all, scenario
+from tests.support.histories.study import FILE, Rule, StudyFile, Variant
+
+SHARING = (Variant("A", "a", (4, 1)), Variant("B", "a", (4, 2)))
+
+
+def files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("is_configured", [False, True], ids=["script", "configured"])
+def test_a_dry_run_writes_nothing_and_reads_the_results_under_the_new_rule(is_configured):
+    file = StudyFile(variants=(Variant("A", "a", (1, 2, 3, 4, 5, 6)),), is_configured=is_configured)
+    changed = StudyFile(variants=file.variants, is_configured=is_configured, rule=Rule("valid_acc", "last"))
+    with scenario(file) as world:
+        end_all(world)
+        before = files(world.project.folder)
+        (world.project.path / FILE).write_text(changed.text())
+        code, output = world.command("submit", FILE, "--cluster", "slurm", "--dry-run")
+        assert (code, files(world.project.folder)) == (0, before)
+        earlier = set(SweepFolder(world.project.folder).runs())
+        world.submit(changed)
+        (added,) = set(SweepFolder(world.project.folder).runs()) - earlier
+        assert added in output, "another trial wins"
+
+
+def test_a_submission_with_nothing_to_do_writes_as_much_for_a_larger_study(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("os.fsync", lambda _: None)
+    counts = []
+    for points in (1, 2):
+        file = tmp_path / str(points) / "study.yaml"
+        file.parent.mkdir()
+        runs, folder = finish_study(file, points), file.with_name("runs")
+        submit_sweep(file, [], "debug", dry_run=False, as_json=True)  # it stores the code
+        before = {path: path.stat().st_ino for path in files(folder)}
+        capsys.readouterr()
+        submit_sweep(file, [], "debug", dry_run=False, as_json=True)
+        about = json.loads(capsys.readouterr().out)
+        assert (about["runs"], about["before"], about["submitted"]) == (runs, {"done": runs}, 0)
+        written = [path for path in files(folder) if before.get(path) != path.stat().st_ino]
+        assert all(folder / "sweep" in path.parents for path in written)
+        counts.append(len(files(folder)) - len(before))
+    assert counts == [0, 0]
+
+
+@pytest.mark.parametrize("is_configured", [False, True], ids=["script", "configured"])
+def test_the_second_run_that_version_0_4_gave_a_shared_value_stays_with_its_variant(is_configured):
+    file = StudyFile(variants=SHARING, is_configured=is_configured)
+    with scenario(file) as world:
+        end_all(world)
+        folder = world.project.folder
+        listed = json.loads((folder / "sweep/runs.json").read_text())["runs"]
+        shared = next(run for run, entry in listed.items() if "shared_with" in entry and "seed=0" not in entry["label"])
+        salted = hash_identity({"salt": shared})
+        shutil.copytree(folder / shared, folder / salted)
+        listed[salted] = listed[shared] | listed[shared].pop("shared_with")[0]
+        listed[salted].pop("shared_with", None)
+        for entry in listed.values():
+            for key in ("training", "file", "values"):
+                del entry[key]
+        Path(folder, "sweep/runs.json").write_text(json.dumps({"runs": listed}))
+        for names in ("AB", "BA"):
+            world.submit(file if names == "AB" else file.with_swapped_names("A", "B"))
+            runs = SweepFolder(folder).runs()
+            assert [runs[run].names for run in (shared, salted)] == [[name] for name in names]
+            assert not world.cluster.jobs
+        shutil.rmtree(folder / salted)
+        SweepFolder(folder).remove_runs([salted])
+        world.submit(file)
