@@ -38,6 +38,12 @@ def whole(run, tmp_path_factory):
     return run(tmp_path_factory.mktemp("strengths")).train()
 
 
+def expected_vetoes(run):
+    """Return for each epoch after the first whether the accuracy before it has fallen by 2 %."""
+    accuracies = np.array(run.epochs["valid_accuracy"][:-1])
+    return (accuracies <= 0.98 * np.maximum.accumulate(accuracies)).tolist()
+
+
 def test_each_recorded_rate_follows_from_the_recorded_losses_before_it(whole):
     epochs, gap, progress = whole.epochs, 0.25, 0.25
     seen = []
@@ -48,14 +54,14 @@ def test_each_recorded_rate_follows_from_the_recorded_losses_before_it(whole):
         gap = (gap + max(0.25, valid_loss - train_loss)) / 2
         seen.append(valid_loss)
         progress = seen[0] - min(seen) if seen[1:] else progress
-    assert epochs["shade_strength"][0] == 0 < min(epochs["shade_strength"][1:])
+    assert epochs["shade_strength"][0] == 0 < epochs["shade_strength"][1]
+    assert [strength == 0 for strength in epochs["shade_strength"][1:]] == expected_vetoes(whole)
 
 
 def test_a_falling_accuracy_vetoes_shade_also_after_a_stop(run, tmp_path):
     sections = {"epochs": 12, "optimizer": {"name": "adam", "lr": 0.1}}
     whole = run(tmp_path / "whole", **sections).train()
-    accuracies = np.array(whole.epochs["valid_accuracy"][:-1])
-    vetoes = (accuracies <= 0.98 * np.maximum.accumulate(accuracies)).tolist()
+    vetoes = expected_vetoes(whole)
     assert [strength == 0 for strength in whole.epochs["shade_strength"][1:]] == vetoes
     run(tmp_path / "stopped", **sections).train(stop_after=8 * vetoes.index(True) + 3)
     run(tmp_path / "stopped", **sections).train().assert_same_bits(whole)
@@ -76,8 +82,11 @@ def test_the_report_has_a_panel_for_each_strength_and_other_runs_have_no_such_co
         assert {"SHADE strength", "dropout rate"} <= titles
 
 
-@pytest.mark.parametrize("optimizer", [{"name": "auto"}, {"name": "adam", "lr": 0.02}], ids=lambda each: each["name"])
+@pytest.mark.parametrize(
+    "optimizer", [{"name": "auto", "lr_scale": 8}, {"name": "adam", "lr": 0.02}], ids=lambda each: each["name"]
+)
 def test_weight_decay_and_a_penalty_are_recorded_and_resume_with_the_same_bits(run, optimizer, tmp_path):
+    """Both wait for overfitting. With its low rate for batches of two, `auto` would not get there in 100 steps."""
     sections = {
         "epochs": 20,
         "data": {"name": "digits", "train_size": 10, "batch_size": 2},
