@@ -52,8 +52,9 @@ class Lab(SteppedCluster):
         found = []
         for file in self.folder.path.glob("*/variant.json"):
             variant, config = json.loads(file.read_text()), yaml_io.load_yaml(file.with_name("config.yaml"))
-            if variant.get("stage") == stage and read_status(file.parent).get("state") == "done":
-                found.append((variant["name"], config["optimizer"]["lr"], config["seed"]))
+            for row in (variant, *(shared["variant"] for shared in variant.get("shared_with", ()))):
+                if row.get("stage") == stage and read_status(file.parent).get("state") == "done":
+                    found.append((row["name"], config["optimizer"]["lr"], config["seed"]))
         return sorted(found)
 
     def failed(self):

@@ -99,11 +99,22 @@ class Trainings:
     def _preference(self, identifier: str, run: Run) -> tuple[int, ...]:
         """Rank a folder for a run. What is wanted in this form stays, so that a repeated submission changes nothing."""
         entry, has_view = self.listed.get(identifier), self._stored[identifier].view == run.training.view
-        if has_view and entry and not entry.obsolete:
-            # Earlier versions gave each of two variants a run of its own. These stay apart, also under new names.
-            return 1, any(row.variant == run.variant for row in entry.rows), identifier not in self._taken
+        rows = entry.rows if entry and not entry.obsolete else ()
+        # Earlier versions gave each of two variants a run of its own. These stay apart, also under new names.
+        place = bool(rows), any(row.variant == run.variant for row in rows), identifier not in self._taken
+        if has_view and rows:
+            return 1, *place
         status = read_status(self._folder.run_dir(identifier))
-        return 0, status.get("state") == "done", status.get("epoch", 0), has_view, identifier == run.id
+        has_rule = self._stored[identifier].rule == run.training.rule
+        return (
+            0,
+            status.get("state") == "done",
+            status.get("epoch", 0),
+            has_view,
+            has_rule,
+            *place,
+            identifier == run.id,
+        )
 
     def _training_in(self, identifier: str, run: Run) -> Training:
         """Return a run's training as it would be in a folder, which keeps its metrics and its own defaults."""

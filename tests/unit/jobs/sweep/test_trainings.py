@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from benchmarks.sweeps.resubmit import finish_study
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
-from tests.support.histories.scenarios import end_all, scenario
+from tests.support.histories.scenarios import edit, end_all, scenario
 from tests.support.histories.study import FILE, Rule, StudyFile, Variant
 
 SHARING = (Variant("A", "a", (4, 1)), Variant("B", "a", (4, 2)))
@@ -80,3 +81,16 @@ def test_the_second_run_that_version_0_4_gave_a_shared_value_stays_with_its_vari
         shutil.rmtree(folder / salted)
         SweepFolder(folder).remove_runs([salted])
         world.submit(file)
+
+
+def test_of_two_finished_folders_the_wanted_one_stays_when_a_metric_is_added():
+    file = StudyFile(variants=(Variant("A", "a", (4,), is_tuned=False),), is_configured=True)
+    with scenario(file) as world:
+        end_all(world)
+        folder = SweepFolder(world.project.folder)
+        (run,) = folder.runs().values()
+        earlier = replace(run, id="0" * 11 + "1").without_rows(["A"])  # as version 0.4 left the original of a copy
+        shutil.copytree(folder.run_dir(run.id), folder.run_dir(earlier.id))
+        folder.save_runs({earlier.id: earlier, run.id: run}, [earlier.id])
+        edit(world, metrics=("f1",))
+        assert [each.id for each in folder.runs().values() if not each.obsolete] == [run.id]
