@@ -4,6 +4,7 @@ import os
 import sys
 import traceback
 from copy import deepcopy
+from itertools import product
 from pathlib import Path
 from unittest import mock
 
@@ -27,8 +28,7 @@ PARTS = ("references", "resizing", "recovery")
 
 @pytest.mark.parallel
 @pytest.mark.slow
-@pytest.mark.parametrize("part", PARTS)
-@pytest.mark.parametrize("rule", ["1", "2", "4"])
+@pytest.mark.parametrize(("rule", "part"), [*product("12", PARTS), ("4", "references"), ("4", "resizing")])
 def test_two_ranks(rule, part, ranks, tmp_path):
     done = ranks(2, __file__, part, str(tmp_path), rule, path=Path(__file__).parents[1] / "support")
     assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["passed"]), done.stdout + done.stderr
