@@ -1,6 +1,6 @@
 """What ``submit`` costs for a finished study, where it has nothing to do, beside ``status``.
 
-    python -m benchmarks.sweeps.resubmit [--rounds 2]
+    python -m benchmarks.sweeps.resubmit [--rounds 3]
 
 The study has a climb, a variant that extends it, and one that starts from its models, at each point of a grid. Its
 records are made up. Both are whole commands, and the times are their CPU seconds.
@@ -87,12 +87,13 @@ def main() -> None:
     from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table  # loads torch
 
     os.fsync = lambda _: None  # type: ignore[assignment]  # only this process makes up records
-    rounds = make_parser(__doc__, 2).parse_args().rounds
+    rounds = make_parser(__doc__, 3).parse_args().rounds
     lines = ["| runs | submit, CPU seconds | status, CPU seconds | ratio |", "|---|---|---|---|"]
     for points in POINTS:
         with tempfile.TemporaryDirectory() as name:
             folder = Path(name)
-            runs = finish_study(folder / "study.yaml", points)
+            with contextlib.chdir(folder):  # from another directory, the file would count as an edited one
+                runs = finish_study(folder / "study.yaml", points)
             commands = {
                 "submit": partial(cpu_seconds, folder, "submit", "study.yaml", "--cluster", "debug"),
                 "status": partial(cpu_seconds, folder, "status", "runs"),
