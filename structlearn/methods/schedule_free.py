@@ -101,8 +101,10 @@ class auto(ScheduleFreeMethod):
     - A matrix with n inputs gets the lower of w and 0.2 b / sqrt(n). For a convolution, n is its input channels times
       its kernel's size, but at least the n of the model's typical matrix or convolution. Pruning does not change n.
     - Other parameters, such as biases and stacks of matrices, get that rate for n = d.
-    - The batch factor b is sqrt(rows / d), or with layer normalization sqrt(rows / (12 d)), but at most 1.
-    - The rates warm up over 50 + d / 2 steps. The first step says so if the training is known to be shorter.
+    - The batch factor b is sqrt(rows / d), or with layer normalization sqrt(rows / (12 d)), but at most 1. It is 1
+      if the rows cannot be counted, as in a compiled model.
+    - The rates warm up over 50 steps, or with layer normalization 50 + d / 2. The first step says so if the training is
+      known to be shorter.
 
     In other models:
 
@@ -184,7 +186,7 @@ class auto(ScheduleFreeMethod):
     rule: Annotated[Int, Field(ge=1, le=4)] = 4
     """Set this only to repeat an experiment of versions 0.2.0 to 0.4.0 (give 3), 0.1.3 (give 2) or 0.1.2 (give 1). A
     resumed training keeps its value by itself. With 3, the new layers of a model that trains from scratch share one
-    rate of at most 0.015, with a shorter warm-up. The rates fall as soon as beta rises, and a matrix's outputs are
+    rate of at most 0.015, with another warm-up. The rates fall as soon as beta rises, and a matrix's outputs are
     rotated only from 512 rows. With 2, the whole model also counts as new or as trained, by the majority of its
     weights. With 1, there are also no matrix steps and no default weight decay. The rate then comes from the first
     gradients and losses (those of `run.loss`), for which one step waits for the device."""

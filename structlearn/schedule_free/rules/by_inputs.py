@@ -64,6 +64,7 @@ FULL_RATE_SHARE: Final = 0.04
 """The rate falls with the root of 1 - beta only below this."""
 BASE_WARMUP: Final = 50
 WARMUP_PER_WIDTH: Final = 0.5
+"""A transformer warms up for longer. Other models gain nothing by that, and their short runs lose much."""
 TABLE_RATE: Final = 0.001
 """A new table's rate, relative to its initial weights, is this times the root of its rows: each is used more rarely."""
 MAX_TABLE_RATE: Final = 0.1
@@ -209,8 +210,9 @@ class InputsRule(ControlledRule):
 
     def _batch_factor(self, typical: RateProbe) -> float:
         """Return the factor by which small batches lower the rates, once the first step has shown their rows."""
-        needed = self._rows_for_full_rate(typical)
-        return math.sqrt(min((self._rows or needed) / needed, 1.0))
+        if not self._rows or self.control.row_counter.is_assumed:
+            return 1.0
+        return math.sqrt(min(self._rows / self._rows_for_full_rate(typical), 1.0))
 
     def _matrix_rates(self) -> dict[Tensor, float]:
         """Return the rates of the matrices and convolutions of a model that trains from scratch."""
@@ -276,7 +278,8 @@ class InputsRule(ControlledRule):
     def warmup_steps(self) -> int:
         """Return the number of steps over which the rates rise."""
         if self._has_rates_by_inputs:
-            return BASE_WARMUP + int(WARMUP_PER_WIDTH * self._typical_of(trained=False).width)
+            width = self._typical_of(trained=False).width if has_layer_norm(self.model) else 0
+            return BASE_WARMUP + int(WARMUP_PER_WIDTH * width)
         if self._linear_probe_rate or find_adapters(self._facts):
             return MIN_WARMUP
         return choose_warmup(self.probe)
@@ -332,7 +335,7 @@ class InputsRule(ControlledRule):
             return []
         typical = self._typical_of(trained=False)
         text = f"The full rates need a gradient from {self._rows_for_full_rate(typical)} rows."
-        if self._rows:
+        if self._rows and not self.control.row_counter.is_assumed:
             text += f" It has {self._rows:.0f}, so the batch factor is {self._batch_factor(typical):.2g}."
         return [text]
 

@@ -84,18 +84,28 @@ def test_small_batches_lower_the_rates_most_of_all_with_layer_normalization(has_
     )
 
 
-@pytest.mark.parametrize(("width", "steps"), [(16, 58), (128, 114), (400, 250)])
-def test_the_warm_up_grows_with_the_width(width, steps):
-    model = layers(nn.Linear(width, width), nn.Linear(width, width), std=0.02)
+def test_rows_that_cannot_be_counted_lower_no_rate():
+    model = layers(nn.Linear(256, 256), nn.LayerNorm(256), nn.Linear(256, 256))
+    optimizer = structlearn.optimizer(model)
+    for parameter in model.parameters():  # no layer is called, as in a compiled model
+        parameter.grad = torch.ones_like(parameter)
+    optimizer.step()
+    assert rates(model, optimizer)["0.weight"] == pytest.approx(0.2 / 16)
+
+
+@pytest.mark.parametrize(("has_norm", "width", "steps"), [(True, 16, 58), (True, 400, 250), (False, 400, 50)])
+def test_the_warm_up_grows_with_the_width_of_a_transformer(has_norm, width, steps):
+    between = nn.LayerNorm(width) if has_norm else nn.ReLU()
+    model = layers(nn.Linear(width, width), between, nn.Linear(width, width), std=0.02)
     assert train(model, torch.randn(4, width)).param_groups[0]["warmup_steps"] == steps
 
 
-@pytest.mark.parametrize(("steps", "is_short"), [(None, False), (57, True), (58, False)])
+@pytest.mark.parametrize(("steps", "is_short"), [(None, False), (49, True), (50, False)])
 def test_the_account_has_the_batch_factor_and_says_if_the_training_ends_in_the_warm_up(steps, is_short, capsys):
     model = layers(nn.Linear(16, 16), nn.Linear(16, 16))
     account = train(model, torch.randn(4, 16), structlearn.optimizer(model, steps=steps)).explain()
     assert "from 16 rows. It has 4, so the batch factor is 0.5." in account
-    assert ("takes 58 steps, but this training has only 57" in capsys.readouterr().err) == is_short
+    assert ("takes 50 steps, but this training has only 49" in capsys.readouterr().err) == is_short
 
 
 def test_added_and_unfrozen_matrices_get_the_rates_of_their_inputs():
@@ -152,7 +162,7 @@ def test_a_small_batch_takes_the_documented_steps_on_both_axes():
     names = {"torch": torch}
     code = re.search(r"::\n\n(.*?)\n\n(?=\S)", schedule_free.__doc__, re.DOTALL)[1]
     exec(textwrap.dedent(code).replace("0.002)", "min(0.0004 / (1 - beta), 0.03))"), names)
-    _, y = names["train"](initial, gradient_at, settings, 52)
+    _, y = names["train"](initial, gradient_at, settings, 50)
     torch.testing.assert_close(y, weight)
     assert optimizer.lead_share < 0.04
 
