@@ -122,6 +122,14 @@ _Dumper.add_representer(str, _represent_text)
 _Dumper.add_representer(UnquotedWord, _represent_text)
 
 
-def dump_yaml(values: Any) -> str:
-    """Serialize plain values as YAML, keeping the order of keys."""
-    return yaml.dump(values, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=100)
+class _InputDumper(_Dumper):
+    """The same dumper for what a user has written, where quotes would change the meaning of a word."""
+
+
+_InputDumper.add_representer(UnquotedWord, lambda dumper, word: dumper.represent_scalar(_WORD, str(word)))
+
+
+def dump_yaml(values: Any, *, keeps_words: bool = False) -> str:
+    """Serialize plain values as YAML, keeping the order of keys. `keeps_words` leaves an `UnquotedWord` unquoted."""
+    dumper = _InputDumper if keeps_words else _Dumper
+    return yaml.dump(values, Dumper=dumper, sort_keys=False, allow_unicode=True, width=100)

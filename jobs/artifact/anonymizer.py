@@ -13,6 +13,7 @@ from pathlib import PurePath
 from typing import Any, Final
 
 from structlearn.arguments.secrets import hide_in_text, hide_in_values, hide_known_secrets
+from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.jobs.artifact.private_facts import PUBLIC_RESOURCES, PrivateFacts
 from structlearn.jobs.artifact.stored_runs import StoredRun
 
@@ -24,8 +25,8 @@ _PATH: Final = rf"(?:~[a-z]*|\.\.)?/(?!/){_PATH_REST}+"
 _SYSTEM_FOLDERS: Final = ("/bin/", "/usr/bin/", "/dev/null", "/dev/std")
 _EMAIL: Final = re.compile(r"(?<![\w.+-])[\w.+-]+@[A-Za-z][\w-]*(\.[\w-]+)*\.[A-Za-z]{2,}\b")
 _ABOVE_RUN_KEYS: Final = (
-    r"sweep\.(variants\.[^.]+(\.(grid|zip|random|tune))?|grid|zip|random|exclude|tuning\.proxy)|runs\.\w+((\.shared_with)?\.values)?|"
-    r"point|space|proxy|inherited|(trials|shared_with)\.values"
+    r"sweep\.(variants\.[^.]+(\.(grid|zip|random|tune))?|grid|zip|random|exclude|tuning\.proxy)|"
+    r"runs\.\w+((\.shared_with)?\.values)?|point|space|proxy|inherited|(trials|shared_with)\.values"
 )
 """Where a sweep file, the list of runs and a tuned cell have keys of a run. A script's `trainer.loggers` is none."""
 _SITE_KEY: Final = re.compile(
@@ -53,6 +54,7 @@ class Anonymizer:
         self._names = re.compile(rf"(?<![A-Za-z0-9])(?:{_any_of(facts.names)})(?![A-Za-z0-9])")
         self._labels = re.compile(rf"(?<![\w-])(?:{_any_of(facts.resource_labels)})(?!\S)")
         texts = list(dict.fromkeys(text for run in runs for _, text in run.texts()))
+        self._run_texts = set(texts)
         paths = [text for text in texts if re.match(_PATH, text) and not re.search(r"\{|:[/~.]", text)]
         # Only a path that is known can be told from the text around it if it has spaces or brackets.
         unusual = [
@@ -84,7 +86,7 @@ class Anonymizer:
             }
         if isinstance(value, list):
             return [self._rewrite_values(item, key) for item in value]
-        return self.text(value) if isinstance(value, str) else value
+        return self.text(value) if isinstance(value, str) and not isinstance(value, UnquotedWord) else value
 
     def code_name(self, file: str) -> str:
         """Return the name of a file of the code. The way to one outside the project may lead through a home folder."""
@@ -96,9 +98,18 @@ class Anonymizer:
         return sorted(found | {folder for folder in self._facts.projects if folder in text and folder != os.sep})
 
     def _rewrite_text(self, text: str) -> str:
-        text = hide_in_text(text, _anonymous)
+        text = hide_in_text(self._as_in_runs(text), _anonymous)
         text = self._labels.sub(lambda match: f"{match[0].partition('=')[0]}={ANONYMOUS}", text)
         return _EMAIL.sub(ANONYMOUS, self._paths.sub(self._replace_path, text))
+
+    def _as_in_runs(self, text: str) -> str:
+        """Return a path that a sweep file gives with `~` or a variable as its runs have it, and else without names."""
+        if text in self._run_texts:
+            return text
+        expanded = os.path.expanduser(os.path.expandvars(text))  # noqa: PTH111 - never raises
+        if expanded in self._run_texts:
+            return expanded
+        return self._names.sub(ANONYMOUS, text) if re.match(r"\$\{?\w+\}?/", text) else text
 
     def _absolute(self, path: str) -> str:
         return os.path.normpath(PurePath(self._facts.projects[0], os.path.expanduser(path)))  # noqa: PTH111 - never raises

@@ -134,7 +134,8 @@ class Contents:
         # Another site has other names for its GPUs.
         given, defaults = values["resources"] | {"gpu_type": None}, vars(Resources())
         values["resources"] = {key: value for key, value in given.items() if value != defaults.get(key)}
-        text = dump_yaml({"run_dir": run_dir} | {key: value for key, value in values.items() if key != "run_dir"})
+        del values["run_dir"]
+        text = dump_yaml({"run_dir": run_dir} | values, keeps_words=True)
         self.studies[folder.entry(name)] = PlacedStudy(folder, name, run_dir, text, variants)
 
     def _find_inputs(self, runs: Sequence[StoredRun], project: str, run_ids: Collection[str]) -> dict[str, str]:

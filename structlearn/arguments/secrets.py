@@ -112,7 +112,8 @@ def hide_in_values(value: Any, replace: Replace, key: str = "") -> Any:
         return replace(str(value))
     if not isinstance(value, str):
         return value
-    return hide_in_command(value, replace) if key.rpartition(".")[2] == "command" else hide_in_text(value, replace)
+    hidden = hide_in_command(value, replace) if key.rpartition(".")[2] == "command" else hide_in_text(value, replace)
+    return value if hidden == value else hidden  # a subclass of str keeps its type
 
 
 def hide_known_secrets(text: str, stand_ins: Mapping[str, str]) -> str:

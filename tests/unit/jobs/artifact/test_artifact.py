@@ -28,6 +28,7 @@ from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.file.expansion import load_sweep, load_sweep_source
 from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.state.stored_file import StoredFile
+from structlearn.jobs.sweep.state.strip_paths import STORED_FILE, strip_folders
 from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 pytestmark = pytest.mark.cpu("it packs files")
@@ -65,7 +66,9 @@ def write(files):
 
 
 def write_sweep(values):
-    write({"sweep.yaml": json.dumps({"run_dir": str(Path("runs").absolute()), "resources": SITE} | values)})
+    """A text such as `<yes>` is written without quotes."""
+    text = json.dumps({"run_dir": str(Path("runs").absolute()), "resources": SITE} | values)
+    write({"sweep.yaml": re.sub(r'"<(\w+)>"', r"\1", text)})
     return Path("sweep.yaml")
 
 
@@ -153,6 +156,28 @@ def test_nothing_recorded_names_the_author(tmp_path, is_stored):
     assert "data/t.csv" in (review / "README.md").read_text()
 
 
+@pytest.mark.parametrize("is_set", [True, False])
+@pytest.mark.parametrize("root", ["$SCRATCH/alice/t.csv", "~/my tables/t.csv"])
+def test_a_path_with_a_variable_is_renamed_as_in_the_records(tmp_path, monkeypatch, root, is_set):
+    monkeypatch.setenv("SCRATCH", str(tmp_path))
+    monkeypatch.setenv("HOME", str(tmp_path / "alice"))
+    write({os.path.expanduser(os.path.expandvars(root)): "a,y\n1,2\n"})  # noqa: PTH111 - as the product does
+    pretend({"data": {"name": "tabular", "target": "y", "root": root}})
+    if not is_set:
+        monkeypatch.delenv("SCRATCH")
+    study = (collect() / "study.yaml").read_text()
+    assert b"alice" not in all_bytes()
+    assert "root: data/t.csv" in study or not is_set
+
+
+def test_stripping_a_stored_file_hides_a_secret_that_yaml_takes_for_a_word():
+    source = load_sweep_source(write_sweep({"command": "echo {password}", "password": "<04711>"}))
+    folder = SweepFolder(Path("runs"))
+    stored = (folder.stored_files / f"{StoredFile.of(source, source.file.resources).save(folder)}.json").read_bytes()
+    assert b"04711" in stored
+    assert json.loads(strip_folders(STORED_FILE, stored))["values"]["password"] == "hidden"
+
+
 SWEEPS = {
     "uneven seeds": {
         "steps": 30,
@@ -171,6 +196,10 @@ SWEEPS = {
                 "no": {"early_stopping": {}, "optimizer.name": "sgd", "grid": {"optimizer.clip_norm": [None, 1]}},
             },
         },
+    },
+    "words": {
+        "optimizer": {"name": "sgd", "nesterov": "<yes>"},
+        "sweep": {"grid": {"model.batch_norm": ["<on>", "<off>"], "epochs": ["<010>"]}},
     },
     "random": {"sweep": {"random": {"optimizer.lr": {"log_uniform": [1e-6, 1e-4]}}, "runs": 3}},
     "script": {
