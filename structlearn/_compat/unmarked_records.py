@@ -21,11 +21,12 @@ def read_marks(config: Mapping[str, Any], tables: Mapping[str, Table]) -> Table:
     has_stopping_rule = not has_target and ("patience" in pruning or bool(pruning.get("stopping_rule")))
     needs_fine_tuning = has_target or (has_stopping_rule and pruning.get("fine_tuning", True))
     plain_epochs = _plain_epochs(config, tables["epochs"])
+    level_epochs = _level_epochs(config, tables["epochs"]) if has_levels else 0
 
     marks: dict[str, list[int]] = {"epoch": epochs, "level": [], "tier": [], "loss_counts": []}
     tier, has_average = 0, False
     for row, epoch in enumerate(epochs):
-        level, within = divmod(epoch - 1, config["epochs"]) if has_levels else (0, epoch - 1)
+        level, within = divmod(epoch - 1, level_epochs) if has_levels else (0, epoch - 1)
         if within == 0:
             tier, has_average = 0, False
         is_averaged = within >= plain_epochs
@@ -43,10 +44,19 @@ def read_marks(config: Mapping[str, Any], tables: Mapping[str, Table]) -> Table:
     return marks
 
 
+def _level_epochs(config: Mapping[str, Any], table: Table) -> int:
+    """Return the number of epochs in each level. A run whose length is given in `steps` ignores the key `epochs`."""
+    return int(math.ceil(config["steps"] / _epoch_steps(config, table)) if config.get("steps") else config["epochs"])
+
+
+def _epoch_steps(config: Mapping[str, Any], table: Table) -> int:
+    return int(config.get("evaluation", {}).get("every_steps") or table["step"][0])
+
+
 def _plain_epochs(config: Mapping[str, Any], table: Table) -> float:
     """Return the number of a level's epochs before its model is an SWA average; infinity without SWA."""
     if not config.get("swa") or not len(table["step"]):
         return math.inf
-    steps_per_epoch = config.get("evaluation", {}).get("every_steps") or int(table["step"][0])
+    steps_per_epoch = _epoch_steps(config, table)
     steps = config.get("steps") or config["epochs"] * steps_per_epoch
     return int(min(round(config["swa"]["start"] * steps), steps - 1) // steps_per_epoch)

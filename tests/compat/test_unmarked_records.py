@@ -26,3 +26,10 @@ def test_a_stored_record_selects_its_stored_epochs(release, unpacked):
         stored[file] = attributes["answer_epoch"]
     assert stored
     assert found == stored
+
+
+@pytest.mark.parametrize("evaluation", [{"every_steps": 4}, {"every_steps": None}])
+def test_levels_whose_length_is_given_in_steps(evaluation):
+    config = {"epochs": 10, "steps": 10, "evaluation": evaluation}
+    tables = {"epochs": {"epoch": range(1, 7), "step": [4, 8, 10, 14, 18, 20]}, "sizes": {"size": [0.5, 0.1]}}
+    assert read_marks(config, tables)["level"] == [0, 0, 0, 1, 1, 1]
