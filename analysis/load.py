@@ -250,7 +250,8 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
         )
     sweeps = dict.fromkeys(folder.parent for scan in scans for folder in scan.planned)
     missing = _missing_runs(root, found, problems, planned)
-    found, copies = copy_shared_runs(join_metrics(found, planned))
+    found, copies = copy_shared_runs(found)
+    found = join_metrics(found, planned | {copy: planned.get(name, []) for (name, _), copy in copies.items()})
     study = _read_study(root, sweeps, found, copies)
     study.missing_rows.update({name: planned[name] for name in missing["run"] if name in planned})
     for name in study.replaced:

@@ -11,7 +11,7 @@ import pandas as pd
 from structlearn.analysis.compare.training_costs import name_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.formatting import MISSING
-from structlearn.analysis.grouping import is_number, is_trial
+from structlearn.analysis.grouping import distinct_trainings, is_number, is_trial
 from structlearn.analysis.paper.claims import note_doubts
 from structlearn.analysis.paper.comparison import ROW
 from structlearn.analysis.paper.doubts.of_measures import doubt_estimate
@@ -232,7 +232,8 @@ def _describe_uncounted(study: TunedMethods, hours: dict[str, float]) -> list[st
     if untimed:
         sentences.append(f"Runs of trials whose time is in no record: {len(untimed)}.")
     listed = {run for cell in study.loaded.study.cells for run in cell.trial_runs}
-    dropped = [hours.get(run, 0.0) for run in trials["run"] if run not in listed]
+    unlisted = trials[~trials["path"].isin(runs.loc[runs["run"].isin(listed), "path"])]
+    dropped = [hours.get(run, 0.0) for run in distinct_trainings(unlisted)["run"]]
     if dropped:
         sentences.append(
             f"Runs of trials that the sweep no longer lists, and that are not counted: {len(dropped)} "

@@ -41,17 +41,21 @@ def copy_shared_runs(found: Mapping[str, RunRecord]) -> tuple[dict[str, RunRecor
 def join_metrics(found: Mapping[str, RunRecord], listed: Mapping[str, Sequence[ListedRow]]) -> dict[str, RunRecord]:
     """Return the runs, each with the `metrics` of all runs of its variant in its sweep, unless the sweep varies them.
 
-    A run keeps the metrics with which it has trained if its file gets others. That makes it no other setting.
+    A run keeps the metrics with which it has trained if its file gets others. That makes it no other setting,
+    unless two runs have recorded different metrics under one name: their scores must not be averaged.
     """
     groups: dict[object, list[str]] = {}
     for name, run in found.items():
-        if name in listed and listed[name][0].is_exact and run.logged is None:  # a script's `metrics` is its own key
+        if listed.get(name) and listed[name][0].is_exact and run.logged is None:  # a script's `metrics` is its own key
             groups.setdefault((name.rpartition("/")[0], run.variant), []).append(name)
     runs = dict(found)
     for names in groups.values():
         if any(key.partition(".")[0] == "metrics" for name in names for key in listed[name][0].setting):
             continue
         metrics = {json.dumps(metric): metric for name in names for metric in found[name].config.get("metrics") or ()}
-        for name in names if metrics else ():
+        columns = {metric.get("alias") or metric.get("name") for metric in metrics.values()}
+        if not metrics or len(columns) < len(metrics):
+            continue
+        for name in names:
             runs[name] = replace(found[name], config=found[name].config | {"metrics": list(metrics.values())})
     return runs

@@ -87,3 +87,24 @@ def test_metrics_tell_settings_apart_only_if_the_sweep_varies_them(sweep, is_var
     for seed, metrics in enumerate(([], [{"name": "f1"}])):
         sweep("A", 0.8 + 0.02 * seed, {"seed": seed} | ({"metrics": metrics} if is_varied else {}), metrics=metrics)
     assert len(paper.table(sweep.folder, score="test_accuracy")) == rows
+
+
+def test_different_metrics_under_one_name_are_not_averaged(sweep):
+    for seed, average in enumerate(("macro", "micro")):
+        sweep("A", 0.8 + 0.02 * seed, {"seed": seed}, metrics=[{"name": "f1", "average": average}])
+    assert len(paper.table(sweep.folder, score="test_accuracy")) == 2
+
+
+def test_a_shared_run_joins_the_later_seeds_of_its_second_row(sweep):
+    sweep("AB", 0.8, {"seed": 0}, metrics=[])
+    sweep("B", 0.82, {"seed": 1}, metrics=[{"name": "f1"}])
+    assert len(paper.table(sweep.folder, score="test_accuracy")) == 2
+
+
+def test_a_trial_that_one_row_still_lists_is_not_called_uncounted(sweep, shared):
+    file = sweep.folder / "sweep/tuning.json"
+    tuning = json.loads(file.read_text())
+    tuning["cells"][1]["trials"][0]["runs"] = [sweep("B", 0.9, {"seed": 10**6}, "tuning", optimizer__lr=0.5)]
+    file.write_text(json.dumps(tuning))
+    table = build_tuning_table(arrange_methods(load(sweep.folder), read_options()))
+    assert "no longer lists" not in full_caption(table.notes)
