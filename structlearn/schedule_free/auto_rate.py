@@ -66,8 +66,8 @@ class AutoRate(LastGoodState, RateControl):
     """Chooses the learning rate of a Schedule-Free optimizer, and returns to the last good state if training diverges.
 
     Each measurement is read at the next one, when the device has long finished it. Decisions depend only on the
-    gradients and on all-reduced numbers, so synchronous ranks make the same ones. The rule is the optimizer's; a plain
-    :class:`ScheduleFreeAdamW` gets its rate from the first losses and gradients.
+    gradients, the weights and all-reduced numbers, so ranks with the same weights make the same ones. The rule is the
+    optimizer's; a plain :class:`ScheduleFreeAdamW` gets its rate from the first losses and gradients.
 
     Args:
         model: The model, on its device.

@@ -153,6 +153,10 @@ class StepControl:
         self.optimizer.rows, self.cosine, self._drift = state["rows"], state["cosine"], state["drift"]
         self._earlier = {name: tensor.to(device, copy=True) for name, tensor in state["earlier"].items()}
         self.optimizer.load_shared_state(state)
-        self.row_counter.is_assumed = state.get("rows_assumed", False)
+        self.load_row_assumption(state)
         if self.optimizer.rows:
             self.row_counter.remove()
+
+    def load_row_assumption(self, state: dict[str, Any]) -> None:
+        """Load only whether the rows were assumed. Rates and roles depend on that, and come before the rest."""
+        self.row_counter.is_assumed = state.get("rows_assumed", False)

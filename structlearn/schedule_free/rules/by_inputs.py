@@ -372,6 +372,7 @@ class InputsRule(ControlledRule):
         super().load_state_dict(state)
         self._load_facts(state["parameters"])
         self._rows, self._linear_probe_rate = state["rows"], state["linear_probe_rate"]
+        self.control.load_row_assumption(state.get("control") or {})
         self._rank_factor = RankFactor(**state["rank_factor"])
         self._apply_declaration()
 

@@ -192,3 +192,18 @@ def test_a_stored_state_keeps_its_rule(begun, given):
     train(model, inputs, first, steps=9)
     train(resumed, inputs, second, steps=9)
     torch.testing.assert_close(resumed.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
+def test_assumed_rows_lower_no_rate_after_a_resume_either():
+    model = layers(nn.Linear(4, 256), nn.LayerNorm(256), nn.Linear(256, 256))
+
+    def uncounted(inputs):  # no hook runs, as in a compiled model
+        for layer in model:
+            inputs = layer.forward(inputs)
+        return inputs
+
+    first = train(uncounted, torch.randn(8, 4), structlearn.optimizer(model, m.auto(pretrained=False)))
+    assert rates(model, first)["2.weight"] == pytest.approx(0.2 / 16)
+    resumed = structlearn.optimizer(model, m.auto(pretrained=False))
+    resumed.load_state_dict(first.state_dict())
+    assert rates(model, resumed) == rates(model, first)
