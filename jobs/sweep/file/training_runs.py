@@ -136,8 +136,8 @@ class SweepRun:
         begun = load_frozen_config(run_dir)
         if begun is None:
             return config
-        # These runs cannot resume under another monitor. The file's rule selects their results at their end.
-        keeps_monitor = has_finished(run_dir) or (has_results(run_dir) and has_phases(config.pruning))
+        # Another monitor would stop these runs or reset their patience. The file's rule selects at their end.
+        keeps_monitor = has_finished(run_dir) or (self.training.steering and has_results(run_dir))
         metrics = self.recording_config.metrics
         return replace(config, metrics=metrics, monitor=begun.monitor if keeps_monitor else config.monitor)
 

@@ -189,8 +189,11 @@ class Trainings:
                 self._unwritten.add(identifier)
 
     def save(self, listed: Mapping[str, PlannedRun], touched: Iterable[str]) -> None:
-        """Write the sweep's list. It has the earlier rule of a run that could not get its new one."""
-        unchanged = {run: replace(listed[run], training=self._stored[run]) for run in self._unwritten & listed.keys()}
+        """Write the sweep's list. It has the earlier rule and file of a run that could not get its new rule."""
+        unchanged = {
+            run: replace(listed[run], training=self._stored[run], file=self.listed.get(run, listed[run]).file)
+            for run in self._unwritten & listed.keys()
+        }
         self._folder.save_runs({**listed, **unchanged}, touched)
 
     def describe(self, runs: Iterable[Run]) -> list[str]:

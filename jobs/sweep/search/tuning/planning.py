@@ -261,14 +261,19 @@ def _is_settled(cell: Cell, stored: Cell, draft: Draft, read: ReadRun) -> bool:
     starts = {key: start for key, start in cell.starts.items() if key not in stored.inherited}
     if not (stored.is_complete and stored.only_seeds is None and stored.definition == cell.definition):
         return False
-    if any(stored.starts.get(key) != start for key, start in starts.items()):
+    has_other_trials = bool(cell.trials) and cell.trial_runs != stored.trial_runs
+    if has_other_trials or any(stored.starts.get(key) != start for key, start in starts.items()):
         return False
     for run in (*stored.runs, *stored.sources.values()):
         entry = draft.listed.get(run)
-        if entry is None or entry.obsolete or entry.file != draft.file or read(run).state != "done" or read(run).rule:
+        if entry is None or entry.training is None or entry.obsolete or entry.file != draft.file:
             return False
-    # A model that has trained again, with other code, gets new successors.
-    if any(draft.states[run].code_checksum and draft.states[run].starts > 1 for run in stored.sources.values()):
+        # A submission that was killed may have given it another rule.
+        progress, rule = read(run), vars(entry.training.rule)
+        if progress.state != "done" or progress.rule or progress.status.get("rule", rule) != rule:
+            return False
+    # A model that has trained again with other code gets new successors, and only building them tells.
+    if any(draft.states[run].code_checksum for run in stored.sources.values()):
         return False
     again = replace(stored, trials=[replace(trial) for trial in stored.trials])
     for trial in again.trials:

@@ -177,9 +177,7 @@ def test_a_search_ranks_its_runs_by_the_new_rule(search, change, trained, capsys
         capsys.readouterr()
         print_status(Path(folder), everything=False, as_json=True)
         about = json.loads(capsys.readouterr().out)
-        best = (about.get("halving") or about["search"])["best"]
-        ranked = best if isinstance(best, list) else [best]
-        return [{key: value for key, value in each.items() if key != "runs"} for each in ranked]
+        return (about.get("halving") or about["search"])["best"] | {"runs": None}  # ids follow from the history
 
     values = TRAINING | {"sweep": SEARCHES[search]}
     submit(values | change, "fresh")
@@ -192,13 +190,18 @@ def test_a_search_ranks_its_runs_by_the_new_rule(search, change, trained, capsys
     assert len(wanted()) == len(wanted("fresh"))
     assert all(len(read_status(run_dir)["curves"]["train_loss"]) == 8 for run_dir in trained), "only promotions train"
     submit(values)
-    assert ranking("runs")[0]["score"] <= before[0]["score"], "a run that the other rule has promoted competes too"
+    if search == "halving" and "monitor" in change:  # the run that accuracy has promoted ends with the lowest loss
+        (promoted,) = trained
+        before |= {"label": "lr=0.01", "score": read_status(promoted)["valid_loss"]}
+    assert ranking("runs") == before
 
 
-def test_a_paused_run_resumes_to_the_result_of_a_fresh_folder(trained):
-    submit(BY_LOSS, "fresh", sweep={"grid": RATES})
-    submit(BY_ACCURACY, sweep={"grid": RATES, "halving": {"from_epochs": 4, "factor": 3}})
-    submit(BY_LOSS, sweep={"grid": RATES})
+@pytest.mark.parametrize("case", ["plain", "watched_loss"])
+def test_a_paused_run_resumes_to_the_result_of_a_fresh_folder(case, trained):
+    values = BY_LOSS | INDEPENDENT[case]
+    submit(values, "fresh", sweep={"grid": RATES})
+    submit(values, monitor=None, sweep={"grid": RATES, "halving": {"from_epochs": 4, "factor": 3}})
+    submit(values, sweep={"grid": RATES})
     resumed = [run_dir for run_dir in wanted() if run_dir.name in {started.name for started in trained[3:]}]
     assert resumed
     assert len(list(Path("runs").glob("*/record.h5"))) == 3

@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 
 from benchmarks.sweeps.resubmit import finish_study
+from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.jobs.commands.submit import submit_sweep
+from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.state import selection_rule
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.histories.scenarios import edit, end_all, scenario
 from tests.support.histories.study import FILE, Rule, StudyFile, Variant
@@ -94,3 +97,38 @@ def test_of_two_finished_folders_the_wanted_one_stays_when_a_metric_is_added():
         folder.save_runs({earlier.id: earlier, run.id: run}, [earlier.id])
         edit(world, metrics=("f1",))
         assert [each.id for each in folder.runs().values() if not each.obsolete] == [run.id]
+
+
+def test_an_unchanged_file_takes_back_the_rule_of_a_submission_that_was_killed():
+    file = StudyFile(variants=(Variant("A", "a", (4,)),))
+    with scenario(file) as world:
+        end_all(world)
+        folder = SweepFolder(world.project.folder)
+        (final,) = (run for run in folder.runs().values() if not run.is_trial)
+        selection_rule.request_rule(replace(final.training.rule, answer="last"), folder.run_dir(final.id))
+        world.submit(file)
+        assert selection_rule.read_request(folder.run_dir(final.id)) == final.training.rule
+
+
+def test_an_unchanged_file_requests_a_rule_again_that_could_not_be_written(monkeypatch):
+    file = StudyFile(variants=(Variant("A", "a", (4,)),))
+    with scenario(file) as world:
+        end_all(world)
+        folder, request = SweepFolder(world.project.folder), selection_rule.request_rule
+        (final,) = (run.id for run in folder.runs().values() if not run.is_trial)
+        with monkeypatch.context() as patched:
+            patched.setattr(selection_rule, "request_rule", lambda rule, run: run.name != final and request(rule, run))
+            edit(world, rule=Rule(answer="last"))
+        edit(world)
+        assert selection_rule.read_request(folder.run_dir(final)).answer == "last"
+
+
+@pytest.mark.parametrize("steered", [{"early_stopping": {"patience": 2}}, {"schedule": {"name": "plateau"}}])
+def test_a_begun_run_keeps_the_monitor_under_which_its_patience_was_counted(steered, tmp_path):
+    file = tmp_path / "sweep.yaml"
+    for monitor in (None, "valid_loss"):
+        file.write_text(json.dumps(steered | {"run_dir": str(tmp_path / "runs"), "monitor": monitor}))
+        (run,) = load_sweep(file).runs
+        run.in_folder("begun", run.training).freeze()
+        (tmp_path / "runs/begun/record.h5").touch()
+    assert load_frozen_config(tmp_path / "runs/begun").monitor is None

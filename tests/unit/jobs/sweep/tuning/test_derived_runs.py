@@ -231,6 +231,18 @@ def test_runs_follow_a_new_winner_whose_model_they_start_from(lab):
     assert lab.runs("replaced") == [*seeds_of(0.01), *seeds_of(0.5, "later")]
 
 
+def test_an_unchanged_file_gives_new_successors_to_a_model_that_has_trained_with_other_code(lab):
+    variants = {"dense": {"optimizer.lr": 0.1}, "later": {"model.weights": {"variant": "dense"}, "optimizer.lr": 0.5}}
+    lab.send(variants=variants, seeds=1)
+    lab.finish()
+    ((successor, origin),) = cells(lab)["later"].sources.items()
+    status = lab.folder.run_dir(origin) / "status.json"  # as after `submit --outdated --only variant=dense`
+    status.write_text(json.dumps(json.loads(status.read_text()) | {"code_checksum": "other"}))
+    lab.send(variants=variants, seeds=1)
+    assert list(cells(lab)["later"].sources.values()) == [origin]
+    assert successor not in cells(lab)["later"].final
+
+
 def test_only_also_submits_what_the_selected_variant_builds_on(lab):
     lab.send(others={"B": {"extends": "SGD", "epochs": 2}, "C": {"optimizer.lr": 0.5}}, only=["variant=B"])
     lab.finish()
