@@ -15,7 +15,6 @@ import pandas as pd
 
 from structlearn.analysis import formatting, grouping, tables
 from structlearn.analysis.grouping import column_title, sorted_unique, value_text
-from structlearn.analysis.logged_values import implied_answer
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
 from structlearn.analysis.records.column_table import yields_name
 from structlearn.analysis.records.config_columns import column_of_key
@@ -33,6 +32,7 @@ from structlearn.arguments.conditions import (
     split_items,
     to_number,
 )
+from structlearn.arguments.selected_epoch import implied_answer
 from structlearn.arguments.spellings import ALIASES, KeyAlias, released_value, value_aliases
 
 if TYPE_CHECKING:

@@ -13,7 +13,8 @@ def list_runs(variants: Mapping[str, Sequence[StoredRun]]) -> dict[str, Any]:
     everything = [row for group in rows.values() for row in group]
     common = _shared(everything)
     for key in [key for key in everything[0] if key not in common]:
-        if _have_one_shape(sections := [row.get(key) for row in everything]):
+        sections: list[Any] = [row.get(key) for row in everything]
+        if _have_one_shape(sections):
             common[key] = shared = _shared(sections)
             for row in everything:
                 row |= {f"{key}.{name}": value for name, value in row.pop(key).items() if name not in shared}

@@ -9,7 +9,7 @@ those that follow from results, those of a trial, and those of an entry of `edge
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, fields, is_dataclass
 from functools import cache
 from typing import Annotated, Any, Final, TypeVar, get_args
@@ -114,9 +114,9 @@ class StoredCell(CellDefinition):
         final: the ids of the winner's runs.
         edge_facts: why better values may exist. The key `edges` has a sentence for each of these.
         error: why the winner's runs could not be created.
-        inherited: those values.
+        inherited: the values that it takes from the variant that it extends.
         sources: for each of its runs, the id of the run whose model it starts from.
-        waits_for: the unfinished runs of that variant, for which it waits.
+        waits_for: the unfinished runs of the variants that it builds on, for which it waits.
         setting: a hash of the values of its final runs, without their seeds.
         final_by_seed: the id of each seed's final run.
     """
@@ -186,11 +186,12 @@ def _field_names(kind: Any) -> dict[str, str]:
     return {get_args(each.type)[1]: each.name for each in fields(kind)}
 
 
-def _from_json(kind: type[_Stored], values: Mapping[str, Any]) -> _Stored:
+def _from_json(kind: Callable[..., _Stored], values: Mapping[str, Any]) -> _Stored:
     return kind(**{name: values[key] for key, name in _field_names(kind).items() if key in values})
 
 
 def _to_json(value: Any) -> Any:
+    kind: Any = type(value)
     if is_dataclass(value):
-        return {key: _to_json(getattr(value, name)) for key, name in _field_names(type(value)).items()}
+        return {key: _to_json(getattr(value, name)) for key, name in _field_names(kind).items()}
     return list(map(_to_json, value)) if isinstance(value, list) else value

@@ -9,7 +9,7 @@ from copy import deepcopy
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.code_copy.names import names_in_values
@@ -122,7 +122,7 @@ class SweepRun:
         if (identifier, training) == (self.id, self.training):
             return self
         run_dir = str(Path(self.config.run_dir).with_name(identifier))
-        config = replace(self.config, run_dir=run_dir, answer=training.rule.answer)
+        config = replace(self.config, run_dir=run_dir, answer=cast("Any", training.rule.answer))
         return replace(self, id=identifier, config=config, known_training=training)
 
     def describe(self) -> str:

@@ -95,7 +95,7 @@ def advance_search(
 
     @cache
     def trainings() -> Trainings:
-        return Trainings(search.folder, lambda: expand_settings(search, [search.history()[0][0]]).runs)
+        return Trainings(search.folder, lambda: expand_settings(search, [dict(search.history()[0][0])]).runs)
 
     try:
         if search.unwritten:

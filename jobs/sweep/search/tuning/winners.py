@@ -44,7 +44,7 @@ def decide_cells(study: Study, cells: Sequence[Cell], backlog: Backlog) -> None:
             due.extend(other for other in study.dependents(cell) if not any(other is queued for queued in due))
     rows, listed = study.rows, creator.trainings.listed
     names = {name for run in listed.values() for name in run.names}  # only `submit` renames
-    touched = set()
+    touched: set[str] = set()
     for file, built in creator.runs.items():
         runs = [run for run in built if (run.id, variant_name(run)) in rows]
         listed, _ = list_runs(listed, runs, names, study.files[file].save(study.folder))
