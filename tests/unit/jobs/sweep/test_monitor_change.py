@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 
 import h5py
@@ -12,7 +13,7 @@ from safetensors.torch import load_file
 import structlearn
 from structlearn import analysis
 from structlearn.analysis.paper.comparison import load_comparison
-from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.run_folder import read_status, try_lock_folder
 from structlearn.jobs import cli
 from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
@@ -26,6 +27,7 @@ from tests.unit.jobs.sweep.test_selection_rule import (  # noqa: F401 - `project
     TRAINING,
     TrainingCluster,
     files,
+    have_same_weights,
     project,
     submit,
 )
@@ -206,6 +208,20 @@ def test_a_paused_run_resumes_to_the_result_of_a_fresh_folder(case, trained):
     assert resumed
     assert len(list(Path("runs").glob("*/record.h5"))) == 3
     assert results() == results("fresh")
+
+
+@pytest.mark.parametrize("is_training", [False, True], ids=["queued", "training"])
+def test_a_run_with_a_job_has_the_new_monitor_at_its_end(is_training, trained, tmp_path, monkeypatch):
+    submit(BY_LOSS, "fresh")
+    cluster = TrainingCluster(tmp_path, monkeypatch)
+    submit(BY_ACCURACY, cluster="slurm")
+    (run_dir,) = wanted()
+    with try_lock_folder(run_dir) if is_training else nullcontext():
+        submit(BY_LOSS, cluster="slurm")
+    cluster.finish()
+    assert trained[1:] == [run_dir.absolute()]
+    assert results() == results("fresh")
+    assert have_same_weights("runs", "fresh") != is_training
 
 
 def exported(run_dir, name):
