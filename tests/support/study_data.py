@@ -32,6 +32,7 @@ def write_study_data(root, *, full_counts):
     _write_photographs(root, random)
     _write_tables(root, random)
     (root / "shakespeare.txt").write_text("".join(random.choice(list("abcdefg \n"), 30_000)))
+    np.random.default_rng(0).integers(50, size=30_000, dtype="<u2").tofile(root / "shakespeare_words.bin")
     model = resnet101((3, 224, 224), 6, width=WIDTH, stem="imagenet")
     save_file(model.state_dict(), root / "resnet101/model.safetensors")
 

@@ -1,5 +1,5 @@
 # Source: structlearn
-# Table: nine optimizers on four workloads
+# Table: nine optimizers on five workloads
 # Data: Fashion-MNIST, Tiny Shakespeare
 # Cost: 2.6 CPU-hours, measured on a 2 GHz Xeon; one added variant takes about a tenth of that
 #
@@ -14,9 +14,13 @@
 #     pip install pytorch_optimizer==4.1.2 schedulefree==1.4.1 prodigyopt==1.1.2
 # `structlearn data` says where to get Fashion-MNIST. Save this text as data/shakespeare.txt:
 #     https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt
+# The Llama predicts its words. This program numbers the 1,999 most frequent ones, and gives all others the id 0:
+#     import collections, re, numpy
+#     words = re.findall(r"[a-z']+|[^a-z'\s]|\n", open("data/shakespeare.txt").read().lower())
+#     ids = {word: i for i, (word, _) in enumerate(collections.Counter(words).most_common(1999), start=1)}
+#     numpy.array([ids.get(word, 0) for word in words], "<u2").tofile("data/shakespeare_words.bin")
 #
-# No workload is new to `auto`: it was developed on a GPT and an LSTM with this text, on a CNN with BatchNorm and MLPs
-# with other data, and on an autoencoder of Fashion-MNIST.
+# No workload is new to `auto`: it was developed on these five, among others.
 #
 # For a GPU, add `resources: {gpus_per_rank: 1}`, give each model `width: 8`, multiply the batch sizes by 8, and use
 # larger data, such as cifar10 and a text of 100 MB. Set `steps: 10000`, and Schedule-Free's `warmup_steps: 500`. Delete
@@ -35,12 +39,14 @@ sweep:
       - {name: cnn, channels: [8, 16, 32], kernels: [3, 3, 3], pool: 2, hidden: [], norm: batch}
       - {name: gpt, embedding: 48, layers: 2}
       - {name: lstm, embedding: 32, hidden: 96, layers: 1, dropout: 0}
+      - {name: llama, embedding: 48, layers: 1, heads: 3}
     data:
       - {name: fashion-mnist, batch_size: 128}
       - {name: fashion-mnist, batch_size: 48}
       - {name: text, root: data/shakespeare.txt, length: 32, batch_size: 16}
       - {name: text, root: data/shakespeare.txt, length: 32, batch_size: 16, carry: false}
-    evaluation.samples: [5000, 1500, 400, 400]
+      - {name: tokens, root: data/shakespeare_words.bin, length: 32, batch_size: 8}
+    evaluation.samples: [5000, 1500, 400, 400, 200]
   variants:   # the value of a tuned key is only the start of its climb
     SGD:
       optimizer: {name: sgd, lr: 0.1, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4, clip_norm: 1}
