@@ -52,9 +52,10 @@ class Lab(SteppedCluster):
         found = []
         for file in self.folder.path.glob("*/variant.json"):
             variant, config = json.loads(file.read_text()), yaml_io.load_yaml(file.with_name("config.yaml"))
-            for row in (variant, *(shared["variant"] for shared in variant.get("shared_with", ()))):
-                if row.get("stage") == stage and read_status(file.parent).get("state") == "done":
-                    found.append((row["name"], config["optimizer"]["lr"], config["seed"]))
+            rows = [variant, *(shared["variant"] for shared in variant.get("shared_with", ()))]
+            if read_status(file.parent).get("state") == "done":
+                names = [row["name"] for row in rows if row.get("stage") == stage]
+                found += [(name, config["optimizer"]["lr"], config["seed"]) for name in names]
         return sorted(found)
 
     def failed(self):

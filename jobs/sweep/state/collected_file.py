@@ -17,7 +17,7 @@ login node would wait for it.
 | `/ID/variant.json`, `/ID/warnings.json`, `/ID/scores.json` | likewise |
 | `/sweep/runs` | a table of all runs, in order |
 | `/sweep/runs.json`, `/sweep/submissions.jsonl` | these files |
-| `/sweep/published.json`, `/sweep/tuning.json`, `/sweep/files/HASH.json` | those of the files that exist |
+| `/sweep/published.json`, `/sweep/tuning.json`, `/sweep/files/` | those of the files that exist |
 
 The columns of `/sweep/runs` are `id`, `label`, `state`, `record`, `reason`, `epoch` (finished), `epochs` (planned),
 `starts` and `stops`. A text file is a dataset of bytes with an element per line, so
