@@ -6,7 +6,7 @@
 |---|---|
 | `ID/` | the [folder of a run](#run-folder), named by the ID that `status` shows |
 | `sweep/runs.json` | under `runs`, an entry for each run, by id |
-| `sweep/files/` | each submitted file as `HASH.json`: its `values`, and the `directory` that its relative paths refer to |
+| `sweep/files/` | each submitted file as `HASH.json`: its `values`, and the `directory` of its relative paths |
 | `sweep/submissions.jsonl` | a line for each submission |
 | `sweep/defaults.json` | the `defaults_version` that the sweep began with |
 | `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
