@@ -5,6 +5,7 @@ set -e
 [ -e data ] || ln -s "$1" data
 export STRUCTLEARN_DATA="$PWD/data"
 [ -e optimizers.yaml ] || structlearn init --study optimizers
+sed -n '/^#     import /,/tofile/s/^#     //p' optimizers.yaml | python  # the file's program for the Llama's words
 structlearn submit optimizers.yaml --cluster local --sweep.published null
 structlearn status runs/optimizers --follow
 

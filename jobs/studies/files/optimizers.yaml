@@ -4,6 +4,7 @@
 # Cost: 2.6 CPU-hours, measured on a 2 GHz Xeon; one added variant takes about a tenth of that
 #
 # Our benchmark of optimizers. Its published values are our own results, so you need to train only your method.
+# They lack the Llama, and those of `auto` are of its rule 3.
 # Add it at the end of this file, and run:
 #     structlearn submit optimizers.yaml --cluster local --only variant=Mine
 # Then `paper --columns model` makes the table.
