@@ -253,7 +253,8 @@ class Cases:
         sections = {"model": model, "task": task, "ema": {}, "metrics": ["f1"], "evaluation": {"samples": 3}}
         run, whole = self.run("sharded", 2, **sections).train(), self.run("whole", 1, **sections).train()
         for column, values in whole.epochs.items():
-            assert run.epochs[column] == pytest.approx(values, abs=2e-5, nan_ok=True), column
+            if column != "network_bytes":  # shards also send their weights
+                assert run.epochs[column] == pytest.approx(values, abs=2e-5, nan_ok=True), column
         assert run.parts.training.shards.blocks == [run.parts.model.encoder[1]]
         with pytest.raises(ConfigError, match="computes with sharded weights"):
             self.run("penalty", 2, model=model, task=task | {"penalty": True})
