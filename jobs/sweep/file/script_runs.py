@@ -191,7 +191,7 @@ class ScriptRun:
 
     @property
     def training(self) -> Training:
-        """Its key and its rule. A script gets neither metrics nor the monitor."""
+        """The run's training key and rule. A script gets neither metrics nor the monitor."""
         rule = Rule(self.launch.answer, self.launch.monitor, self.launch.mode)
         return Training(hash_script(self.template, self.values, self.resources.ranks), rule)
 

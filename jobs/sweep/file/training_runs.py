@@ -74,12 +74,12 @@ class SweepRun:
 
     @property
     def training(self) -> Training:
-        """Its key, its rule and its metrics."""
+        """The run's training key, rule and metrics."""
         return self.known_training or describe_training(self.config, self.identity(), self.resources.ranks)
 
     @cached_property
     def recording_config(self) -> Config:
-        """Its configuration with the metrics that it records."""
+        """The run's configuration, with the metrics that it records."""
         if self.training.recorded == self.training.metrics:
             return self.config
         return replace(self.config, metrics=parse_metrics(self.training.recorded))
