@@ -75,6 +75,7 @@ class CellDefinition:
         starts: the value from which each key without a range climbs.
         trial_limit: the most trials that it can have; 0 if the file lists them.
         proxy: what its trials set beyond their values.
+        keep_models: whether its finished trials keep their checkpoints.
         extends: the variant from whose winner it takes values; empty if there is none.
         starts_from: the variant from whose models its runs start; empty if there is none.
         is_frozen: whether its variant is deleted, so that it only keeps its row.
@@ -98,6 +99,7 @@ class CellDefinition:
     starts: Annotated[dict[str, Any], "starts"] = field(default_factory=dict)
     trial_limit: Annotated[int, "trial_limit"] = 0
     proxy: Annotated[dict[str, Any], "proxy"] = field(default_factory=dict)
+    keep_models: Annotated[bool, "keep_models"] = True
     extends: Annotated[str, "extends"] = ""
     starts_from: Annotated[str, "starts_from"] = ""
     is_frozen: Annotated[bool, "is_frozen"] = False

@@ -56,6 +56,9 @@ class Tuning:
     proxy: dict[Text, Any] = Field(default_factory=dict)
     """Keys that only the trials get, such as a shorter `steps`, a narrower model or a part of the data. They are
     nested or dotted, and replace the values of variants and grids. Cells that then have equal trials share them."""
+    keep_models: bool = True
+    """Whether finished trials keep their checkpoints. false: they keep only their records and logs. The winner's runs
+    always keep theirs. Changing it trains nothing."""
 
     @property
     def trial_seeds(self) -> range:

@@ -104,6 +104,7 @@ def _new_cell(source: SweepSource, combination: Combination, point: dict[str, An
     label = f"{name} {make_labels([point], complete=False)[0]}" if point else name
     cell = Cell(name, label, point, search.tune, seeds=len(final_combinations(combination, source.file.sweep)))
     cell.proxy = {key: None if value is EXPLICIT_NULL else value for key, value in combination.proxy.items()}
+    cell.keep_models = (source.file.sweep.tuning or Tuning()).keep_models
     if search.has_templates:
         cell.combination, cell.starts_from = index, search.starts_from
         cell.extends = search.extends if search.inherited else ""
