@@ -15,7 +15,7 @@ from structlearn.jobs.artifact.anonymizer import RUNS_DIR, Anonymizer
 from structlearn.jobs.artifact.packages import RECORDED_PACKAGES, public_version
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, script_has_code_key
 from structlearn.jobs.sweep.state.attempts import ATTEMPTS_FILE
-from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
+from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.strip_paths import STORED_FILE, rewrite_texts
 from structlearn.jobs.sweep.state.sweep_folder import SUBMISSIONS_FILE
 
@@ -112,11 +112,10 @@ class _TextEditor:
         values = tuning.to_json()
         return values | {"cells": self._anonymizer.values(values["cells"])}
 
-    def _edit_stored_file(self, file: Mapping[str, Any]) -> dict[str, Any]:
-        values = json.loads(json.dumps(file["values"]), object_hook=decode_object)
-        values = anonymize_sweep_file(values, self._anonymizer)
-        draws = self._anonymizer.values(file["kept_draws"])
-        return dict(encode_values(StoredFile(file["script"], values["run_dir"], values, None, "", draws)._asdict()))
+    def _edit_stored_file(self, stored: Mapping[str, Any]) -> dict[str, Any]:
+        file = StoredFile.decode(stored)
+        values, draws = anonymize_sweep_file(file.values, self._anonymizer), self._anonymizer.values(file.kept_draws)
+        return StoredFile(file.script, values["run_dir"], values, None, "", draws).encode()
 
 
 def _public_submission(values: Mapping[str, Any]) -> dict[str, Any]:

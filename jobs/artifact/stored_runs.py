@@ -17,7 +17,7 @@ from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.sweep.file.run_kind import all_dotted_values
-from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object
+from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 
@@ -60,7 +60,7 @@ def read_stored_runs(folder: SweepFolder) -> list[StoredRun]:
     stored = {}
     for path in folder.stored_files.glob("*.json"):
         with suppress(OSError, ValueError, TypeError):  # the runs' own configurations serve too
-            stored[path.stem] = StoredFile(**json.loads(path.read_bytes(), object_hook=decode_object))
+            stored[path.stem] = StoredFile.decode(json.loads(path.read_bytes()))
     for planned in folder.runs().values():
         run_dir = folder.run_dir(planned.id)
         snapshot, files = index.get(planned.id, ""), None

@@ -2,10 +2,12 @@
 
 import json
 import shlex
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Annotated, Any, Final, Self
 
+from structlearn.arguments.selected_epoch import Rule
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.locks.atomic_write import write_atomically
 
 LAUNCH_FILE: Final = "launch.json"
@@ -29,27 +31,31 @@ class ScriptLaunch:
         answer: `monitor.answer`; empty: as the monitor's name implies.
     """
 
-    words: list[str]
-    working_dir: str
-    variables: dict[str, str] = field(default_factory=dict)
-    launcher: str = "auto"
-    epochs: int = 0
-    monitor: str = ""
-    mode: str = ""
-    max_requeues: int | None = None
-    loggers: list[dict[str, Any]] = field(default_factory=list)
-    rank_variables: bool = True
-    answer: str = ""
+    words: Annotated[list[str], "words"]
+    working_dir: Annotated[str, "working_dir"]
+    variables: Annotated[dict[str, str], "variables"] = field(default_factory=dict)
+    launcher: Annotated[str, "launcher"] = "auto"
+    epochs: Annotated[int, "epochs"] = 0
+    monitor: Annotated[str, "monitor"] = ""
+    mode: Annotated[str, "mode"] = ""
+    max_requeues: Annotated[int | None, "max_requeues"] = None
+    loggers: Annotated[list[dict[str, Any]], "loggers"] = field(default_factory=list)
+    rank_variables: Annotated[bool, "rank_variables"] = True
+    answer: Annotated[str, "answer"] = ""
 
     @classmethod
     def read(cls, run_dir: Path) -> Self:
         """Read the file of a run. Raises OSError."""
-        values = json.loads((run_dir / LAUNCH_FILE).read_bytes())
-        return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values})
+        return from_json(cls, json.loads((run_dir / LAUNCH_FILE).read_bytes()))
 
     def write(self, run_dir: Path) -> None:
         """Replace the file of a run. Raises OSError."""
-        write_atomically(run_dir / LAUNCH_FILE, json.dumps(asdict(self), indent=1) + "\n")
+        write_atomically(run_dir / LAUNCH_FILE, json.dumps(to_json(self), indent=1) + "\n")
+
+    @property
+    def rule(self) -> Rule:
+        """What selects the run's result."""
+        return Rule(self.answer, self.monitor, self.mode)
 
     def command_line(self) -> str:
         """Return the command as it would be typed into a shell. It is only for display."""

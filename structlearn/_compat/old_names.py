@@ -458,7 +458,7 @@ MOVED_MODULES: Final = {
     "structlearn.jobs.sweep.run_labels": "structlearn.jobs.sweep.file.run_labels",
     "structlearn.jobs.sweep.run_queue": "structlearn.jobs.sweep.planning.run_queue",
     "structlearn.jobs.sweep.run_states": "structlearn.jobs.sweep.state.run_states",
-    "structlearn.jobs.sweep.script_results": "structlearn.jobs.sweep.state.script_results",
+    "structlearn.jobs.sweep.script_results": "structlearn.jobs.sweep.state.selection_rule",
     "structlearn.jobs.sweep.script_runs": "structlearn.jobs.sweep.file.script_runs",
     "structlearn.jobs.sweep.search.drawing": "structlearn.jobs.sweep.search.tpe.drawing",
     "structlearn.jobs.sweep.search.objective": "structlearn.jobs.sweep.search.results",

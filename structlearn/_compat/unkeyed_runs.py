@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import run_identity
@@ -49,7 +48,7 @@ def _read_training(run_dir: Path, ranks: int) -> Training | None:
     launch, stored = ScriptLaunch.read(run_dir), yaml_io.load_yaml(run_dir / CONFIG_FILE)
     values = {key: value for key, value in stored.items() if key not in {"run_dir", "command", "loggers"}}
     key = hash_script(CommandTemplate.parse(stored["command"]), values, ranks)
-    return Training(key, Rule(launch.answer, launch.monitor, launch.mode))
+    return Training(key, launch.rule)
 
 
 def is_lost_copy(status: Mapping[str, Any]) -> bool:

@@ -8,7 +8,7 @@ import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 from structlearn.arguments.score_names import mode_by_name
 
@@ -22,7 +22,7 @@ VALIDATION_NAME: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z]
 
 @dataclass(frozen=True)
 class Rule:
-    """How a run's result is chosen among its epochs. Its fields are the keys of a run's `rule.json`.
+    """How a run's result is chosen among its epochs.
 
     Attributes:
         answer: `best` or `last`.
@@ -30,16 +30,9 @@ class Rule:
         mode: `max` if higher values of the monitor are better.
     """
 
-    answer: str
-    monitor: str = ""
-    mode: str = ""
-
-    def describe(self) -> str:
-        """Return the rule as a sweep file has it."""
-        if not self.monitor:
-            return f"answer: {self.answer}" if self.answer else "the default monitor"
-        answer = f", answer: {self.answer}" if self.answer else ""
-        return f"monitor: {{name: {self.monitor}, mode: {self.mode}{answer}}}"
+    answer: Annotated[str, "answer"]
+    monitor: Annotated[str, "monitor"] = ""
+    mode: Annotated[str, "mode"] = ""
 
 
 class Selection(NamedTuple):

@@ -1,7 +1,5 @@
 """The content of ``tuning.json``, and its only parser. Jobs, the analysis and the artifact share it.
 
-Each field is annotated with its key in the file, so its name is no part of the format.
-
 ### Tuning
 
 `sweep/tuning.json` is a JSON object. The following tables have its keys, those of a cell that its sweep file decides,
@@ -9,16 +7,14 @@ those that follow from results, those of a trial, and those of an entry of `edge
 """
 
 import json
-from collections.abc import Callable, Mapping
-from dataclasses import KW_ONLY, dataclass, field, fields, is_dataclass
-from functools import cache
-from typing import Annotated, Any, Final, TypeVar, get_args
+from dataclasses import KW_ONLY, dataclass, field
+from typing import Annotated, Any, Final
 
 from structlearn._compat.edge_sentences import read_edge
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.arguments.tuning_messages import Edge
 
 TUNING_FILE: Final = "tuning.json"
-_Stored = TypeVar("_Stored")
 
 
 @dataclass
@@ -164,36 +160,16 @@ class TuningFile:
         """Read a file of any version. Raises ValueError if it is damaged."""
         try:
             values = json.loads(content)
-            return _from_json(cls, values | {"cells": list(map(_parse_cell, values["cells"]))})
+            for cell in values["cells"]:
+                if "edge_facts" not in cell:
+                    cell["edge_facts"] = list(map(read_edge, cell["edges"]))
+            return from_json(cls, values)
         except (LookupError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(error) from None
 
     def to_json(self) -> dict[str, Any]:
         """Return the file's object."""
-        values: dict[str, Any] = _to_json(self)
+        values = to_json(self)
         for stored, cell in zip(values["cells"], self.cells, strict=True):
             stored["edges"] = cell.edges
         return values
-
-
-def _parse_cell(cell: dict[str, Any]) -> StoredCell:
-    edges = cell["edge_facts"] if "edge_facts" in cell else map(read_edge, cell["edges"])
-    trials = [_from_json(Trial, trial) for trial in cell["trials"]]
-    return _from_json(StoredCell, cell | {"trials": trials, "edge_facts": [_from_json(Edge, edge) for edge in edges]})
-
-
-@cache
-def _field_names(kind: Any) -> dict[str, str]:
-    """Return the name of the field for each key of a class's object."""
-    return {get_args(each.type)[1]: each.name for each in fields(kind)}
-
-
-def _from_json(kind: Callable[..., _Stored], values: Mapping[str, Any]) -> _Stored:
-    return kind(**{name: values[key] for key, name in _field_names(kind).items() if key in values})
-
-
-def _to_json(value: Any) -> Any:
-    kind: Any = type(value)
-    if is_dataclass(value):
-        return {key: _to_json(getattr(value, name)) for key, name in _field_names(kind).items()}
-    return list(map(_to_json, value)) if isinstance(value, list) else value

@@ -2,9 +2,10 @@
 
 from collections.abc import Hashable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
 from structlearn.arguments.selected_epoch import Rule
+from structlearn.arguments.stored_json import to_json
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.resources import Resources
@@ -16,14 +17,14 @@ EXPLICIT_NULL: Final = object()
 class Variant(NamedTuple):
     """The name of an entry of `sweep.variants`, its position among them, and a run's stage if the sweep tunes."""
 
-    name: str
-    position: int
-    stage: Literal["", "tuning", "final", "replaced"] = ""
+    name: Annotated[str, "name"]
+    position: Annotated[int, "position"]
+    stage: Annotated[Literal["", "tuning", "final", "replaced"], "stage"] = ""
     """`tuning` for a trial, `final` for a run that tables show, and `replaced` for one that has left them."""
 
     def to_dict(self) -> dict[str, Any]:
         """Return what the sweep's files store."""
-        return {key: value for key, value in self._asdict().items() if value != "" or key == "name"}
+        return {key: value for key, value in to_json(self).items() if value != "" or key == "name"}
 
 
 DEFAULT_MONITOR: Final = "default"
@@ -41,11 +42,11 @@ class Training(NamedTuple):
         recorded: those that the run records. It keeps the ones that it was first submitted with.
     """
 
-    key: str
-    rule: Rule
-    steering: Mapping[str, str] = {}
-    metrics: Sequence[Any] = ()
-    recorded: Sequence[Any] = ()
+    key: Annotated[str, "key"]
+    rule: Annotated[Rule, "rule"]
+    steering: Annotated[Mapping[str, str], "steering"] = {}
+    metrics: Annotated[Sequence[Any], "metrics"] = []
+    recorded: Annotated[Sequence[Any], "recorded"] = []
 
     @property
     def view(self) -> tuple[Rule, list[Any]]:

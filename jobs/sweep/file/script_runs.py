@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self, cast
 
 from structlearn.arguments.score_names import mode_by_name
-from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, validate_section
@@ -192,8 +191,7 @@ class ScriptRun:
     @property
     def training(self) -> Training:
         """The run's training key and rule. A script gets neither metrics nor the monitor."""
-        rule = Rule(self.launch.answer, self.launch.monitor, self.launch.mode)
-        return Training(hash_script(self.template, self.values, self.resources.ranks), rule)
+        return Training(hash_script(self.template, self.values, self.resources.ranks), self.launch.rule)
 
     @property
     def epochs(self) -> int:

@@ -162,7 +162,7 @@ def describe_training(config: Config, identity: Mapping[str, Any], ranks: int) -
     rule = Rule(config.answer, DEFAULT_MONITOR)
     if config.monitor:
         rule = Rule(config.answer, config.monitor.name, config.monitor.mode or "")
-    metrics = tuple(map(write_metric, config.metrics))
+    metrics = list(map(write_metric, config.metrics))
     return Training(hash_run(of_weights, ranks), rule, _find_steering(config), metrics, recorded=metrics)
 
 

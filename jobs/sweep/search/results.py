@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.arguments.selected_epoch import Rule, implied_answer, select_rows, training_rule
@@ -20,8 +20,7 @@ from structlearn.jobs.sweep.file.expansion import ExpandedSweep
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.script_runs import ScriptRun
 from structlearn.jobs.sweep.state.attempts import is_cancelled, is_cancelled_by_name, needs_manual_retry, read_attempts
-from structlearn.jobs.sweep.state.script_results import script_answer
-from structlearn.jobs.sweep.state.selection_rule import FILE_ERRORS, find_unlogged, is_due, read_request
+from structlearn.jobs.sweep.state.selection_rule import FILE_ERRORS, find_unlogged, is_due, read_request, script_answer
 from structlearn.jobs.sweep.trial_ranking import State
 
 
@@ -99,8 +98,8 @@ class Objective:
         mode: "min" or "max"; empty until the first record has been read, which knows the direction of its metrics.
     """
 
-    name: str
-    mode: str = ""
+    name: Annotated[str, "name"]
+    mode: Annotated[str, "mode"] = ""
 
     def read_result(self, run: Progress) -> Result:
         """Return a run's result: the score of its selected model if it is done, or that at its rung."""

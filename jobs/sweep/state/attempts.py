@@ -11,11 +11,12 @@ far it had progressed.
 import json
 import re
 import time
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Final
 
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.locks.atomic_write import append_line
 
 ATTEMPTS_FILE: Final = "attempts.jsonl"
@@ -52,22 +53,22 @@ class Attempt:
         cause: why a script stopped, if that counts toward its `max_requeues`: "request" or "time limit".
     """
 
-    job: str
-    began: float
-    ended: float
-    code: int
-    how: str
-    reason: str = ""
-    place: str = ""
-    code_version: str = ""
-    host: str = ""
-    step: int | None = None
-    cause: str = ""
+    job: Annotated[str, "job"]
+    began: Annotated[float, "began"]
+    ended: Annotated[float, "ended"]
+    code: Annotated[int, "code"]
+    how: Annotated[str, "how"]
+    reason: Annotated[str, "reason"] = ""
+    place: Annotated[str, "place"] = ""
+    code_version: Annotated[str, "code_version"] = ""
+    host: Annotated[str, "host"] = ""
+    step: Annotated[int | None, "step"] = None
+    cause: Annotated[str, "cause"] = ""
 
 
 def append_attempt(run_dir: Path, attempt: Attempt) -> None:
     """Append an attempt to the run's log, and sync it to disk."""
-    append_line(run_dir / ATTEMPTS_FILE, json.dumps(asdict(attempt)))
+    append_line(run_dir / ATTEMPTS_FILE, json.dumps(to_json(attempt)))
 
 
 def read_attempts(run_dir: Path) -> list[Attempt]:
@@ -76,12 +77,10 @@ def read_attempts(run_dir: Path) -> list[Attempt]:
         lines = (run_dir / ATTEMPTS_FILE).read_text(encoding="utf-8").splitlines()
     except OSError:
         return []
-    names = {field.name for field in fields(Attempt)}
     found = []
     for line in lines:
         try:
-            values: dict[str, Any] = json.loads(line)
-            found.append(Attempt(**{key: value for key, value in values.items() if key in names}))
+            found.append(from_json(Attempt, json.loads(line)))
         except (ValueError, TypeError, AttributeError):
             continue
     return found

@@ -13,11 +13,12 @@ Once a configured run has saved anything, a request leaves the monitor in its `c
 import json
 import os
 from collections.abc import Mapping
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.arguments.selected_epoch import Rule
+from structlearn.arguments.selected_epoch import Rule, implied_answer
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -53,7 +54,7 @@ def request_rule(rule: Rule, run_dir: Path) -> bool:
     """
     try:
         if run_dir.is_dir() and rule != read_request(run_dir):
-            write_atomically(run_dir / RULE_FILE, json.dumps(asdict(rule)) + "\n")
+            write_atomically(run_dir / RULE_FILE, json.dumps(to_json(rule)) + "\n")
         if has_result(read_status(run_dir)):
             apply_requested_rule(run_dir)
         elif not process_state(run_dir):  # a queued run then keeps the right model, too
@@ -88,7 +89,7 @@ def apply_requested_rule(run_dir: Path) -> None:
 def read_request(run_dir: Path) -> Rule | None:
     """Return the rule that was last requested for a run; None if it has never had another."""
     try:
-        return Rule(**json.loads((run_dir / RULE_FILE).read_bytes()))
+        return from_json(Rule, json.loads((run_dir / RULE_FILE).read_bytes()))
     except (OSError, ValueError, TypeError):
         return None
 
@@ -100,14 +101,21 @@ def has_result(status: Mapping[str, Any]) -> bool:
 
 def is_due(rule: Rule, status: Mapping[str, Any]) -> bool:
     """Return whether a run has a result that this rule has not selected yet."""
-    return has_result(status) and status.get("rule") != asdict(rule)
+    return has_result(status) and status.get("rule") != to_json(rule)
 
 
 def describe_rule(rule: Rule) -> str:
     """Return a rule as a sweep file has it."""
-    if rule.monitor == DEFAULT_MONITOR:
-        return f"answer: {rule.answer} with the default monitor"
-    return f"answer: {rule.answer} with monitor: {rule.monitor}" if rule.monitor and not rule.mode else rule.describe()
+    monitor = "the default monitor" if rule.monitor in {"", DEFAULT_MONITOR} else f"monitor: {rule.monitor}"
+    if rule.mode:
+        monitor = f"monitor: {{name: {rule.monitor}, mode: {rule.mode}}}"
+    return f"answer: {rule.answer} with {monitor}" if rule.answer else monitor
+
+
+def script_answer(run_dir: Path, name: str, rule: Rule | None = None) -> str:
+    """Return whether a script counts with the `best` or `last` value of a name, under a new `rule` or else its own."""
+    rule = rule or _read_script_rule(run_dir)
+    return rule.answer if rule and rule.answer else implied_answer(name)
 
 
 def find_unlogged(rule: Rule, run_dir: Path, status: Mapping[str, Any]) -> str:
@@ -124,17 +132,17 @@ def find_unlogged(rule: Rule, run_dir: Path, status: Mapping[str, Any]) -> str:
 def _read_script_rule(run_dir: Path) -> Rule | None:
     """Return the rule with which a script would start; None if the folder has no readable one."""
     try:
-        launch = ScriptLaunch.read(run_dir)
+        return ScriptLaunch.read(run_dir).rule
     except FILE_ERRORS:
         return None
-    return Rule(launch.answer, launch.monitor, launch.mode)
 
 
 def _store_rule(run_dir: Path, rule: Rule) -> None:
     """Put a rule into the file from which the run starts."""
     if is_script_run(run_dir):
-        if _read_script_rule(run_dir) != rule:
-            replace(ScriptLaunch.read(run_dir), **asdict(rule)).write(run_dir)
+        launch = ScriptLaunch.read(run_dir)
+        if launch.rule != rule:
+            replace(launch, answer=rule.answer, monitor=rule.monitor, mode=rule.mode).write(run_dir)
     elif (run_dir / CONFIG_FILE).exists():
         from structlearn.jobs.sweep.state.reselection import config_with_rule  # loads numpy
 
@@ -157,14 +165,14 @@ def _apply(rule: Rule, run_dir: Path, status: dict[str, Any]) -> None:
         _write_status(run_dir, status)
     if obstacle := find_unlogged(rule, run_dir, status):
         earlier = _read_script_rule(run_dir) or rule
-        replace_warning(run_dir, _WARNING_START, f"{_WARNING_START}, {earlier.describe()}: {obstacle}")
+        replace_warning(run_dir, _WARNING_START, f"{_WARNING_START}, {describe_rule(earlier)}: {obstacle}")
         return
     record, selected, status = reselection.select_again(run_dir, status, rule)
     if not reselection.have_same_selection(selected, record):
         selected.write(run_dir / RECORD_FILE)
     _store_rule(run_dir, rule)
     replace_warning(run_dir, _WARNING_START, "")
-    _write_status(run_dir, status | {"rule": asdict(rule)})
+    _write_status(run_dir, status | {"rule": to_json(rule)})
 
 
 def _write_status(run_dir: Path, status: Mapping[str, Any]) -> None:

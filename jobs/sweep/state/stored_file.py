@@ -5,8 +5,9 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import Annotated, Any, Final, NamedTuple, Self
 
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -32,12 +33,12 @@ class StoredFile(NamedTuple):
         kept_draws: for tuned variants by name, the draws from earlier files that they try too.
     """
 
-    script: bool
-    run_dir: str
-    values: dict[str, Any]
-    site: str | None
-    directory: str
-    kept_draws: Mapping[str, Sequence[dict[str, Any]]]
+    script: Annotated[bool, "script"]
+    run_dir: Annotated[str, "run_dir"]
+    values: Annotated[dict[str, Any], "values"]
+    site: Annotated[str | None, "site"]
+    directory: Annotated[str, "directory"]
+    kept_draws: Annotated[Mapping[str, Sequence[dict[str, Any]]], "kept_draws"]
 
     @classmethod
     def of(cls, source: SweepSource, resources: Resources) -> Self:
@@ -47,6 +48,15 @@ class StoredFile(NamedTuple):
         return cls(
             isinstance(source.kind, ScriptKind), str(source.folder), values, resources.site, str(Path.cwd()), kept
         )
+
+    @classmethod
+    def decode(cls, stored: Mapping[str, Any]) -> Self:
+        """Undo :meth:`encode`. Raises ValueError or TypeError if it is damaged."""
+        return from_json(cls, json.loads(json.dumps(stored), object_hook=decode_object))
+
+    def encode(self) -> dict[str, Any]:
+        """Return its JSON object."""
+        return dict(encode_values(to_json(self)))
 
     @property
     def hash(self) -> str:
@@ -62,7 +72,7 @@ class StoredFile(NamedTuple):
         return path.stem
 
     def _text(self) -> str:
-        return json.dumps(encode_values(self._asdict())) + "\n"
+        return json.dumps(self.encode()) + "\n"
 
     def in_directory(self) -> contextlib.AbstractContextManager[None]:
         """Change to the directory from which it was submitted."""

@@ -56,14 +56,14 @@ def _strip_stored_files(name: str, text: bytes) -> bytes:
         return b""
 
 
-def _strip_stored_file(file: dict[str, Any]) -> dict[str, Any]:
+def _strip_stored_file(stored: dict[str, Any]) -> dict[str, Any]:
     """Also hide its secrets, which may be in a variant that has no run."""
-    from structlearn.jobs.sweep.state.stored_file import decode_object, encode_values  # loads the sweep's parser
+    from structlearn.jobs.sweep.state.stored_file import StoredFile  # loads the sweep's parser
 
-    run_dir = {"run_dir": Path(file["run_dir"]).name}
-    values = json.loads(json.dumps(file["values"]), object_hook=decode_object)  # a wrapper would hide a secret's key
-    values = encode_values(hide_in_values(values, lambda _: "hidden") | run_dir)
-    return file | run_dir | {"values": values, "site": "", "directory": ""}
+    file = StoredFile.decode(stored)
+    run_dir = Path(file.run_dir).name
+    values = hide_in_values(file.values, lambda _: "hidden") | {"run_dir": run_dir}
+    return file._replace(run_dir=run_dir, values=values, site="", directory="").encode()
 
 
 def _shorten_run_dir(entry: re.Match[bytes]) -> bytes:

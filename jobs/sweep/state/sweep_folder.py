@@ -45,13 +45,13 @@ import json
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import Annotated, Any, Final, NamedTuple, Self
 
 from structlearn._compat.sweep_places import find_submitted_sweep_dir
-from structlearn.arguments.selected_epoch import Rule
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.locks.atomic_write import append_line, write_atomically
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
@@ -144,12 +144,12 @@ class Submission:
         file: the hash of the file that has wanted its first run; empty if a job has taken runs by itself.
     """
 
-    time: float
-    cluster: str
-    jobs: dict[str, list[str]]
-    origin: dict[str, Any] = field(default_factory=dict)
-    sweep_dir: str = ""
-    file: str = ""
+    time: Annotated[float, "time"]
+    cluster: Annotated[str, "cluster"]
+    jobs: Annotated[dict[str, list[str]], "jobs"]
+    origin: Annotated[dict[str, Any], "origin"] = field(default_factory=dict)
+    sweep_dir: Annotated[str, "sweep_dir"] = ""
+    file: Annotated[str, "file"] = ""
 
 
 class SweepFolder:
@@ -294,10 +294,8 @@ class SweepFolder:
             return []
         found = []
         for line in lines:
-            with contextlib.suppress(ValueError, TypeError, KeyError):
-                values: dict[str, Any] = json.loads(line)
-                added = {key: values[key] for key in ("origin", "sweep_dir", "file") if key in values}
-                found.append(Submission(values["time"], values["cluster"], values["jobs"], **added))
+            with contextlib.suppress(ValueError, TypeError):
+                found.append(from_json(Submission, json.loads(line)))
         if unplaced := [submission for submission in found if not submission.sweep_dir]:
             sweep_dir = find_submitted_sweep_dir(self.logs, unplaced) or str(self.path.absolute())
             found = [each if each.sweep_dir else replace(each, sweep_dir=sweep_dir) for each in found]
@@ -307,11 +305,12 @@ class SweepFolder:
     def append_submission(self, submission: Submission) -> None:
         """Append a submission to the log, and sync it to disk."""
         placed = replace(submission, sweep_dir=str(self.path.absolute()))
-        append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(asdict(placed)))
+        append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(to_json(placed)))
 
 
 def _read_row(entry: Mapping[str, Any]) -> Row:
-    return Row(entry["label"], Variant(**entry["variant"]) if "variant" in entry else None, entry.get("values"))
+    variant = from_json(Variant, entry["variant"]) if "variant" in entry else None
+    return Row(entry["label"], variant, entry.get("values"))
 
 
 @cache
@@ -331,13 +330,8 @@ def _read_entry(identifier: str, entry: Mapping[str, Any]) -> PlannedRun:
         values=values,
         shared_with=tuple(map(_read_row, entry.get("shared_with", ()))),
         file=entry.get("file", ""),
-        training=_read_training(entry["training"]) if "training" in entry else None,
+        training=from_json(Training, entry["training"]) if "training" in entry else None,
     )
-
-
-def _read_training(stored: Mapping[str, Any]) -> Training:
-    metrics, recorded = tuple(stored["metrics"]), tuple(stored["recorded"])
-    return Training(stored["key"], Rule(**stored["rule"]), stored["steering"], metrics, recorded)
 
 
 def _write_row(row: Row) -> dict[str, Any]:
@@ -349,7 +343,7 @@ def _write_entry(run: PlannedRun) -> dict[str, Any]:
     optional = {
         "shared_with": list(map(_write_row, run.shared_with)),
         "file": run.file,
-        "training": run.training and run.training._asdict() | {"rule": vars(run.training.rule)},
+        "training": run.training and to_json(run.training),
         "obsolete": run.obsolete,
     }
     entry = _write_row(run.rows[0]) | {"resources": vars(run.resources)}

@@ -22,7 +22,7 @@ from structlearn.jobs.sweep.search.halving.promotion import HalvingDecision, Tri
 from structlearn.jobs.sweep.search.results import read_epoch_scores, read_progress
 from structlearn.jobs.sweep.state.restarts import PAUSED_RECORD_LOST, is_paused_without_record
 from structlearn.jobs.sweep.state.run_states import RunStatus
-from structlearn.jobs.sweep.state.script_results import script_answer
+from structlearn.jobs.sweep.state.selection_rule import script_answer
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 

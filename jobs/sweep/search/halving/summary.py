@@ -9,7 +9,7 @@ from structlearn.jobs.sweep.file.halving_rule import LOSSES_DIFFER, Halving
 from structlearn.jobs.sweep.search.halving.promotion import Rung, mean_score
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.state.run_states import RunStatus
-from structlearn.jobs.sweep.state.script_results import script_answer
+from structlearn.jobs.sweep.state.selection_rule import script_answer
 
 
 def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dict[str, Any]:

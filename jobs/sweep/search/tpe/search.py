@@ -13,7 +13,7 @@ from structlearn.jobs.sweep.search.tpe.drawing import advance_search, open_runs,
 from structlearn.jobs.sweep.search.tpe.sampler import check_optuna_installed
 from structlearn.jobs.sweep.search.tpe.state import SearchState
 from structlearn.jobs.sweep.state.run_states import RunStatus
-from structlearn.jobs.sweep.state.script_results import script_answer
+from structlearn.jobs.sweep.state.selection_rule import script_answer
 from structlearn.jobs.sweep.trial_ranking import best_trial
 
 _UNSCORED: Final = ("failed", "diverged", "unread")

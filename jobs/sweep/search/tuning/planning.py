@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
+from structlearn.arguments.stored_json import to_json
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
@@ -269,7 +270,7 @@ def _is_settled(cell: Cell, stored: Cell, draft: Draft, read: ReadRun) -> bool:
         if entry is None or entry.training is None or entry.obsolete or entry.file != draft.file:
             return False
         # A submission that was killed may have given it another rule.
-        progress, rule = read(run), vars(entry.training.rule)
+        progress, rule = read(run), to_json(entry.training.rule)
         if progress.state != "done" or progress.rule or progress.status.get("rule", rule) != rule:
             return False
     # A model that has trained again with other code gets new successors, and only building them tells.

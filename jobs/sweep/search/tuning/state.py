@@ -8,7 +8,7 @@ from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.climb import CLIMBERS
 from structlearn.jobs.sweep.search.tuning.cell import Cell
-from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
+from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
@@ -29,7 +29,7 @@ class Study:
         try:
             stored = TuningFile.parse(folder.tuning_file.read_bytes())
             cells, version = [Cell(**vars(cell)) for cell in stored.cells], stored.climb_version
-            files = [StoredFile(**file) for file in json.loads(json.dumps(stored.files), object_hook=decode_object)]
+            files = list(map(StoredFile.decode, stored.files))
             if version not in CLIMBERS:
                 raise ConfigError(
                     f"{folder.tuning_file}: has the climb_version {version!r}, but this release knows only up to "
@@ -49,7 +49,7 @@ class Study:
         if not self.cells:
             self.folder.tuning_file.unlink(missing_ok=True)
             return
-        files = [encode_values(file._asdict()) for file in self.files]
+        files = [file.encode() for file in self.files]
         values = TuningFile(list(self.cells), files, self.untuned, self.created, self.climb_version).to_json()
         write_atomically(self.folder.tuning_file, json.dumps(values, separators=(",", ":")) + "\n")
 
