@@ -27,7 +27,7 @@ from structlearn.hpc.data.dataset import PartName, TensorSamples
 from structlearn.hpc.data.image_preprocessing import sample_shape
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.run_folder import CONFIG_FILE, SWEEP_DIR, has_finished
+from structlearn.hpc.run_folder import CONFIG_FILE, SWEEP_DIR, has_finished, is_resumable
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.output_mean import OutputMean
@@ -57,6 +57,11 @@ class Setting(NamedTuple):
             )
         if left_out := [run.name for run in self.runs if run not in done]:
             print_notice(f"not done, and left out of the ensemble: {', '.join(left_out)}")
+        with_model = [run for run in done if is_resumable(run)]
+        if 2 <= len(with_model) < len(done):  # the winner's trial may have dropped its model
+            left_out = [run.name for run in done if run not in with_model]
+            print_notice(f"without a model, and left out of the ensemble: {', '.join(left_out)}")
+            return with_model
         return done
 
 

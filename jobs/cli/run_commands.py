@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import typer
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.cli.shared_options import JsonFlag, Progress, override_args
+from structlearn.jobs.cli.shared_options import JsonFlag, OnlyRuns, Progress, override_args
 from structlearn.jobs.commands.export import ExportFormat, export_command
 
 SizeOption = Annotated[
@@ -119,6 +119,7 @@ def evaluate(
     answer: Annotated[
         Literal["last"] | None, typer.Option(help="Take the last epoch's model; default: the run's selected one.")
     ] = None,
+    only: OnlyRuns = None,
 ) -> None:
     """Evaluate a run's final model on its own data or, with --data.KEY VALUE, on other data.
 
@@ -136,6 +137,7 @@ def evaluate(
             ensemble=ensemble,
             others=others or (),
             last_epoch=bool(answer),
+            only=only or (),
         )
     )
 

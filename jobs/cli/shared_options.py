@@ -25,6 +25,10 @@ Progress = Literal["auto", "bar", "plain", "none"]
 # newer versions of Typer include; no public name works for both.
 UsageError: Any = typer.BadParameter.__bases__[0]
 
+OnlyRuns = Annotated[
+    list[str] | None,
+    typer.Option(metavar="KEY=VALUE", help="Take only these runs of a sweep, such as stage=tuning. As for paper."),
+]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 

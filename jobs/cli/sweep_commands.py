@@ -8,7 +8,7 @@ from typing import Annotated, get_args
 import typer
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.cli.shared_options import Cluster, JsonFlag, UsageError, override_args
+from structlearn.jobs.cli.shared_options import Cluster, JsonFlag, OnlyRuns, UsageError, override_args
 
 
 def submit(
@@ -90,11 +90,14 @@ def status(
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Keep a live table with curves until all runs end.")
     ] = False,
+    disk: Annotated[
+        bool, typer.Option("--disk", help="Also show the folder's bytes and files, by stage and kind of file.")
+    ] = False,
 ) -> None:
     """Show the state, progress and scores of a run, or of the runs of a sweep."""
     from structlearn.jobs.commands.status import print_status
 
-    raise typer.Exit(print_status(folder, everything=everything, as_json=as_json, follow=follow))
+    raise typer.Exit(print_status(folder, everything=everything, as_json=as_json, follow=follow, disk=disk))
 
 
 def retry(
@@ -161,11 +164,12 @@ def clean(
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be removed, and exit.")] = False,
     as_json: JsonFlag = False,
+    only: OnlyRuns = None,
 ) -> None:
     """Remove all but the last checkpoint of each finished run, which keeps its final model."""
     from structlearn.jobs.commands.clean import clean_sweep
 
-    raise typer.Exit(clean_sweep(folder, everything=everything, dry_run=dry_run, as_json=as_json))
+    raise typer.Exit(clean_sweep(folder, everything=everything, dry_run=dry_run, as_json=as_json, only=only or ()))
 
 
 def doctor(

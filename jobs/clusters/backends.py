@@ -15,6 +15,7 @@ from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.planning.plan import Plan
 from structlearn.jobs.sweep.planning.run_queue import RunQueue
 from structlearn.jobs.sweep.state.attempts import is_cancelled, read_attempts
+from structlearn.jobs.sweep.state.disk_room import is_disk_full_error, report_full_disk
 from structlearn.jobs.sweep.state.job_names import split_job_name
 from structlearn.jobs.sweep.state.run_states import RunStatus, SchedulerState, newest_jobs, read_run_states
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
@@ -103,9 +104,17 @@ class DebugBackend:
     """Trains the runs one by one in the current process, and prints their output."""
 
     def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
-        """Train each run once, without restarts. A signal stops the current run and skips the remaining ones."""
+        """Train each run once, without restarts. A signal or a full disk stops the current run, and skips the rest."""
         # All are recorded first: a job of a search would take the runs that seem to have no job.
         yield [f"debug-{number}" for number in range(len(jobs))]
+        try:
+            self._train(jobs, resources)
+        except (RunError, OSError) as error:
+            if not is_disk_full_error(error):
+                raise
+            report_full_disk(SweepFolder(jobs[0][0].parent), error)
+
+    def _train(self, jobs: JobRunDirs, resources: Resources) -> None:
         with StopRequest() as stop:  # also for a signal at the end of a run, or between two
             for number, run_dirs in enumerate(jobs):
                 for run_dir, rung in RunQueue(run_dirs, "debug", f"debug-{number}", None)():

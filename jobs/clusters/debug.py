@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import IO
 
@@ -23,22 +24,31 @@ from structlearn.jobs.ranks.job_controller import classify_attempt, limit_requeu
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.planning.drop_models import drop_trial_models
 from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
+from structlearn.jobs.sweep.state.disk_room import stop_if_disk_is_full
 from structlearn.jobs.sweep.state.provenance import code_version
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 def run_once(run_dir: Path, resources: Resources, job: str, rung: int) -> int:
-    """Run until the end or the rung, and return the exit code. A script that asks to be requeued starts again."""
+    """Run until the end or the rung, and return the exit code. A script that asks to be requeued starts again.
+
+    Raises:
+        DiskFullError: the run has stopped for lack of room.
+    """
     start = _run_script if is_script_run(run_dir) else _run_training
     while True:
         began = time.time()
         code, error_line = start(run_dir, resources, rung)
+        attempt = Attempt(job, began, time.time(), code, "", "", newest_checkpoint_name(run_dir), code_version())
+        stop_if_disk_is_full(run_dir, attempt, error_line)
         how, reason = classify_attempt(
             run_dir, began, code, stop_requested=code == EXIT_STOPPED, last_output=error_line
         )
-        attempt = Attempt(job, began, time.time(), code, how, reason, newest_checkpoint_name(run_dir), code_version())
-        attempt = limit_requeues(run_dir, attempt, lambda: False)
+        attempt = limit_requeues(run_dir, replace(attempt, how=how, reason=reason), lambda: False)
         append_attempt(run_dir, attempt)
+        drop_trial_models(SweepFolder(run_dir.parent))
         if attempt.how != "stopped" or not attempt.cause:
             return attempt.code
 

@@ -25,6 +25,7 @@ from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.ranks.job_controller import DEFERRED, DONE, FAILED
 from structlearn.jobs.sweep.planning.run_queue import Places
+from structlearn.jobs.sweep.state.disk_room import EXIT_DISK_FULL
 
 POLL_S: Final = 0.2
 _FORK: Final = multiprocessing.get_context("fork")
@@ -82,7 +83,7 @@ class Worker:
 def run_side_by_side(work: Callable[[Worker], int], count: int, folder: Path) -> int:
     """Call `work` in `count` processes; return 75 if one was stopped or deferred, else 1 if one failed, else 0.
 
-    The claims are kept in a temporary folder inside `folder`.
+    After a full disk it returns 74, so that the job is not requeued. The claims are kept in a temporary folder inside `folder`.
     """
     places, processes = SharedPlaces(), list[BaseProcess]()
     with StopRequest() as stop, tempfile.TemporaryDirectory(prefix=".claims-", dir=folder) as claims:
@@ -103,6 +104,8 @@ def run_side_by_side(work: Callable[[Worker], int], count: int, folder: Path) ->
                 start(places.take_requests(), is_first=False)
             time.sleep(POLL_S)
     codes = {process.exitcode for process in processes}
+    if EXIT_DISK_FULL in codes:
+        return EXIT_DISK_FULL
     if codes & {EXIT_STOPPED, DEFERRED}:
         return EXIT_STOPPED
     return DONE if codes == {DONE} else FAILED

@@ -1,15 +1,14 @@
 """``structlearn clean``: remove old checkpoints of finished runs.
 
 A finished run still needs its newest checkpoint: `structlearn export` reads the model from it, and `structlearn train`
-uses it to recognize that the run is done. Older checkpoints, and those set aside as damaged, are not needed. A run that
-is paused at a rung always keeps its newest checkpoint, because it may still be promoted.
+uses it to recognize that the run is done. Older checkpoints, and those set aside as damaged, are not needed. Even
+with ``--all``, a run keeps its newest checkpoint while the plan needs it (``planning/needed_files.py``).
 """
 
 import json
-import os
-import shutil
 import sys
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -18,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.files.model_files import list_checkpoints, measure_paths, remove_path
 from structlearn.hpc.run_folder import (
-    CHECKPOINT_NAME,
     CHECKPOINTS_DIR,
     MANIFEST_FILE,
     complete_checkpoints,
@@ -29,7 +28,10 @@ from structlearn.hpc.run_folder import (
     watch_locks,
 )
 from structlearn.hpc.runtime.console import format_bytes, format_count, print_line
+from structlearn.jobs.commands.selected_runs import select_runs
 from structlearn.jobs.scripts.launch_file import is_script_run
+from structlearn.jobs.sweep.planning.drop_models import list_dropped_files
+from structlearn.jobs.sweep.planning.needed_files import NeededFiles
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 MAX_LISTED: Final = 40
@@ -37,6 +39,7 @@ MAX_LISTED: Final = 40
 _NUM_THREADS: Final = 16
 """Number of threads that clean runs. On a network file system they mostly wait for the server."""
 _FOLDER_IN_USE: Final = "another process is training in its folder"
+_SHARED: Final = "a row that --only leaves out has the same run"
 
 
 @dataclass(frozen=True)
@@ -51,6 +54,7 @@ class CleanResult:
         kept: name of the checkpoint that is kept; empty if none is.
         problem: why some checkpoints could not be removed; empty if all were.
         paused: whether the run is paused at a rung instead of done.
+        needed: why the checkpoint that is kept would also stay with ``--all``; empty if it would not.
     """
 
     id: str
@@ -60,11 +64,13 @@ class CleanResult:
     kept: str = ""
     problem: str = ""
     paused: bool = False
+    needed: str = ""
 
 
-def clean_sweep(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -> int:
+def clean_sweep(path: Path, *, everything: bool, dry_run: bool, as_json: bool, only: Sequence[str] = ()) -> int:
     """Remove all but the newest checkpoint of each run of a sweep that is done or paused.
 
+    A trial also counts once it is cancelled or obsolete, and with `keep_models: false` it keeps no checkpoint.
     Other runs, and runs whose folder is locked by another process, are never touched. Symbolic links are not followed.
     If the command is interrupted, running it again completes the work.
 
@@ -73,18 +79,24 @@ def clean_sweep(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -
         everything: also remove the newest checkpoint of finished runs. Their models are lost; their records are kept.
         dry_run: only report what would be removed.
         as_json: print one JSON object.
+        only: conditions that select the runs.
 
     Returns:
         0, or 1 if checkpoints that should have been removed remain.
 
     Raises:
-        ConfigError: the folder contains no sweep.
+        ConfigError: the folder contains no sweep, or a condition is invalid.
     """
     folder = SweepFolder.existing(path)
-    runs = list(folder.runs().values())
+    runs, shared = select_runs(folder, only)
+    needed = NeededFiles(folder)
     watch_locks(folder.run_dir(run.id) for run in runs)
+
+    def clean(run: PlannedRun) -> CleanResult | None:
+        return _clean_run(folder, run, needed, is_shared=run.id in shared, everything=everything, dry_run=dry_run)
+
     with ThreadPoolExecutor(_NUM_THREADS) as pool:
-        found = list(pool.map(lambda run: _clean_run(folder, run, everything=everything, dry_run=dry_run), runs))
+        found = list(pool.map(clean, runs))
     done = [each for each in found if each is not None]
     problems = [each for each in done if each.problem]
     if as_json:
@@ -96,10 +108,12 @@ def clean_sweep(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -
     return 1 if problems else 0
 
 
-def _clean_run(folder: SweepFolder, run: PlannedRun, *, everything: bool, dry_run: bool) -> CleanResult | None:
-    """Clean one run; return None if it is neither done nor paused."""
+def _clean_run(
+    folder: SweepFolder, run: PlannedRun, needed: NeededFiles, *, is_shared: bool, everything: bool, dry_run: bool
+) -> CleanResult | None:
+    """Clean one run; return None if it has not ended. It `is_shared` if a row that is not selected shows it, too."""
     run_dir = folder.run_dir(run.id)
-    if not _is_done_or_paused(run_dir):
+    if not _has_ended(run_dir, run, needed):
         return None
     if run_dir.parent != folder.path or run_dir.is_symlink() or (run_dir / CHECKPOINTS_DIR).is_symlink():
         return CleanResult(run.id, run.label, problem="its folder, or that of its checkpoints, is a symbolic link")
@@ -107,15 +121,28 @@ def _clean_run(folder: SweepFolder, run: PlannedRun, *, everything: bool, dry_ru
         with _hold_run_folder(run_dir, dry_run=dry_run) as still_held:
             if not still_held():
                 return CleanResult(run.id, run.label, problem=_FOLDER_IN_USE)
-            if not _is_done_or_paused(run_dir):  # it was started again in between
+            if not _has_ended(run_dir, run, needed):  # it was started again in between
                 return None
             paused = bool(paused_epoch(read_status(run_dir)))
-            cleaned = _remove_checkpoints(
-                run_dir, run, still_held, everything=everything and not paused, dry_run=dry_run
-            )
-            return replace(cleaned, paused=paused)
+            reason = needed.why_model_is_needed(run.id) or (_SHARED if is_shared else "")
+            drops_model = needed.may_drop_model(run.id)
+            keeps_newest = bool(paused or reason) or not (everything or drops_model)
+            cleaned = _remove_checkpoints(run_dir, run, still_held, everything=not keeps_newest, dry_run=dry_run)
+            if drops_model and not (keeps_newest or cleaned.problem):
+                cleaned = _remove_dropped_files(run_dir, cleaned, dry_run=dry_run)
+            return replace(cleaned, paused=paused, needed=reason if cleaned.kept else "")
     except OSError as error:
         return CleanResult(run.id, run.label, problem=_describe_os_error(error))
+
+
+def _remove_dropped_files(run_dir: Path, cleaned: CleanResult, *, dry_run: bool) -> CleanResult:
+    """Remove what a trial without a model keeps besides its checkpoints, as its job would have."""
+    paths = list_dropped_files(run_dir)
+    size = measure_paths(paths).bytes - measure_paths(list_checkpoints(run_dir) if paths else ()).bytes
+    if not dry_run:
+        for path in paths:
+            remove_path(path)
+    return replace(cleaned, bytes=cleaned.bytes + size)
 
 
 @contextmanager
@@ -132,16 +159,19 @@ def _describe_os_error(error: OSError) -> str:
     return f"{error.filename}: {error.strerror or error}"
 
 
-def _is_done_or_paused(run_dir: Path) -> bool:
+def _has_ended(run_dir: Path, run: PlannedRun, needed: NeededFiles) -> bool:
+    """Return whether a run is done or paused, or is a trial that the plan has given up."""
     status = read_status(run_dir)
-    return status.get("state") == "done" or bool(paused_epoch(status))
+    if status.get("state") == "done" or paused_epoch(status):
+        return True
+    return run.is_trial and run_dir.is_dir() and not needed.why_model_is_needed(run.id)
 
 
 def _remove_checkpoints(
     run_dir: Path, run: PlannedRun, still_held: Callable[[], bool], *, everything: bool, dry_run: bool
 ) -> CleanResult:
     """Remove the checkpoints that are not kept, oldest first. The caller must hold the lock of the run's folder."""
-    checkpoints = sorted(_list_checkpoints(run_dir / CHECKPOINTS_DIR))
+    checkpoints = list_checkpoints(run_dir)
     if links := [path.name for path in checkpoints if path.is_symlink()]:
         return CleanResult(run.id, run.label, problem=f"{CHECKPOINTS_DIR}/{links[0]} is a symbolic link")
     kept = None if everything else max(set(complete_checkpoints(run_dir)).intersection(checkpoints), default=None)
@@ -151,35 +181,24 @@ def _remove_checkpoints(
     removed, freed, problem = [], 0, ""
     counted = set[int]()
     if kept is not None:
-        _folder_size(kept, counted)  # what it shares with the others is not freed
+        measure_paths([kept], counted)  # what it shares with the others is not freed
     for path in checkpoints:
         if path == kept:
             continue
-        size = _folder_size(path, counted)
+        size = measure_paths([path], counted).bytes
         if not dry_run:
             if not still_held():  # this command was suspended
                 problem = _FOLDER_IN_USE
                 break
             try:
-                # Remove the manifest first, so that a half-removed checkpoint is never taken for a complete one.
-                (path / MANIFEST_FILE).unlink(missing_ok=True)
-                shutil.rmtree(path)
+                remove_path(path)
             except OSError as error:
                 problem = _describe_os_error(error)
-                size = max(0, size - _folder_size(path, set()))
+                size = max(0, size - measure_paths([path]).bytes)
         freed += size
         if dry_run or not path.exists():
             removed.append(path.name)
     return CleanResult(run.id, run.label, tuple(removed), freed, kept.name if kept else "", problem)
-
-
-def _list_checkpoints(folder: Path) -> list[Path]:
-    """Return all checkpoints, including incomplete ones and those set aside as damaged."""
-    try:
-        with os.scandir(folder) as entries:
-            return [Path(entry) for entry in entries if CHECKPOINT_NAME.fullmatch(entry.name)]
-    except FileNotFoundError:
-        return []
 
 
 def _find_damage(checkpoint: Path) -> str:
@@ -200,14 +219,6 @@ def _find_damage(checkpoint: Path) -> str:
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         return f"{MANIFEST_FILE} is invalid: {error!r}"
     return ""
-
-
-def _folder_size(folder: Path, counted: set[int]) -> int:
-    """Return the bytes of a folder's files whose inodes are not in `counted`, and add these. No link is followed."""
-    files = [os.lstat(Path(where) / name) for where, _, names in os.walk(folder) for name in names]
-    size = sum(file.st_size for file in files if file.st_ino not in counted)
-    counted.update(file.st_ino for file in files if file.st_nlink > 1)
-    return size
 
 
 def _print_summary(
@@ -234,13 +245,15 @@ def _print_summary(
     if everything and not of_scripts and any(each.removed and not each.paused for each in done):
         can = "could not be exported any more" if dry_run else "cannot be exported any more"
         print_line(f"their models {can}, only retrained in another run_dir; their records are kept", sys.stdout)
-    elif any(each.kept and not each.paused for each in done):
+    elif any(each.kept and not (each.paused or each.needed) for each in done):
         why = "" if of_scripts else ": structlearn export reads it"
         print_line(f"the last of each is kept{why} (--all removes it, too)", sys.stdout)
     if paused:
         print_line(
             f"kept the last checkpoint of {format_count(paused, 'paused run')}, which may still be promoted", sys.stdout
         )
+    for reason, count in Counter(each.needed for each in done if each.needed and not each.paused).items():
+        print_line(f"kept the last checkpoint of {format_count(count, 'run')}: {reason}", sys.stdout)
     if others:
         print_line(f"not touched: {format_count(others, 'unfinished run')}", sys.stdout)
     if problems:

@@ -2,7 +2,7 @@
 
 import json
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -15,7 +15,7 @@ from structlearn.hpc.code_copy.activation import group_by_trained_code, using_tr
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.config.sections.metrics import metric_scores
-from structlearn.hpc.run_folder import has_finished
+from structlearn.hpc.run_folder import has_finished, is_resumable
 from structlearn.hpc.runtime.console import (
     SafeOutput,
     format_count,
@@ -25,12 +25,14 @@ from structlearn.hpc.runtime.console import (
     print_notice,
 )
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.jobs.commands.selected_runs import select_runs
 from structlearn.jobs.commands.trained_run import (
     SPLIT_NAMES,
     check_ensemble_options,
     check_run_and_packages,
     format_inference_time,
 )
+from structlearn.jobs.sweep.planning.needed_files import NeededFiles
 from structlearn.jobs.sweep.state.evaluated_metrics import note_evaluated
 from structlearn.jobs.sweep.state.sweep_folder import METADATA_DIR, RUNS_FILE, PlannedRun, SweepFolder
 
@@ -49,6 +51,7 @@ def evaluate_command(
     ensemble: bool = False,
     others: Sequence[Path] = (),
     last_epoch: bool = False,
+    only: Sequence[str] = (),
 ) -> int:
     """Print scores and inference time. Return 0, or 1 if a finished run of a sweep cannot be evaluated.
 
@@ -61,6 +64,7 @@ def evaluate_command(
         ensemble: average the seeds of each setting of a sweep, or of this run's setting.
         others: runs to average with this one.
         last_epoch: take the model of each run's last epoch.
+        only: conditions that select among the runs of a sweep.
 
     Raises:
         ConfigError: the folder does not exist, or an override is neither `metrics` nor a key of `data`.
@@ -82,8 +86,12 @@ def evaluate_command(
     if last_epoch and (ensemble or others or size):
         raise ConfigError("--answer last takes each run's last model; leave out --ensemble, --with and --size")
     is_sweep = (run_dir / METADATA_DIR / RUNS_FILE).exists()
+    if only and (others or not is_sweep):
+        raise ConfigError("--only selects among the runs of a sweep; give the sweep's folder, and no --with")
+    sweep = SweepFolder(run_dir)
+    runs = _select_runs_with_models(sweep, only) if is_sweep else []
     if ensemble and is_sweep:
-        return _evaluate_settings(run_dir, keys, size, metrics, as_json=as_json)
+        return _evaluate_settings(run_dir, {run.id for run in runs}, keys, size, metrics, as_json=as_json)
     if ensemble or others:
         from structlearn.hpc.trained.score_samples import evaluate
 
@@ -95,17 +103,31 @@ def evaluate_command(
         return 0
     from structlearn.hpc.trained.run_evaluator import RunEvaluator
 
-    sweep = SweepFolder(run_dir)
-    run_dirs = list(map(sweep.run_dir, sweep.runs())) if is_sweep else [run_dir]
+    run_dirs = [sweep.run_dir(run.id) for run in runs] if is_sweep else [run_dir]
     evaluator = RunEvaluator(run_dirs, keys, size, metrics, last_epoch=last_epoch)
     exit_code = 0
     if is_sweep:
-        exit_code = _evaluate_sweep(sweep, evaluator, as_json=as_json)
+        exit_code = _evaluate_sweep(sweep, runs, evaluator, as_json=as_json)
     else:
         _evaluate_run(run_dir, evaluator, as_json=as_json)
     for sentence in evaluator.describe(only_problems=as_json):
         print_notice(sentence)
     return exit_code
+
+
+def _select_runs_with_models(folder: SweepFolder, only: Sequence[str]) -> list[PlannedRun]:
+    """Return the selected runs, except the trials that have dropped their models. Raises RunError if none is left."""
+    selected, _ = select_runs(folder, only)
+    trials = NeededFiles(folder).trials_without_models
+    dropped = {run for run in trials if has_finished(folder.run_dir(run)) and not is_resumable(folder.run_dir(run))}
+    runs = [run for run in selected if run.id not in dropped]
+    if len(runs) < len(selected):
+        trial_count = format_count(len(selected) - len(runs), "trial")
+        reason = f"no model is left of {trial_count}, as sweep.tuning.keep_models is false"
+        if not runs:
+            raise RunError(f"{folder.path}: {reason}; evaluate the final runs once they are done")
+        print_notice(f"left out: {reason}")
+    return runs
 
 
 def _evaluate_run(run_dir: Path, evaluator: "RunEvaluator", *, as_json: bool) -> None:
@@ -130,14 +152,16 @@ def _have_same_data(run_dirs: Iterable[Path]) -> bool:
     return len(datasets) <= 1
 
 
-def _evaluate_sweep(folder: SweepFolder, evaluator: "RunEvaluator", *, as_json: bool) -> int:
+def _evaluate_sweep(
+    folder: SweepFolder, runs: Sequence[PlannedRun], evaluator: "RunEvaluator", *, as_json: bool
+) -> int:
     """Evaluate the finished runs sequentially, so that their inference times are comparable."""
-    runs = folder.runs()
-    done = {folder.run_dir(run.id): run for run in runs.values() if has_finished(folder.run_dir(run.id))}
+    done = {folder.run_dir(run.id): run for run in runs if has_finished(folder.run_dir(run.id))}
     if not done:
         raise RunError(f"{folder.path}: none of its runs is done; see structlearn status")
     scored, errors = _score_runs(done, evaluator, as_json=as_json)
-    if scored and evaluator.metrics and not evaluator.has_other_data:
+    results = {run.id for run in folder.runs().values() if not (run.is_trial or run.obsolete)}
+    if scored and evaluator.metrics and not evaluator.has_other_data and results <= {run.id for run in runs}:
         note_evaluated(folder, evaluator.metrics)
     print_line(
         f"evaluated {len(scored):,} of {format_count(len(runs), 'run')}; {len(runs) - len(done):,} not done",
@@ -175,12 +199,15 @@ def _score_runs(
     return scored, errors
 
 
-def _evaluate_settings(sweep: Path, data: dict[str, Any], size: str | None, metrics: Any, *, as_json: bool) -> int:
-    """Evaluate one ensemble for each setting of a sweep. Return 1 if one of several cannot be evaluated."""
+def _evaluate_settings(
+    sweep: Path, runs: Collection[str], data: dict[str, Any], size: str | None, metrics: Any, *, as_json: bool
+) -> int:
+    """Evaluate one ensemble for each setting of these runs. Return 1 if one of several cannot be evaluated."""
     from structlearn.hpc.trained.ensemble import group_seeds
     from structlearn.hpc.trained.score_samples import evaluate
 
-    settings, scored, errors = group_seeds(sweep), [], []
+    settings = [each._replace(runs=[run for run in each.runs if run.name in runs]) for each in group_seeds(sweep)]
+    settings, scored, errors = [setting for setting in settings if setting.runs], [], []
     for setting in settings:
         try:
             found = evaluate(setting.members(), data, size=size, metrics=metrics)

@@ -13,6 +13,7 @@ from rich.text import Text
 
 from structlearn.hpc.runtime.console import SafeOutput, print_line
 from structlearn.jobs.clusters.run_watcher import RunWatcher, Snapshot, is_run_folder, open_watcher
+from structlearn.jobs.commands.status_disk import find_lack_of_room, format_disk_table, measure_folder
 from structlearn.jobs.commands.status_follow import follow_runs
 from structlearn.jobs.commands.status_summary import (
     crash_output,
@@ -25,7 +26,7 @@ from structlearn.jobs.commands.status_summary import (
     status_headline,
     sweep_advice,
 )
-from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, runs_table
+from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, printable, runs_table
 from structlearn.jobs.commands.status_tuning import render_study
 from structlearn.jobs.sweep.planning.outdated_runs import describe_mixed_code
 from structlearn.jobs.sweep.state.run_states import count_states
@@ -35,8 +36,10 @@ MAX_ROWS: Final = 40
 EXIT_INTERRUPTED: Final = 130
 
 
-def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = False) -> int:
+def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = False, disk: bool = False) -> int:
     """Print the states of a sweep's runs, or the state of a single run. With `follow`, watch them until all end.
+
+    With `disk`, it also lists every file, to say what the folder holds.
 
     Returns:
         0, whatever the states are; 130 if following was ended early.
@@ -49,6 +52,8 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
     snapshot = follow_runs(path, watcher, console) if follow else watcher.poll()
     searches = snapshot.plan.summarize(snapshot.states) if snapshot.plan and not is_run_folder(path) else {}
     halving, search, tuning = (searches.get(name) for name in ("halving", "search", "tuning"))
+    no_room = find_lack_of_room(snapshot.plan, snapshot.states, has_jobs=snapshot.has_jobs)
+    usage = measure_folder(path, None if is_run_folder(path) else watcher.sweep) if disk else []
     if as_json:
         mixed = _mixed_code(path, watcher, snapshot)
         why = watcher.pending_reasons(snapshot)
@@ -59,6 +64,7 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
         }
         runs = [asdict(each) | {"waits": why.get(each.id, "")} for each in snapshot.states]
         sections = {"halving": halving, "search": search, "tuning": tuning, "mixed_code": mixed}
+        sections |= {"disk_full": no_room, "disk": usage}
         about |= {key: value for key, value in sections.items() if value}
         print_line(json.dumps(about | {"runs": runs}), sys.stdout)
     elif console is not None:
@@ -73,7 +79,9 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
             console.print(render_search(search, path, snapshot, with_best=not halving), soft_wrap=True)
         if tuning:
             console.print(render_study(tuning, path, has_jobs=snapshot.has_jobs, everything=everything), soft_wrap=True)
-        _print_messages(console, path, watcher, snapshot)
+        if usage:
+            console.print(Text(f"\n{format_disk_table(usage)}\n"), soft_wrap=True)
+        _print_messages(console, path, watcher, snapshot, no_room)
     return EXIT_INTERRUPTED if follow and not snapshot.ended else 0
 
 
@@ -99,7 +107,7 @@ def _print_table(console: Console, snapshot: Snapshot, max_rows: int | None, *, 
         console.print(Text(f"and {len(states) - max_rows:,} more; --all shows them", "dim"))
 
 
-def _print_messages(console: Console, path: Path, watcher: RunWatcher, snapshot: Snapshot) -> None:
+def _print_messages(console: Console, path: Path, watcher: RunWatcher, snapshot: Snapshot, no_room: str) -> None:
     """Print the exchanges, warnings and errors, why runs are pending, and what to do."""
     states, sweep = snapshot.states, watcher.sweep
     console.print(run_notes(states), end="")
@@ -110,5 +118,8 @@ def _print_messages(console: Console, path: Path, watcher: RunWatcher, snapshot:
     console.print(error_messages(states), end="")
     console.print(crash_output(states), end="", soft_wrap=True)
     console.print(group_messages(watcher.pending_reasons(snapshot), STATE_COLORS["pending"]), end="")
+    if no_room:
+        remedy = "make room first: `status --disk` shows what the folder holds, and `clean` removes old checkpoints"
+        console.print(Text(f"{printable(no_room)}\n{remedy}", "red"), soft_wrap=True)
     advice = single_run_advice(path, states[0]) if sweep is None else sweep_advice(sweep.path, states)
     console.print(Text(advice), end="", soft_wrap=True)

@@ -37,6 +37,7 @@ from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks import fork_server
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.scripts.outcome import ENDED_BY_REQUEST
+from structlearn.jobs.sweep.planning.drop_models import drop_trial_models
 from structlearn.jobs.sweep.planning.run_queue import RunQueue
 from structlearn.jobs.sweep.state.attempts import (
     CONFIG_ERROR_CODE,
@@ -46,6 +47,13 @@ from structlearn.jobs.sweep.state.attempts import (
     has_given_up,
     is_cancelled,
     read_attempts,
+)
+from structlearn.jobs.sweep.state.disk_room import (
+    EXIT_DISK_FULL,
+    is_disk_full_error,
+    report_full_disk,
+    reserve_room,
+    stop_if_disk_is_full,
 )
 from structlearn.jobs.sweep.state.log_tail import read_last_line
 from structlearn.jobs.sweep.state.provenance import code_version
@@ -88,7 +96,7 @@ class JobController:
 
     A run is restarted until it is done, stopped or cancelled, or has failed three times identically without progress
     (``failed_repeatedly``). A run with an invalid configuration (exit code 2) is not restarted. If one run fails, the
-    job continues with the others.
+    job continues with the others. A full disk ends the job, and counts as no failure of the run.
 
     Args:
         run_dirs: the folders of the job's runs, with their frozen configurations.
@@ -125,7 +133,7 @@ class JobController:
         lost_nodes: Callable[[Path], str] = lambda _: "",
         is_fresh: bool = True,
     ) -> None:
-        self._seconds = seconds
+        self._seconds, self._run_dirs = seconds, run_dirs
         self._queue, self._is_fresh, self._finished = run_queue, is_fresh, list[Path]()
         self._reached_time_limit, self._lost_nodes = reached_time_limit, lost_nodes
         self._run_queue = run_queue or (lambda _: iter([(run_dir, 0) for run_dir in run_dirs]))
@@ -137,7 +145,7 @@ class JobController:
         """Train the runs; return the job's exit code.
 
         The code is 0 if nothing is left to do, 75 if the job was stopped and should be restarted, and 1 if any run
-        failed. It is `DEFERRED` if the next run could be neither finished nor saved.
+        failed. It is `DEFERRED` if the next run could be neither finished nor saved, and 74 if the disk is full.
         """
         codes = []
         with StopRequest() as stop:
@@ -150,9 +158,14 @@ class JobController:
                     codes.append(self._train_run(run_dir, rung, stop))
                     if codes[-1] == EXIT_STOPPED:
                         return EXIT_STOPPED
-            except RunError:
-                if stop.requested or self._is_out_of_time():  # while it waited for the sweep's lock
-                    return EXIT_STOPPED
+                    drop_trial_models(SweepFolder(run_dir.parent))
+            except (RunError, OSError) as error:
+                if is_disk_full_error(error):
+                    report_full_disk(SweepFolder(self._run_dirs[0].parent), error)
+                    drop_trial_models(SweepFolder(self._run_dirs[0].parent))
+                    return EXIT_DISK_FULL
+                if isinstance(error, RunError) and (stop.requested or self._is_out_of_time()):
+                    return EXIT_STOPPED  # it was waiting for the sweep's lock
                 raise
         return FAILED if FAILED in codes else DONE
 
@@ -161,6 +174,7 @@ class JobController:
         while (end := self._final_code(run_dir, rung)) is None and not stop.requested and not self._is_out_of_time():
             if not wait_for_unlock(run_dir, UNLOCK_TIMEOUT_S, lambda: stop.requested):
                 break  # another process trains there, or a file server still waits for a node that is lost
+            reserve_room(SweepFolder(run_dir.parent))
             attempt = self._start_attempt(run_dir, rung, stop)
             if attempt is None:
                 continue
@@ -227,24 +241,25 @@ class JobController:
         step = RunProcess(run_dir, began, self._command(run_dir), env)
         code = step.wait(stop, self._is_out_of_time)
         stop_requested, last_output = step.stop_sent or stop.requested, read_last_line(output, before)
+        attempt = Attempt(
+            self._job,
+            began,
+            time.time(),
+            code,
+            "",
+            place=newest_checkpoint_name(run_dir),
+            code_version=self._code_version,
+            host=socket.gethostname(),
+            step=read_status(run_dir).get("step"),
+        )
+        stop_if_disk_is_full(run_dir, attempt, last_output)
         silent = read_status(run_dir).get("heartbeat", 0) < began
         if silent and not stop_requested and code not in STOP_SIGNAL_CODES and self._outage(last_output):
             return None
         if not silent and _broke_off(run_dir) and (lost := self._lost_nodes(run_dir)) and not is_locked(run_dir):
             write_final_status(run_dir, "stopped" if is_resumable(run_dir) else "failed", lost, code or FAILED)
         how, reason = classify_attempt(run_dir, began, code, stop_requested=stop_requested, last_output=last_output)
-        return Attempt(
-            self._job,
-            began,
-            time.time(),
-            code,
-            how,
-            reason,
-            newest_checkpoint_name(run_dir),
-            self._code_version,
-            socket.gethostname(),
-            read_status(run_dir).get("step"),
-        )
+        return replace(attempt, ended=time.time(), how=how, reason=reason)
 
 
 class RunProcess:

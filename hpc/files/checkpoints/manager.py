@@ -44,7 +44,7 @@ from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, READABLE_VERSIO
 from structlearn.hpc.files.writer_thread import WriterThread
 from structlearn.hpc.locks.atomic_write import replacing_atomically, sync_folder, write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
-from structlearn.hpc.run_folder import CHECKPOINT_NAME, MANIFEST_FILE
+from structlearn.hpc.run_folder import CHECKPOINT_NAME, MANIFEST_FILE, is_in_sweep_job
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.io_retry import UnreadableFileError, is_file_system_error, retry_reads
 
@@ -455,10 +455,10 @@ class CheckpointManager:
     def _write_failed_message(self, step: int, problems: list[str]) -> str:
         last = self._manifests()
         good = f"the last good one is {last[-1].parent.name}" if last else "none was written before"
-        return (
-            f"the checkpoint of step {step} could not be written ({'; '.join(problems)}); {good}. "
-            f"Make room and run the same command again to resume from there."
-        )
+        message = f"the checkpoint of step {step} could not be written ({'; '.join(problems)}); {good}"
+        if is_in_sweep_job(self._folder.parent):  # the job says how to continue
+            return message
+        return f"{message}. Make room and run the same command again to resume from there."
 
 
 @retry_reads

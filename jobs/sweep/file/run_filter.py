@@ -1,4 +1,4 @@
-"""``submit --only``: the runs of a sweep file that meet some conditions."""
+"""``--only``: the runs of a sweep that meet some conditions."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -16,29 +16,36 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.run_kind import Run, variant_name
 
 
-class RunFilter:
-    """Conditions on the runs of a file, which must all hold.
+class ValueFilter:
+    """Conditions on the values of runs, which must all hold.
 
     Args:
         conditions: as the user has typed them.
-        runs: all runs of the file.
+        rows: the values of each run, by dotted key.
         seeds: the seeds of `sweep.seeds`, which a variant with `tune` has only after its trials.
+        source: what messages call the place of these runs.
 
     Raises:
         ConfigError: a condition has no valid form, or names a key or a value that no run has.
     """
 
-    def __init__(self, conditions: Sequence[str], runs: Sequence[Run], seeds: Sequence[int | None]) -> None:
-        self._values = {(run.id, variant_name(run)): _values_of(run) for run in runs}
+    def __init__(
+        self,
+        conditions: Sequence[str],
+        rows: Collection[Mapping[str, Any]],
+        seeds: Sequence[int | None] = (),
+        source: str = "file",
+    ) -> None:
+        self._rows, self._source = rows, source
         self._conditions: list[tuple[Condition, list[str]]] = []
-        keys = {key for values in self._values.values() for key in values}
+        keys = {key for values in rows for key in values}
         for typed in conditions:
             try:
                 condition = parse_condition(typed)
             except ValueError as error:
                 raise ConfigError(f"--only: {error}") from None
             condition = condition._replace(key=self._resolve_key(condition.key, keys))
-            column = [values.get(condition.key) for values in self._values.values()]
+            column = [values.get(condition.key) for values in rows]
             column += seeds if condition.key == "seed" else ()
             self._conditions.append((condition, _find_matching_texts(condition, column)))
 
@@ -47,9 +54,8 @@ class RunFilter:
         """The dotted keys that the conditions name."""
         return [condition.key for condition, _ in self._conditions]
 
-    def accepts(self, run: Run, ignored: Collection[str] = ()) -> bool:
-        """Return whether one of the file's runs meets the conditions, except those on the `ignored` keys."""
-        values = self._values[run.id, variant_name(run)]
+    def holds_for(self, values: Mapping[str, Any], ignored: Collection[str] = ()) -> bool:
+        """Return whether one of the rows meets the conditions, except those on the `ignored` keys."""
         return self._holds({key: values.get(key) for key in self.keys if key not in ignored})
 
     def accepts_seed(self, seed: int | None) -> bool:
@@ -73,12 +79,24 @@ class RunFilter:
         for name in (f"{key}.name", key, f"resources.{key}"):
             if name in keys:
                 return name
-        varied = sorted(name for name in keys if len({repr(each.get(name)) for each in self._values.values()}) > 1)
+        varied = sorted(name for name in keys if len({repr(each.get(name)) for each in self._rows}) > 1)
         endings = [name for name in varied if name.endswith(f".{key}")]
         if len(endings) == 1:
             return endings[0]
         allowed = ", ".join(endings or varied[:20]) or "any key of the file"
-        raise ConfigError(f"--only: no run of this file has the key {key}; allowed: {allowed}")
+        raise ConfigError(f"--only: no run of this {self._source} has the key {key}; allowed: {allowed}")
+
+
+class RunFilter(ValueFilter):
+    """The conditions of ``submit --only``, on all `runs` of a file."""
+
+    def __init__(self, conditions: Sequence[str], runs: Sequence[Run], seeds: Sequence[int | None]) -> None:
+        self._values = {(run.id, variant_name(run)): _values_of(run) for run in runs}
+        super().__init__(conditions, self._values.values(), seeds)
+
+    def accepts(self, run: Run, ignored: Collection[str] = ()) -> bool:
+        """Return whether one of the file's runs meets the conditions, except those on the `ignored` keys."""
+        return self.holds_for(self._values[run.id, variant_name(run)], ignored)
 
 
 def _values_of(run: Run) -> dict[str, Any]:

@@ -34,8 +34,8 @@ class NeededFiles:
         return "it has yet to finish"
 
     def may_drop_model(self, run: str) -> bool:
-        """Return whether a run is a finished trial, and all cells that have it have `keep_models: false`."""
-        return run in self._trials_without_models and self._is_done(run) and run not in self._awaited_models
+        """Return whether a run is one of `trials_without_models`, and is done, cancelled by its id or obsolete."""
+        return run in self.trials_without_models and not self.why_model_is_needed(run)
 
     def _is_done(self, run: str) -> bool:
         return read_status(self._folder.run_dir(run)).get("state") == "done"
@@ -45,11 +45,14 @@ class NeededFiles:
         return self._folder.runs()
 
     @cached_property
-    def _trials_without_models(self) -> set[str]:
+    def trials_without_models(self) -> set[str]:
+        """The trials whose cells all have `keep_models: false`. Obsolete ones count if all cells of the study do."""
         dropping, keeping = set[str](), set(self._study.untuned)
         for cell in self._study.cells:
             keeping.update(cell.runs if cell.keep_models else cell.final)
             dropping.update(cell.trial_runs)
+        if dropping and not any(cell.keep_models and cell.trials for cell in self._study.cells):
+            dropping.update(entry.id for entry in self._listed.values() if entry.obsolete and entry.is_trial)
         return dropping - keeping
 
     @cached_property

@@ -1,5 +1,6 @@
 """Derive the state of each run (pending, running, lost, ...) from its folder, and from the scheduler if it responds."""
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -21,6 +22,7 @@ from structlearn.jobs.sweep.state.attempts import (
     needs_manual_retry,
     read_attempts,
 )
+from structlearn.jobs.sweep.state.disk_room import DISK_FULL_FILE
 from structlearn.jobs.sweep.state.job_names import job_log_path
 from structlearn.jobs.sweep.state.log_tail import read_last_line
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, Submission, SweepFolder
@@ -62,7 +64,7 @@ class RunStatus:
         error: the first line of the error.
         failed: how a finished run failed to learn: "diverged" or "chance"; empty if it learned, or if that is unknown.
         starts: the number of attempts.
-        stops: how often it was preempted or reached its time limit, and could resume.
+        stops: how often it was preempted, reached its time limit or found the disk full, and could resume.
         host: the machine on which its last completed attempt began.
         starting: whether it is running, but has not begun to train in this attempt.
         cancelled: whether it is unfinished, was cancelled, and has not been submitted since.
@@ -173,13 +175,16 @@ def read_run_states(
     """
     runs = folder.runs() if only is None else {run.id: run for run in only}
     jobs = newest_jobs(folder.submissions())
-    at = time.time() if now is None else now
+    now = time.time() if now is None else now
+    was_disk_full = (folder.metadata / DISK_FULL_FILE).exists()
 
     def one(run: PlannedRun, run_dir: Path, status: Mapping[str, Any]) -> RunStatus:
         _, job = jobs.get(run.id, ("", ""))
         job_state = scheduled.get(job)
         known = job not in unreachable
         doing = "" if status.get("state") == "done" else process_state(run_dir)
+        # On a full disk, a job may have ended without a final status. Its last heartbeat is then no sign of life.
+        at = math.inf if was_disk_full and job and known else now
         state = derive_run_state(run, job, status, read_attempts(run_dir), job_state, known=known, now=at, doing=doing)
         if state.kind == "new" and (log := find_job_log(folder, job)) is not None:  # its job ended before the run began
             return replace(state, error=read_last_line(log, 0))

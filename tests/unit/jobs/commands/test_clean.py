@@ -87,6 +87,7 @@ def test_all_but_the_newest_go(folder, capsys) -> None:
     freed = size(folder.run_dir("a") / "checkpoints" / OLD)
     assert told(folder, capsys) == {
         "id": "a", "label": "is a", "removed": [OLD], "bytes": freed, "kept": NEW, "problem": "", "paused": False,
+        "needed": "",
     }  # fmt: skip
     assert left(folder, "a") == [NEW]
     assert told(folder, capsys)["removed"] == []
