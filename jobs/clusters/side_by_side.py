@@ -83,7 +83,8 @@ class Worker:
 def run_side_by_side(work: Callable[[Worker], int], count: int, folder: Path) -> int:
     """Call `work` in `count` processes; return 75 if one was stopped or deferred, else 1 if one failed, else 0.
 
-    After a full disk it returns 74, so that the job is not requeued. The claims are kept in a temporary folder inside `folder`.
+    After a full disk it returns 74, so that the job is not requeued.
+    The claims are kept in a temporary folder inside `folder`.
     """
     places, processes = SharedPlaces(), list[BaseProcess]()
     with StopRequest() as stop, tempfile.TemporaryDirectory(prefix=".claims-", dir=folder) as claims:
