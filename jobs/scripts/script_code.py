@@ -12,15 +12,10 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.code_copy.names import PROJECT, names_in_words
-from structlearn.hpc.code_copy.overlay import (
-    Journal,
-    canonical_path,
-    describe_program,
-    is_python_name,
-    overlay_variables,
-    possible_paths,
-    process_name,
-)
+from structlearn.hpc.code_copy.overlay import overlay_variables
+from structlearn.hpc.code_copy.overlay.files import canonical_path
+from structlearn.hpc.code_copy.overlay.journal import Journal, process_name
+from structlearn.hpc.code_copy.overlay.programs import describe_program, is_python_name, possible_paths
 from structlearn.hpc.code_copy.run_code import begin_run_code, submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.locks.atomic_write import open_atomically

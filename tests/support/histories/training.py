@@ -5,7 +5,7 @@ import os
 import time
 from pathlib import Path
 
-from structlearn.hpc.code_copy.overlay import Journal
+from structlearn.hpc.code_copy.overlay.journal import Journal
 from structlearn.hpc.code_copy.run_code import submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.config.halving_rung import requested_rung
