@@ -97,19 +97,26 @@ asynchronous or has `balance: true`, or if the two runs differ even before the i
 
 The expected hours leave out the queue, and what halving, early stopping, `data.grow` and pruning without a size save.
 They assume the default `until_step`, and miss work that is rarer than every 20 steps, such as averaging with a large
-`tau`. The disk space is that of finished runs: a run that prunes has larger checkpoints at first. GPU memory
-counts tensors, without CUDA's context and torch's cache. With `debug`, a peak may be that of an earlier kind.
+`tau`. GPU memory counts tensors, without CUDA's context and torch's cache. With `debug`, a peak may be that of an
+earlier kind.
+
+The hours count each climb at its limit, and the disk space with a typical number of trials. With --json, `disk_bytes`
+and `disk_files` are what the sweep leaves, `peak_bytes` and `peak_files` the most that it holds, and `limit_bytes` and
+`limit_files` that peak if all climbs reach their limit. With `tune` it adds `expected_trial_runs`, and the
+`trial_model_bytes` that `sweep.tuning.keep_models: false` would save.
 """)
 
 STATUS: Final = unwrap("""
 Columns: `train_loss` is the mean of the last epoch, or a recent step's within a long epoch. The next column is the
 monitor, or else the validation accuracy or loss: the latest one, and that of the selected model once the run is done.
 A script shows its last logged values. `epoch` counts finished epochs. `step` counts within the epoch that is under way,
-or within the run if its length is given in steps. `stops` counts preemptions. A narrow terminal omits some columns.
+or within the run if its length is given in steps. `stops` counts preemptions and full disks. A narrow terminal omits
+some columns.
 
 Below the table come each distinct error, the runs that failed to learn, the rungs of halving, and the state of a
 search. `--json` has these keys among others: `step`, `epoch_steps`, `latest`, `selected`, `curves`, `last_lines`,
-`halving`, `search`.
+`halving`, `search`, and `disk_full` if a lack of room holds up the sweep. With `--disk`, the list `disk` has the
+`bytes` and `files` of each `stage` and `kind` of file. Folders count as files, and hard links count once.
 
 Following: a terminal is updated every 2 s, or less often with hundreds of running runs. Each curve spans its own
 minimum to its maximum; losses are on a logarithmic scale, and `!` is not finite. A pipe or a file gets occasional plain
@@ -140,11 +147,15 @@ even paused ones, and the next best setting or a new draw takes their place.
 """)
 
 CLEAN: Final = unwrap("""
-Records and states always stay. Runs that halving has paused keep their last checkpoint, even with `--all`. It skips
-runs that are unfinished or in use, anything behind a link, and runs whose newest checkpoint is damaged.
+Records and states always stay. Even with `--all`, a run keeps its last checkpoint if halving has paused it, if another
+variant has yet to start from its model, or if it is shared with a row that `--only` leaves out. It skips runs that are
+unfinished or in use, anything behind a link, and runs whose newest checkpoint is damaged.
+
+A trial counts as finished once it is obsolete or cancelled by its id. With `sweep.tuning.keep_models: false`, finished
+trials lose their models without `--all`.
 
 The exit code is 1 if something could not be removed. `--json` prints `bytes` (freed), `not_done` (a count) and `runs`,
-each with `removed`, `kept`, `bytes` and `problem`.
+each with `removed`, `kept`, `bytes`, `problem`, and `needed`: why `--all` would keep that checkpoint too.
 """)
 
 COLLECT: Final = unwrap("""
@@ -388,7 +399,8 @@ learning rates below 2 divided by it.
 EVALUATE: Final = unwrap("""
 The scores are the run's loss and metrics, on all held-out samples, whatever `evaluation.samples` says; of a stream, on
 those that the run read. A task that draws random numbers gets a fixed seed, so its scores differ a little from the
-run's. For a sweep, all finished runs are evaluated in turn.
+run's. For a sweep, all finished runs are evaluated in turn, or those that --only selects. Trials that have dropped
+their models are left out.
 
 Further metrics: --metrics takes names between commas, or a list as the key `metrics` does, with options and your own
 functions. One with the name of a metric of the run replaces it in the output.

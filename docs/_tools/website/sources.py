@@ -18,7 +18,7 @@ NAVIGATION = {
             *("custom-code", "custom-optimizer", "custom-exchange"),
             *("your-data", "fine-tune", "regularize", "smaller-model", "use-a-model"),
             *("own-loop", "prune-in-loop", "prepare", "trainer", "script"),
-            *("slurm", "slurm-site", "gpu", "slow-network", "unequal-gpus", "large-models", "imagenet"),
+            *("slurm", "slurm-site", "disk-space", "gpu", "slow-network", "unequal-gpus", "large-models", "imagenet"),
             *("diagnostics", "troubleshooting"),
         )
     ),

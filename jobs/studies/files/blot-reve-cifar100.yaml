@@ -24,6 +24,7 @@ schedule: {name: exponential, interval: epoch}
 resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 720}
 sweep:
   seeds: 3
+  tuning: {keep_models: false}
   published: blot-reve-cifar100.csv
   zip:
     model:

@@ -30,6 +30,7 @@ schedule: {name: constant}
 resources: {gpus_per_rank: 1, cpus_per_rank: 8, mem_gb: 32, timeout_min: 1440}
 sweep:
   seeds: 1
+  tuning: {keep_models: false}
   published: blot-weldon-imagenet.csv
   variants:
     ResNet-101:   # this variant and the next only evaluate: their one step changes nothing

@@ -21,7 +21,7 @@ schedule: {name: constant}
 resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
 sweep:
   seeds: 10
-  tuning: {seeds: 3}
+  tuning: {keep_models: false, seeds: 3}
   published: wolinski-alrao-cifar10.csv
   grid:
     model:

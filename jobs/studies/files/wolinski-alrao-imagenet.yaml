@@ -32,7 +32,7 @@ exchange: {name: sync}
 resources: {ranks: 4, gpus_per_rank: 1, cpus_per_rank: 8, mem_gb: 64, timeout_min: 240}
 sweep:
   seeds: 1
-  tuning: {proxy: {epochs: 100}}   # `--epochs` does not change this
+  tuning: {keep_models: false, proxy: {epochs: 100}}   # `--epochs` does not change this
   published: wolinski-alrao-imagenet.csv
   zip:
     model.name: [alexnet, densenet121, resnet50, resnet50]

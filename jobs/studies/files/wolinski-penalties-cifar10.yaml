@@ -22,6 +22,7 @@ pruning: {name: norm, threshold: 0.001, proximal: false, patience: 50}
 resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 1440}
 sweep:
   seeds: 3
+  tuning: {keep_models: false}
   published: wolinski-penalties-cifar10.csv
   grid:
     model.name: [cvnn, vgg19]

@@ -26,6 +26,7 @@ pruning: {name: scalp, init_std: 1, threshold: 0.001, proximal: false, patience:
 resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 1440}
 sweep:
   seeds: 3
+  tuning: {keep_models: false}
   published: wolinski-pruning-cifar10.csv
   variants:
     Baseline:   # weight decay until fine-tuning; no unit is removed
