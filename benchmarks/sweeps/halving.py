@@ -26,7 +26,7 @@ def finished(folder: SweepFolder, count: int) -> None:
     while due := ladder.decide().due:
         for name, rung in due.items():
             trial = ladder.trials[name]
-            trial.epoch, trial.done = rung, rung == trial.epochs
+            trial.epoch, trial.state = rung, "done" if rung == trial.epochs else "paused"
             trial.scores.append((draw.random(), draw.random()))
     with folder.locked():
         ladder.save()

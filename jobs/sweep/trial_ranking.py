@@ -1,8 +1,9 @@
 """The states of runs and trials in all searches, and the one function that ranks trials."""
 
 import math
-from collections.abc import Callable, Mapping
-from typing import Literal, TypeVar
+from collections.abc import Callable, Iterator, Mapping
+from itertools import groupby
+from typing import Any, Literal, TypeVar
 
 State = Literal["open", "paused", "done", "diverged", "unread", "failed", "cancelled", "interrupted"]
 """How far a run or a trial is. The files of searches store these words.
@@ -21,11 +22,27 @@ State = Literal["open", "paused", "done", "diverged", "unread", "failed", "cance
 _Trial = TypeVar("_Trial")
 
 
-def best_trial(scores: Mapping[_Trial, float], tie_break: Callable[[_Trial], float], tolerance: float = 0.0) -> _Trial:
-    """Return the trial with the lowest score, then with the lowest `tie_break`, and of equal ones the first.
+def rank_trials(
+    scores: Mapping[_Trial, float],
+    tie_break: Callable[[_Trial], Any],
+    tolerance: float = 0.0,
+    diverged: Mapping[_Trial, float] = {},
+) -> Iterator[_Trial]:
+    """Yield the trials by the share of their runs that have `diverged`, then by score, then by `tie_break`.
 
-    Scores are equal within the relative `tolerance`. Only trials that tie are passed to `tie_break`.
+    The lowest comes first, and equal trials keep their order. A score within the relative `tolerance` of the lowest
+    equals it. A trial is passed to `tie_break` only if it ties, and only when its turn has come.
     """
-    best = min(scores.values())
-    tied = [trial for trial, score in scores.items() if math.isclose(score, best, rel_tol=tolerance)]
-    return tied[0] if len(tied) == 1 else min(tied, key=tie_break)
+    lowest = min(scores.values(), default=0.0)
+    places = {
+        trial: (diverged.get(trial, 0.0), lowest if math.isclose(score, lowest, rel_tol=tolerance) else score)
+        for trial, score in scores.items()
+    }
+    for _, group in groupby(sorted(places, key=places.__getitem__), key=places.__getitem__):
+        tied = list(group)
+        yield from tied if len(tied) == 1 else sorted(tied, key=tie_break)
+
+
+def best_trial(scores: Mapping[_Trial, float], tie_break: Callable[[_Trial], Any], tolerance: float = 0.0) -> _Trial:
+    """Return the first trial of :func:`rank_trials`."""
+    return next(rank_trials(scores, tie_break, tolerance))

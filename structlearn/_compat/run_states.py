@@ -58,6 +58,13 @@ def upgrade_search_results(values: dict[str, Any], read_result: Callable[[str], 
                 values["results"][run] = read_result(run)
 
 
-def has_outdated_result(trial: Any, *, is_script: bool) -> bool:
-    """Return whether a trial of successive halving holds a script's last value, whatever `monitor.answer` says."""
-    return is_script and trial.done and not trial.answer
+def upgrade_halving_trial(values: dict[str, Any], *, is_script: bool) -> dict[str, Any]:
+    """Return an entry of ``halving.json`` with a `state`. Up to version 0.4, two flags stood for it.
+
+    A finished script without an `answer` has its last value, whatever `monitor.answer` says. So it is read again.
+    """
+    if "state" in values:
+        return values
+    if is_script and values["done"] and not values.get("answer"):
+        values = values | {"unread": True}
+    return values | {"state": "done" if values["done"] else "failed" if values["out"] else "open"}

@@ -62,7 +62,7 @@ def test_the_results_of_finished_scripts_are_read_again():
     values = {"script": True, "results": {"a": SimpleNamespace(state="done"), "b": failed}}
     run_states.upgrade_search_results(values, {"a": 0.9}.get)
     assert values["results"] == {"a": 0.9, "b": failed}
-    assert run_states.has_outdated_result(SimpleNamespace(done=True, answer=""), is_script=True)
+    assert run_states.upgrade_halving_trial({"done": True}, is_script=True)["unread"]
 
 
 def test_the_importance_of_fewer_units_starts_again():

@@ -5,18 +5,19 @@ changed, runs may be added, and a process may die at any moment.
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.search.results import Score
+from structlearn.jobs.sweep.trial_ranking import State, rank_trials
 
 
 @dataclass
 class Trial:
-    """A run that takes part in halving. The field names are stored in ``halving.json``.
+    """A run that takes part in halving.
 
     Attributes:
         id: the run's id.
@@ -25,32 +26,38 @@ class Trial:
         needs: a key shared by the runs that have the same resources.
         epoch: the number of epochs it had trained when a job last released it.
         until: the epoch up to which a job is to train it; 0 if no job has it.
-        done: whether it has finished, possibly by early stopping.
-        out: whether it has failed or is cancelled. No other run waits for it.
+        state: how far it was when it was last read. Early stopping makes it `done` too.
         scores: its score at each rung that it has reached, followed by that of its selected model if it is done.
         unread: whether its record could not be read. It ranks last until reading succeeds.
         aside: whether it was removed from the sweep file. It does not compete, and stays at its next rung.
         loss_column: the column of its record with the loss by which it is compared.
         incomparable: whether the ranking depends on that loss, but its record lacks it.
         minimized: whether its record says that lower values of the rule's metric are better.
-        answer: whether a finished script counts with its `best` or its `last` value; empty until that has been read.
     """
 
-    id: str
-    setting: str
-    epochs: int
-    needs: str = ""
-    epoch: int = 0
-    until: int = 0
-    done: bool = False
-    out: bool = False
-    scores: list[Score] = field(default_factory=list)
-    unread: bool = False
-    aside: bool = False
-    loss_column: str = "valid_loss"
-    incomparable: bool = False
-    minimized: bool = False
-    answer: str = ""
+    id: Annotated[str, "id"]
+    setting: Annotated[str, "setting"]
+    epochs: Annotated[int, "epochs"]
+    needs: Annotated[str, "needs"] = ""
+    epoch: Annotated[int, "epoch"] = 0
+    until: Annotated[int, "until"] = 0
+    state: Annotated[State, "state"] = "open"
+    scores: Annotated[list[Score], "scores"] = field(default_factory=list)
+    unread: Annotated[bool, "unread"] = False
+    aside: Annotated[bool, "aside"] = False
+    loss_column: Annotated[str, "loss_column"] = "valid_loss"
+    incomparable: Annotated[bool, "incomparable"] = False
+    minimized: Annotated[bool, "minimized"] = False
+
+    @property
+    def done(self) -> bool:
+        """Whether it has trained to its end."""
+        return self.state == "done"
+
+    @property
+    def out(self) -> bool:
+        """Whether no other run waits for it."""
+        return self.state in {"failed", "cancelled", "interrupted"}
 
     def score(self, level: int) -> Score:
         """Return the score at rung number `level`. A final score holds for all later rungs, a divergence for all."""
@@ -94,7 +101,7 @@ def apply_halving_rule(rule: Halving, trials: Iterable[Trial], *, growing: bool 
         elif trial.until:
             aside[trial.id] = max(trial.until, rule.from_epochs)
     field: list[Setting] = list(settings.values())
-    end = max(trial.epochs or _horizon(rule, trial) for setting in field for trial in setting)
+    end = max((trial.epochs or _horizon(rule, trial) for setting in field for trial in setting), default=0)
     factor = 1 if any(trial.incomparable for setting in field for trial in setting) else rule.factor
     rungs, due = [], dict[str, int]()
     for level, epochs in enumerate([*rule.rungs(end), end]):
@@ -106,8 +113,7 @@ def apply_halving_rule(rule: Halving, trials: Iterable[Trial], *, growing: bool 
                     due[trial.id] = epochs
         # A setting with a seed on its way counts in the ranking, but is not promoted before that seed has arrived.
         coming = {trial.setting for setting in field for trial in setting if trial.id in due and trial.epoch < epochs}
-        merits = [(merit, setting) for setting in field if (merit := _ranking_key(rule, setting, level))]
-        ranked = [setting for _, setting in sorted(merits, key=itemgetter(0))]
+        ranked = [settings[name] for name in _rank_settings(rule, field, level)]
         quota = max(len(ranked) // factor, 0 if due or growing else 1)
         best = [each for each in ranked[:quota] if each[0].setting not in coming and not all(run.out for run in each)]
         # A promotion is never taken back, even if better settings have arrived since.
@@ -129,14 +135,16 @@ def _was_promoted(setting: Setting, rung: int, following: int) -> bool:
     return any(run.until > rung or run.epoch >= following or (run.done and run.epoch > rung) for run in setting)
 
 
-def _ranking_key(rule: Halving, setting: Setting, level: int) -> tuple[float, float, float, str] | None:
-    """Return the sort key of a setting at a rung, best first; None if none of its runs has reached the rung."""
-    there = [run for run in setting if run.done or level < len(run.scores)]
-    if not there:
-        return None
-    diverged, value, loss = mean_score(there, level)
-    sign = 0 if rule.metric == "valid_loss" and not rule.mode else 1 if any(run.minimized for run in there) else -1
-    return diverged, sign * value, loss, setting[0].setting
+def _rank_settings(rule: Halving, field: Iterable[Setting], level: int) -> Iterator[str]:
+    """Return the keys of the settings with a run that has reached a rung, best first."""
+    diverged, scores, losses = {}, {}, {}
+    for setting in field:
+        if there := [run for run in setting if run.done or level < len(run.scores)]:
+            name = setting[0].setting
+            diverged[name], value, losses[name] = mean_score(there, level)
+            sign = 1 if any(run.minimized for run in there) else -1
+            scores[name] = 0 if rule.metric == "valid_loss" and not rule.mode else sign * value
+    return rank_trials(scores, lambda name: (losses[name], name), diverged=diverged)
 
 
 def mean_score(setting: Setting, level: int) -> tuple[float, float, float]:

@@ -12,7 +12,7 @@ from structlearn.jobs.sweep.state.run_states import RunStatus
 
 
 class HalvingSearch(Search):
-    """Promotes the best runs from rung to rung."""
+    """Promotes the best runs from rung to rung. Without trials, it leaves all runs alone."""
 
     def __init__(self, state: HalvingState) -> None:
         self._state = state
@@ -80,7 +80,8 @@ class HalvingSearch(Search):
 
     def save(self) -> None:
         """Write ``halving.json``."""
-        self._state.save()
+        if self._state.trials:
+            self._state.save()
 
     def resume(self, states: Sequence[RunStatus], runs: Sequence[str], room: Room, *, only_these: bool) -> list[str]:
         """Return those of the runs that are due, and the other promoted runs that no job has taken."""
@@ -97,4 +98,4 @@ class HalvingSearch(Search):
 
     def summarize(self, states: Sequence[RunStatus]) -> Mapping[str, Any]:
         """Return the section `halving`."""
-        return {"halving": summarize_halving(self._state, states)}
+        return {"halving": summarize_halving(self._state, states)} if self._state.trials else {}

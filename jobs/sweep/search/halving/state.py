@@ -10,8 +10,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from structlearn._compat.run_states import has_outdated_result
+from structlearn._compat.run_states import upgrade_halving_trial
 from structlearn.arguments.selected_epoch import Rule
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
@@ -22,7 +23,6 @@ from structlearn.jobs.sweep.search.halving.promotion import HalvingDecision, Tri
 from structlearn.jobs.sweep.search.results import read_epoch_scores, read_progress
 from structlearn.jobs.sweep.state.restarts import PAUSED_RECORD_LOST, is_paused_without_record
 from structlearn.jobs.sweep.state.run_states import RunStatus
-from structlearn.jobs.sweep.state.selection_rule import script_answer
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
@@ -45,8 +45,9 @@ class HalvingState:
         """Load a sweep's halving state; None if it does not use halving. Raises ConfigError if the file is damaged."""
         try:
             values = json.loads(folder.halving_file.read_bytes())
-            trials = {each["id"]: Trial(**each) for each in values["trials"]}
             rule, growing = Halving(**values["rule"]), values.get("growing", False)
+            stored = [upgrade_halving_trial(each, is_script=bool(rule.mode)) for each in values["trials"]]
+            trials = {each["id"]: from_json(Trial, each) for each in stored}
             return cls(folder, rule, trials, values["parallel"], growing) if trials else None
         except (FileNotFoundError, NotADirectoryError):
             return None
@@ -58,7 +59,7 @@ class HalvingState:
 
     def save(self) -> None:
         """Write the file. The caller must hold the sweep's lock."""
-        trials = list(map(vars, self.trials.values()))
+        trials = list(map(to_json, self.trials.values()))
         values = {"rule": asdict(self.rule), "parallel": self.parallel, "trials": trials, "growing": self.growing}
         write_atomically(self.folder.halving_file, json.dumps(values, separators=(",", ":")) + "\n")
 
@@ -101,9 +102,8 @@ class HalvingState:
     def refresh_trial(self, trial: Trial) -> None:
         """Update a trial from its run folder. Its job releases it if it is at its rung, done, failed or cancelled."""
         run = read_progress(self.folder.run_dir(trial.id), self.new_rules.get(trial.id))
-        progress, status = run.state, run.status
-        done, paused = progress == "done", paused_epoch(status)
-        trial.done, trial.out = done, progress in {"failed", "cancelled", "interrupted"}
+        trial.state, status = run.state, run.status
+        done, paused = trial.done, paused_epoch(status)
         if done or trial.out or paused >= trial.until:
             scores, selected_epoch, trial.incomparable, trial.minimized = read_epoch_scores(
                 run, trial.loss_column, self.rule
@@ -116,7 +116,6 @@ class HalvingState:
             rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs or trial.epoch + 1))
             trial.scores = [scores.get(rung) for rung in rungs]
             if done:
-                trial.answer = script_answer(run.run_dir, self.rule.column, run.rule) if self.rule.mode else ""
                 trial.scores.append(None if status.get("ended_by") == "diverged" else scores.get(selected_epoch))
             elif trial.epochs:  # it may have died between its last epoch and its end
                 trial.epoch = min(trial.epoch, trial.epochs - 1)
@@ -127,15 +126,14 @@ class HalvingState:
             if (trial := self.trials.get(state.id)) is None:
                 continue
             moved = (trial.epoch, trial.done) != (state.epoch, state.kind == "done")
-            is_outdated = has_outdated_result(trial, is_script=bool(self.rule.mode))
-            if moved or is_outdated or trial.out or state.cancelled or state.error or trial.unread:
+            if moved or trial.out or state.cancelled or state.error or trial.unread:
                 self.refresh_trial(trial)
 
     def refresh_and_decide(self, states: Sequence[RunStatus]) -> HalvingDecision:
         """Refresh the trials and apply the rule. If the whole sweep is cancelled, its runs keep their ranking."""
         self.refresh_changed(states)
         back = {state.id for state in states if state.cancelled} if self.folder.is_halted else set()
-        trials = (replace(run, out=False) if run.id in back else run for run in self.trials.values())
+        trials = (replace(run, state="open") if run.out and run.id in back else run for run in self.trials.values())
         return apply_halving_rule(self.rule, trials, growing=self.growing)
 
     def adjust_states(self, states: Sequence[RunStatus], *, live: bool) -> list[RunStatus]:
@@ -173,7 +171,8 @@ class HalvingState:
                 trial.until = 0
         for run in self.trials.keys() & wanted:
             trial = self.trials[run]
-            trial.out = False
+            if trial.out:
+                trial.state = "open"
             if trial.unread:  # it trains again if it has lost its record, and else its job reads the scores
                 trial.epoch, trial.scores, trial.unread = 0, [], False
             if trial.aside and not trial.scores:

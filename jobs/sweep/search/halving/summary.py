@@ -1,6 +1,5 @@
 """How far successive halving is, as plain values for ``status``."""
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
@@ -46,14 +45,19 @@ def _best_setting(rule: Halving, rung: Rung, level: int, labels: Mapping[str, st
     lost, value, loss = mean_score(setting, level)
     if lost >= 1:
         return None
-    label = labels.get(setting[0].id, "")
     metric = rule.metric or rule.column
     if metric == "valid_accuracy" and not value and rule.mode is None:  # custom data may turn out to be a regression
         metric = "valid_loss"
     return {
-        "label": re.sub(r"(^| )seed=\d+", "", label).strip() if len(setting) > 1 else label,
+        "label": shared_label([labels.get(trial.id, "") for trial in setting]),
         "runs": [trial.id for trial in setting],
         "epochs": rung.epochs,
         "metric": metric,
         "score": loss if metric == "valid_loss" else value,
     }
+
+
+def shared_label(labels: Sequence[str]) -> str:
+    """Return the label of a setting: the words that the labels of all its runs have."""
+    shared = set.intersection(*(set(label.split()) for label in labels))
+    return " ".join(word for word in labels[0].split() if word in shared)

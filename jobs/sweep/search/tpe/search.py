@@ -1,14 +1,19 @@
-"""TPE behind the interface of a search. Halving, if the folder has it, keeps deciding about the rungs."""
+"""TPE behind the interface of a search. Halving, if the folder has it, keeps deciding about the rungs.
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+Whatever changes ``search.json`` writes it at once.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.search import HalvingSearch
 from structlearn.jobs.sweep.search.halving.state import HalvingState
-from structlearn.jobs.sweep.search.interface import Outstanding, Room, Search
+from structlearn.jobs.sweep.search.halving.summary import shared_label
+from structlearn.jobs.sweep.search.interface import Outstanding, Room
 from structlearn.jobs.sweep.search.tpe.drawing import advance_search, open_runs, runs_needing_workers
 from structlearn.jobs.sweep.search.tpe.sampler import check_optuna_installed
 from structlearn.jobs.sweep.search.tpe.state import SearchState
@@ -19,51 +24,35 @@ from structlearn.jobs.sweep.trial_ranking import best_trial
 _UNSCORED: Final = ("failed", "diverged", "unread")
 
 
-class TpeSearch(Search):
+class TpeSearch(HalvingSearch):
     """Draws settings until all jobs of its pool have a run."""
 
-    def __init__(self, state: SearchState, halving: HalvingState | None) -> None:
-        self._state, self._halving = state, halving
-        self._rungs = HalvingSearch(halving) if halving else Search()
+    def __init__(self, search: SearchState, halving: HalvingState | None) -> None:
+        super().__init__(halving or HalvingState(search.folder, Halving()))
+        self._search, self._halving = search, halving
 
     def advance(self, ended: str, stopping: Callable[[], bool]) -> None:
         """Read new results, and draw the next settings."""
-        self._rungs.advance(ended, stopping)
-        advance_search(self._state, self._halving, ended, stopping)
-
-    def is_due(self, run: str) -> bool:
-        """Ask halving."""
-        return self._rungs.is_due(run)
-
-    def rung(self, run: str) -> int:
-        """Ask halving."""
-        return self._rungs.rung(run)
+        super().advance(ended, stopping)
+        advance_search(self._search, self._halving, ended, stopping)
 
     def take_waiting(self, resources: Resources | None, own_rung: int | None) -> str | None:
         """Return a run that halving has promoted, or else the first drawn one that has had no job."""
-        promoted = self._rungs.take_waiting(resources, own_rung)
-        if promoted or own_rung is not None or self._state.halved or self._state.folder.is_halted:
+        promoted = super().take_waiting(resources, own_rung)
+        if promoted or own_rung is not None or self._search.halved or self._search.folder.is_halted:
             return promoted
-        waiting = [run for run, waits in open_runs(self._state, None).items() if waits]
-        planned = self._state.folder.runs() if waiting else {}
+        waiting = [run for run, waits in open_runs(self._search, None).items() if waits]
+        planned = self._search.folder.runs() if waiting else {}
         return next((run for run in waiting if run in planned and resources in (None, planned[run].resources)), None)
-
-    def assign(self, runs: Collection[str]) -> None:
-        """Tell halving. The submission log shows which drawn runs have a job."""
-        self._rungs.assign(runs)
 
     def needing_jobs(self) -> list[str]:
         """Return the waiting runs for which the pool has too few jobs."""
-        return runs_needing_workers(self._state, self._halving)
-
-    def save(self) -> None:
-        """Write the state of halving. Whatever changes ``search.json`` writes it at once."""
-        self._rungs.save()
+        return runs_needing_workers(self._search, self._halving)
 
     @property
     def can_advance(self) -> bool:
         """Whether settings are left to draw."""
-        return bool(self._state.remaining)
+        return bool(self._search.remaining)
 
     def resume(self, states: Sequence[RunStatus], runs: Sequence[str], room: Room, *, only_these: bool) -> list[str]:
         """Draw settings until all workers have a run.
@@ -75,38 +64,34 @@ class TpeSearch(Search):
             check_optuna_installed()
             if self._halving:
                 self._halving.refresh_changed(states)
-            self._state.fit_workers(room)
-            advance_search(self._state, self._halving)
+            self._search.fit_workers(room)
+            advance_search(self._search, self._halving)
             runs = list(dict.fromkeys([*runs, *self.needing_jobs()]))
-            if self._state.error and not runs:
-                raise ConfigError(self._state.error)
-        return self._rungs.resume(states, runs, room, only_these=only_these)
-
-    def note_cancelled(self, runs: Collection[str]) -> None:
-        """Tell halving. The next draw reads all unfinished runs anyway."""
-        self._rungs.note_cancelled(runs)
+            if self._search.error and not runs:
+                raise ConfigError(self._search.error)
+        return super().resume(states, runs, room, only_these=only_these)
 
     def follow_move(self, new_directory: Callable[[str], str]) -> None:
         """Let the stored file refer to the project's new place."""
-        self._state.directory = new_directory(self._state.directory)
-        self._state.save()
+        self._search.directory = new_directory(self._search.directory)
+        self._search.save()
 
     def adjust_states(self, states: list[RunStatus], *, live: bool) -> list[RunStatus]:
         """Return the states in which drawn runs are pending if a job will take them."""
-        states = self._rungs.adjust_states(states, live=live)
-        if not live or self._state.folder.is_halted:
+        states = super().adjust_states(states, live=live)
+        if not live or self._search.folder.is_halted:
             return states
-        drawn = {run for setting in self._state.settings for run in setting.runs}
+        drawn = {run for setting in self._search.settings for run in setting.runs}
         waiting = {state.id for state in states if state.kind == "new" and not (state.job or state.cancelled)} & drawn
         return [replace(state, kind="pending") if state.id in waiting else state for state in states]
 
     def outstanding(self) -> Outstanding:
         """Return the number of settings to come."""
-        return Outstanding(undrawn=self._state.remaining)
+        return Outstanding(undrawn=self._search.remaining)
 
     def summarize(self, states: Sequence[RunStatus]) -> Mapping[str, Any]:
         """Return the section `search`, after that of halving."""
-        return {**self._rungs.summarize(states), "search": _summarize_search(self._state, states)}
+        return {**super().summarize(states), "search": _summarize_search(self._search, states)}
 
 
 def _summarize_search(search: SearchState, states: Sequence[RunStatus]) -> dict[str, Any]:
@@ -120,9 +105,8 @@ def _summarize_search(search: SearchState, states: Sequence[RunStatus]) -> dict[
     best = None
     if scores:
         runs = best_trial(scores, sorted(scores).index)
-        shared = [set(labels.get(run, "").split()) for run in runs]
-        words = [word for word in labels.get(runs[0], "").split() if all(word in each for each in shared)]
-        best = {"label": " ".join(words), "runs": list(runs), "score": search.objective.signed(scores[runs])}
+        label = shared_label([labels.get(run, "") for run in runs])
+        best = {"label": label, "runs": list(runs), "score": search.objective.signed(scores[runs])}
         if search.script:
             best["answer"] = script_answer(search.folder.run_dir(runs[0]), search.objective.name)
     unscored = [run for run, result in search.results.items() if run in done and result.state in _UNSCORED]

@@ -5,11 +5,12 @@ It is modified under the sweep's lock, and replaced atomically. Results are cach
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
-from typing import Any, Final
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Final
 
 from structlearn._compat.run_states import upgrade_search_results
 from structlearn.arguments.selected_epoch import Rule
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.resources import Resources
@@ -33,8 +34,8 @@ class DrawnSetting:
         runs: the ids of its runs. Empty if it does not fit the current sweep file; it then does not count.
     """
 
-    values: dict[str, Any]
-    runs: list[str]
+    values: Annotated[dict[str, Any], "values"]
+    runs: Annotated[list[str], "runs"]
 
 
 @dataclass
@@ -62,26 +63,26 @@ class SearchState:
     """
 
     folder: SweepFolder
-    script: bool
-    run_dir: str
-    file: dict[str, Any]
-    site: str | None
-    directory: str
-    space: dict[str, Any]
-    seed: int
-    runs: int
-    objective: Objective
-    halved: bool
-    runs_per_setting: int = 1
-    concurrent_runs: int = 1
-    workers: int = 1
-    settings: list[DrawnSetting] = field(default_factory=list)
-    results: dict[str, Result] = field(default_factory=dict)
-    unreported: dict[str, float] = field(default_factory=dict)
-    unwritten: int = 0
-    exhausted: bool = False
-    error: str = ""
-    follows_answer: bool = True
+    script: Annotated[bool, "script"]
+    run_dir: Annotated[str, "run_dir"]
+    file: Annotated[dict[str, Any], "file"]
+    site: Annotated[str | None, "site"]
+    directory: Annotated[str, "directory"]
+    space: Annotated[dict[str, Any], "space"]
+    seed: Annotated[int, "seed"]
+    runs: Annotated[int, "runs"]
+    objective: Annotated[Objective, "objective"]
+    halved: Annotated[bool, "halved"]
+    runs_per_setting: Annotated[int, "runs_per_setting"] = 1
+    concurrent_runs: Annotated[int, "concurrent_runs"] = 1
+    workers: Annotated[int, "workers"] = 1
+    settings: Annotated[list[DrawnSetting], "settings"] = field(default_factory=list)
+    results: Annotated[dict[str, Result], "results"] = field(default_factory=dict)
+    unreported: Annotated[dict[str, float], "unreported"] = field(default_factory=dict)
+    unwritten: Annotated[int, "unwritten"] = 0
+    exhausted: Annotated[bool, "exhausted"] = False
+    error: Annotated[str, "error"] = ""
+    follows_answer: Annotated[bool, "follows_answer"] = True
 
     @classmethod
     def read(cls, folder: SweepFolder, *, even_ended: bool = False) -> "SearchState | None":
@@ -90,12 +91,10 @@ class SearchState:
         path = folder.metadata / _ENDED_FILE if ended else folder.search_file
         try:
             values = json.loads(path.read_bytes(), object_hook=decode_object)
-            values["objective"] = Objective(**values["objective"])
-            values["settings"] = [DrawnSetting(**each) for each in values["settings"]]
             values["results"] = {run: Result(*each) for run, each in values["results"].items()}
-            objective = values["objective"]
+            objective = from_json(Objective, values.pop("objective"))  # reading a result may complete it
             upgrade_search_results(values, lambda run: objective.read_result(read_progress(folder.run_dir(run))))
-            return cls(folder, **values)
+            return from_json(cls, values, folder=folder, objective=objective)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
@@ -106,9 +105,8 @@ class SearchState:
 
     def save(self) -> None:
         """Write the file. The caller must hold the sweep's lock."""
-        values = {each.name: getattr(self, each.name) for each in fields(self) if each.name != "folder"}
-        values |= {"objective": vars(self.objective), "settings": list(map(vars, self.settings))}
-        write_atomically(self.folder.search_file, json.dumps(encode_values(values), separators=(",", ":")) + "\n")
+        text = json.dumps(encode_values(to_json(self)), separators=(",", ":"))
+        write_atomically(self.folder.search_file, text + "\n")
 
     @property
     def stored_file(self) -> StoredFile:

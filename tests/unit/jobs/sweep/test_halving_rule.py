@@ -15,7 +15,7 @@ def arrive(rule: Halving, trial: Trial, curve, ends: int | None = None) -> None:
     """Train a run up to its rung, or to an earlier end. `curve` gives the score of each epoch."""
     ends = ends or trial.epochs
     trial.epoch, trial.until = min(trial.until, ends), 0
-    trial.done = trial.epoch == ends
+    trial.state = "done" if trial.epoch == ends else "paused"
     trial.scores = [curve[epoch] for epoch in (*rule.rungs(trial.epoch), trial.epoch)]
 
 
@@ -89,7 +89,7 @@ def test_whatever_befalls_the_others_a_sound_run_reaches_its_end_with_all_its_se
             if not trial.until:
                 trial.until = due[trial.id]
             elif (fate := draw.choice(["", "", "", "fails", "diverges", "stops"])) == "fails":
-                trial.out, trial.until = True, 0
+                trial.state, trial.until = "failed", 0
             else:
                 arrive(rule, trial, curves[trial.id], trial.epoch + 1 if fate else None)
                 trial.scores[-1] = None if fate == "diverges" else trial.scores[-1]
@@ -101,11 +101,11 @@ def test_seeds_go_on_together_by_their_mean_when_all_have_arrived() -> None:
     others = [waiting("a0", 0.9), waiting("a1", 0.1), waiting("c0", 0.3), waiting("c1", 0.3), waiting("b0", 0.6)]
     assert apply_halving_rule(THIRDS, [*others, Trial("b1", "b", 9, until=1)]).due == {"b1": 1}
     assert apply_halving_rule(THIRDS, [*others, waiting("b1", 0.6)]).due == {"b0": 3, "b1": 3}
-    assert apply_halving_rule(THIRDS, [*others, Trial("b1", "b", 9, out=True)]).due == {"b0": 3}
+    assert apply_halving_rule(THIRDS, [*others, Trial("b1", "b", 9, state="failed")]).due == {"b0": 3}
 
 
 def test_a_new_seed_goes_as_far_as_its_setting_has_come() -> None:
-    old = [waiting("a0", 0.9, epoch=9, done=True), waiting("b0", 0.1)]
+    old = [waiting("a0", 0.9, epoch=9, state="done"), waiting("b0", 0.1)]
     assert apply_halving_rule(THIRDS, [*old, Trial("a1", "a", 9), Trial("b1", "b", 9)]).due == {"a1": 9, "b1": 1}
 
 
@@ -120,12 +120,12 @@ def test_the_metric_decides() -> None:
     assert apply_halving_rule(Halving(metric="valid_loss"), trials).due == {"b": 3}
 
 
-@pytest.mark.parametrize("fate", [{"out": True}, {"done": True, "epoch": 2, "scores": [(0.9, 1.0), None]}])
+@pytest.mark.parametrize("fate", [{"state": "cancelled"}, {"state": "done", "epoch": 2, "scores": [(0.9, 1.0), None]}])
 def test_a_run_that_fails_or_diverges_later_leaves_its_place_to_the_next(fate) -> None:
     assert apply_halving_rule(THIRDS, [waiting("a", 0.9, **fate), waiting("b", 0.5), waiting("c", 0.4)]).due == {"b": 3}
 
 
 def test_a_run_that_has_stopped_early_keeps_its_place_at_later_rungs() -> None:
-    found = apply_halving_rule(THIRDS, [waiting("a", 0.9, done=True), waiting("b", 0.5), waiting("c", 0.4)])
+    found = apply_halving_rule(THIRDS, [waiting("a", 0.9, state="done"), waiting("b", 0.5), waiting("c", 0.4)])
     assert found.due == {}
     assert [len(rung.ranked) for rung in found.rungs] == [3, 1, 1]

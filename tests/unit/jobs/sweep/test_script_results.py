@@ -51,11 +51,13 @@ def test_the_result_of_a_finished_script(tmp_path, name, mode, answer, last, res
     assert [score and score[0] for score in trial.scores] == [0.6, result]
 
     # The files of a begun sweep hold the last value.
-    stored = Trial("run", "setting", 9, epoch=3, done=True, scores=[[0.6, 0], [last, 0]])
-    halving = HalvingState(folder, Halving(metric=name, mode=mode), {"run": stored})
-    halving.refresh_changed([RunStatus("run", "", "done", epoch=3)])
-    assert stored.scores == trial.scores
+    stored = {"id": "run", "setting": "setting", "epochs": 9, "epoch": 3, "done": True, "scores": [[0.6, 0], [last, 0]]}
     folder.metadata.mkdir()
+    rule = {"metric": name, "mode": mode}
+    folder.halving_file.write_text(json.dumps({"rule": rule, "parallel": {}, "trials": [stored]}))
+    halving = HalvingState.read(folder)
+    halving.refresh_changed([RunStatus("run", "", "done", epoch=3)])
+    assert halving.trials["run"].scores == trial.scores
     SearchState(
         folder, True, "", {}, None, "", {}, 0, 1, objective, False, results={"run": Result("done", 3, 9)}
     ).save()

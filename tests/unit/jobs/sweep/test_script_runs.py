@@ -137,7 +137,7 @@ def test_halving_without_a_length_goes_rung_by_rung():
     while due := apply_halving_rule(rule, trials.values()).due:
         name, rung = next(iter(due.items()))
         trial = trials[name]
-        trial.epoch, trial.done = min(rung, 20), rung > 20
+        trial.epoch, trial.state = min(rung, 20), "done" if rung > 20 else "paused"
         trial.scores.append([-int(name), 0.0])
     assert [trial.epoch for trial in trials.values()] == [20, 3, 3, 1, 1, 1, 1, 1, 1]
 

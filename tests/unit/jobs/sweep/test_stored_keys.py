@@ -1,30 +1,38 @@
 """The keys of a sweep's files. A renamed field must not change them, because stored sweeps have them."""
 
-import inspect
 import json
+from dataclasses import dataclass
+from typing import Annotated, get_args, get_type_hints
 
 import pytest
 
+from structlearn.arguments.selected_epoch import Rule
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.arguments.tuning_file import StoredCell, Trial, TuningFile
 from structlearn.arguments.tuning_messages import Edge
-from structlearn.jobs.sweep.file.run_kind import Variant
+from structlearn.jobs.scripts.launch_file import ScriptLaunch
+from structlearn.jobs.sweep.file.run_kind import Training, Variant
+from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.halving.state import Trial as HalvingTrial
 from structlearn.jobs.sweep.search.results import Objective
 from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.state.attempts import Attempt
 from structlearn.jobs.sweep.state.stored_file import StoredFile
-from structlearn.jobs.sweep.state.sweep_folder import Submission
+from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
-FIELDS_AS_KEYS = {
+KEYS = {
+    Rule: ("answer monitor mode"),
+    Training: ("key rule steering metrics recorded"),
+    ScriptLaunch: (
+        "words working_dir variables launcher epochs monitor mode max_requeues loggers rank_variables answer"
+    ),
     Variant: ("name position stage"),
     StoredFile: ("script run_dir values site directory kept_draws"),
     Submission: ("time cluster jobs origin sweep_dir file"),
     Attempt: ("job began ended code how reason place code_version host step cause"),
-    HalvingTrial: (
-        "id setting epochs needs epoch until done out scores unread aside loss_column incomparable minimized answer"
-    ),
+    HalvingTrial: ("id setting epochs needs epoch until state scores unread aside loss_column incomparable minimized"),
     SearchState: (
-        "folder script run_dir file site directory space seed runs objective halved runs_per_setting "
+        "script run_dir file site directory space seed runs objective halved runs_per_setting "
         "concurrent_runs workers settings results unreported unwritten exhausted error follows_answer"
     ),
     DrawnSetting: ("values runs"),
@@ -44,9 +52,29 @@ EDGES = [Edge("limit", numbers=[30, 1, 2]), Edge("chance"), Edge("range", "optim
 TUNING = TuningFile([StoredCell("A", "A", {}, {"x": [1]}, [Trial({"x": 1})], edge_facts=EDGES)])
 
 
-@pytest.mark.parametrize("kind", FIELDS_AS_KEYS, ids=lambda kind: kind.__name__)
-def test_a_class_that_is_stored_by_its_fields_keeps_their_names(kind):
-    assert set(FIELDS_AS_KEYS[kind].split()) <= inspect.signature(kind).parameters.keys()
+@pytest.mark.parametrize("kind", KEYS, ids=lambda kind: kind.__name__)
+def test_a_stored_class_keeps_its_keys(kind):
+    hints = get_type_hints(kind, include_extras=True).values()
+    assert set(KEYS[kind].split()) <= {get_args(hint)[1] for hint in hints if hasattr(hint, "__metadata__")}
+
+
+def test_a_renamed_field_changes_no_file():
+    @dataclass
+    class Renamed:
+        new_name: Annotated[list[Rule], "rules"]
+        unstored: int = 0
+
+    stored = {"rules": [{"answer": "last", "monitor": "", "mode": ""}]}
+    assert to_json(Renamed([Rule("last")], 1)) == stored
+    assert from_json(Renamed, stored | {"unknown": 1}) == Renamed([Rule("last")])
+
+
+def test_the_flags_of_halving_in_version_0_4_become_states(tmp_path):
+    folder, flags = SweepFolder(tmp_path), {"a": (True, False), "b": (False, True), "c": (False, False)}
+    trials = [{"id": run, "setting": run, "epochs": 9, "done": done, "out": out} for run, (done, out) in flags.items()]
+    folder.metadata.mkdir()
+    folder.halving_file.write_text(json.dumps({"rule": {}, "parallel": {}, "trials": trials}))
+    assert [trial.state for trial in HalvingState.read(folder).trials.values()] == ["done", "failed", "open"]
 
 
 def test_a_study_is_stored_under_its_keys_and_read_back():
