@@ -57,8 +57,12 @@ class RehearsalEngine(Engine):
 
     def run(self, display: ProgressDisplay) -> str:
         """Train, then write the costs. Collective."""
+        initial_bytes = self._count_weight_bytes()
         final_state = super().run(display)
         costs, comm, device = self._costs, self.components.comm, self.components.device
+        costs.weight_bytes = initial_bytes, self._count_weight_bytes()
+        costs.selects_best = bool(self.state.record.selected_epoch)
+        costs.is_last_best = self.state.record.selected_epoch == self.state.progress.epoch
         if self._warm_times:
             costs.loop_s = self._now() - self._warm_times[0]
         costs.host_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (
@@ -71,6 +75,10 @@ class RehearsalEngine(Engine):
             peaks = {key: max(rank[key] for rank in ranks) for key in ("host_bytes", "device_bytes")}
             append_line(Path(self.components.config.run_dir) / REHEARSAL_LOG, json.dumps(ranks[-1] | peaks))
         return final_state
+
+    def _count_weight_bytes(self) -> int:
+        weights = self.components.model.parameters()
+        return sum(weight.numel() * weight.itemsize for weight in weights if weight.requires_grad)
 
     def _train_until_pause(self, batches: Iterator[Batch]) -> Pause:
         self._warm_step = self.state.local_steps + WARMUP_STEPS

@@ -42,6 +42,12 @@ class LaunchCosts:
     """Peak resident memory of the largest rank."""
     device_bytes: int = 0
     """Peak of the tensors on a GPU, on the largest rank. CUDA's context and torch's cache come on top."""
+    weight_bytes: tuple[int, int] = (0, 0)
+    """The trained parameters before the launch's first step and after its last, between which it may have pruned."""
+    selects_best: bool = False
+    """Whether checkpoints also hold the best model so far, unless that is the current one."""
+    is_last_best: bool = False
+    """Whether it was the current one in the last checkpoint."""
     checksums: list[list[int]] = field(default_factory=list)
     """After each epoch, those of each rank's parameters."""
     is_asynchronous: bool = False

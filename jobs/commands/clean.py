@@ -236,6 +236,8 @@ def _print_summary(
     would = "would free" if dry_run else "freed"
     paused = sum(each.paused for each in done)
     which = "done or paused" if paused else "done"
+    if any(read_status(path / each.id).get("state") != "done" for each in done if each.removed and not each.paused):
+        which += " or given up"
     print_line(
         f"{path}: {would} {format_bytes(freed)}: {format_count(count, 'checkpoint')} of {format_count(runs, 'run')} "
         f"({which})",

@@ -7,6 +7,7 @@ import shutil
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,13 +16,14 @@ from structlearn.hpc.config.rehearsal_log import twin_marker
 from structlearn.hpc.run_folder import LOGS_DIR, OUTPUT_LOG, REHEARSAL_LOG
 from structlearn.hpc.runtime.console import format_bytes, format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.clusters.backends import ClusterName
+from structlearn.jobs.clusters.backends import ClusterName, runs_at_a_time
 from structlearn.jobs.clusters.run_watcher import SweepWatcher
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.submit import prepare_for_cluster
 from structlearn.jobs.commands.submit_jobs import submit_runs
 from structlearn.jobs.commands.trained_run import format_table
 from structlearn.jobs.doctor.slurm_test_job import POLL_S, signals_as_interrupts
+from structlearn.jobs.rehearsal.disk_forecast import DiskForecast
 from structlearn.jobs.rehearsal.drawn_sizes import keys_drawn_from_ranges, sample_drawn_kinds
 from structlearn.jobs.rehearsal.estimate import estimate_kind
 from structlearn.jobs.rehearsal.resume_check import check_resume, uninterrupted_twin
@@ -35,7 +37,7 @@ from structlearn.jobs.sweep.state.run_states import RunStatus, count_states, fin
 from structlearn.jobs.sweep.state.submitted_code import store_code
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
-_TOTALS: Final = ("hours", "gpu_hours", "core_hours", "disk_bytes")
+_TOTALS: Final = ("hours", "gpu_hours", "core_hours")
 
 
 def rehearse_sweep(
@@ -51,7 +53,8 @@ def rehearse_sweep(
         raise ConfigError("--rehearse: a script cannot be shortened; try one of its runs with --cluster debug")
     source = keep_earlier_draws(load_sweep_source(path, overrides))
     sweep = prepare_for_cluster(expand_sweep(source), cluster)
-    trials, winners = stand_in_runs(source, sweep, make_cells(source, sweep))
+    cells = make_cells(source, sweep)
+    trials, winners = stand_in_runs(source, sweep, cells)
     runs = [*{run.id: run for run in sweep.runs if run.id not in sweep.templates}.values(), *trials, *winners]
     # Beside the sweep's folder: on its file system, which the nodes reach, but not among its records.
     folder = SweepFolder(sweep.folder.resolve().parent / f".structlearn-rehearsal-{secrets.token_hex(4)}")
@@ -79,6 +82,12 @@ def rehearse_sweep(
     for row, kind in zip(rows, kinds, strict=True):
         row.update(_outcome(folder, kind, states, cluster))
     totals = {key: sum(row[key] for row in rows) for key in _TOTALS if all(key in row for row in rows)}
+    measured = [(row, kind) for row, kind in zip(rows, kinds, strict=True) if "step_s" in row]
+    forecast = DiskForecast(folder, [kind for _, kind in measured], source, sweep, cells)
+    for row, kind in measured:
+        row["disk_bytes"] = forecast.bytes_of(kind)
+    if len(measured) == len(kinds):
+        totals |= forecast.summarize(partial(runs_at_a_time, cluster=cluster))
     failed = sum("error" in row for row in rows)
     if not failed:
         shutil.rmtree(folder.path, ignore_errors=True)
@@ -187,9 +196,31 @@ def format_report(report: Mapping[str, Any]) -> str:
     elif not report["failed"]:
         lines.append("no expected time: a run counts the epochs of a stream (give steps), or a callback has ended it")
     if "disk_bytes" in report:
-        needed, free = format_bytes(report["disk_bytes"]), format_bytes(report["free_bytes"])
-        lines.append(f"expected disk space: {needed} in {report['folder']}, where {free} are free")
+        lines += _describe_disk_space(report)
     return "\n".join([format_table(table, left=1), "", *lines])
+
+
+def _describe_disk_space(report: Mapping[str, Any]) -> list[str]:
+    """Return the forecast of the folder's size, what it assumes of climbs, and how to lower it."""
+    peak, left, limit = (
+        f"{format_bytes(report.get(f'{name}_bytes', 0))} in {format_count(report.get(f'{name}_files', 0), 'file')}"
+        for name in ("peak", "disk", "limit")
+    )
+    lines = [
+        f"expected disk space: {peak} at the peak, and {left} at the end",
+        f"the disk of {report['folder']} has {format_bytes(report['free_bytes'])} free; a quota may allow less",
+    ]
+    if report["peak_bytes"] > report["free_bytes"]:
+        lines.append("WARNING that is less than the peak")
+    if "limit_bytes" in report:
+        trials = format_count(report["expected_trial_runs"], "trial run")
+        lines.append(f"that assumes {trials}, as is typical of climbs; if all reach their limit, the peak is {limit}")
+    if report.get("trial_model_bytes", 0) > report["disk_bytes"] / 2:
+        lines.append(
+            f"the trials' models take {format_bytes(report['trial_model_bytes'])} at the end; with "
+            f"sweep.tuning.keep_models: false, a finished trial keeps only its record and log"
+        )
+    return lines
 
 
 def _format_hours(hours: float) -> str:

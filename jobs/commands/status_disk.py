@@ -67,7 +67,6 @@ def _measure_kinds(folder: Path) -> dict[str, DiskUsage]:
 def format_disk_table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Return the result of :func:`measure_folder` as a table, with the largest part first."""
     total = {"stage": "all", "kind": ""} | {key: sum(row[key] for row in rows) for key in ("bytes", "files")}
-    table = [["stage", "kind", "size", "files"]]
-    for row in (*sorted(rows, key=lambda row: -row["bytes"]), total):
-        table.append([row["stage"], row["kind"], format_bytes(row["bytes"]), f"{row['files']:,}"])
-    return format_table(table, left=2)
+    ordered = [*sorted(rows, key=lambda row: -row["bytes"]), total]
+    table = [[row["stage"], row["kind"], format_bytes(row["bytes"]), f"{row['files']:,}"] for row in ordered]
+    return format_table([["stage", "kind", "size", "files"], *table], left=2)

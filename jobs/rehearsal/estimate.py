@@ -8,14 +8,13 @@ from typing import Any
 
 from structlearn.hpc.config.rehearsal_log import LaunchCosts, read_launch_costs
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, complete_checkpoints
 from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.rehearsal.short_runs import STEPS, Kind
 from structlearn.jobs.sweep.state.attempts import read_attempts
 
 
 def estimate_kind(kind: Kind, *, has_time_limit: bool) -> dict[str, Any]:
-    """Return what a finished short run has measured, and the hours and bytes of all runs of its kind together."""
+    """Return what a finished short run has measured, and the hours of all runs of its kind together."""
     run_dir, resources = Path(kind.short_run.config.run_dir), kind.runs[0].resources
     launches = read_launch_costs(run_dir)
     step_s = [seconds for launch in launches for seconds in launch.step_s]
@@ -26,7 +25,6 @@ def estimate_kind(kind: Kind, *, has_time_limit: bool) -> dict[str, Any]:
         "data_share": sum(launch.data_s for launch in launches) / sum(step_s),
         "host_bytes": max(launch.host_bytes for launch in launches),
         "device_bytes": max(launch.device_bytes for launch in launches),
-        "disk_bytes": len(kind.runs) * _run_bytes(run_dir, kind.short_run.config.checkpoint.keep),
     }
     if not launches[0].steps_per_pass and not all(run.config.steps for run in kind.runs):
         return found
@@ -52,7 +50,7 @@ def training_seconds(config: Config, launches: Sequence[LaunchCosts]) -> float:
     last = launches[-1]
     step_s = [seconds for launch in launches for seconds in launch.step_s]
     cut_s = [seconds for launch in launches for seconds in launch.cut_s]
-    steps = config.levels * (config.steps or config.epochs * (last.steps_per_pass or 0))
+    steps = count_steps(config, launches)
     seconds = steps * fmean(step_s)
     seconds += config.total_epochs * min(seconds for launch in launches for seconds in launch.epoch_end_s)
 
@@ -64,20 +62,17 @@ def training_seconds(config: Config, launches: Sequence[LaunchCosts]) -> float:
         seconds += fmean(cut_s) * min(config.levels * last.max_cuts, len(cut_s) * steps / config.levels / STEPS)
     seconds += evaluations * evaluation_s
 
+    checkpoint_s = fmean(seconds for launch in launches for seconds in launch.checkpoint_s)
+    return seconds + count_checkpoints(config, launches) * checkpoint_s
+
+
+def count_steps(config: Config, launches: Sequence[LaunchCosts]) -> int:
+    """Return the steps of a whole run; 0 if it counts the epochs of a stream."""
+    return config.levels * (config.steps or config.epochs * (launches[-1].steps_per_pass or 0))
+
+
+def count_checkpoints(config: Config, launches: Sequence[LaunchCosts]) -> int:
+    """Return how many checkpoints a whole run writes. Of timed ones only two count: the others cost at most 1 %."""
     schedule = config.checkpoint
-    checkpoints = 2  # the other timed ones cost at most 1 %
-    if not schedule.is_timed:
-        checkpoints = math.ceil(config.total_epochs / (schedule.every_epochs or 1))
-    if schedule.every_steps:
-        checkpoints += steps // schedule.every_steps
-    return seconds + checkpoints * fmean(seconds for launch in launches for seconds in launch.checkpoint_s)
-
-
-def _run_bytes(run_dir: Path, keep: int) -> int:
-    """Return the size of a run's folder with `keep` checkpoints."""
-    checkpoint = max(map(_folder_bytes, complete_checkpoints(run_dir)))
-    return _folder_bytes(run_dir) - _folder_bytes(run_dir / CHECKPOINTS_DIR) + keep * checkpoint
-
-
-def _folder_bytes(folder: Path) -> int:
-    return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+    count = 2 if schedule.is_timed else math.ceil(config.total_epochs / (schedule.every_epochs or 1))
+    return count + (count_steps(config, launches) // schedule.every_steps if schedule.every_steps else 0)

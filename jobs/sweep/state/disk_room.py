@@ -119,7 +119,7 @@ def report_full_disk(folder: SweepFolder, error: BaseException) -> None:
     """Say why a job ends, in its log and in the sweep's folder."""
     _release_reserve(folder, str(error))
     command = f"structlearn retry {shlex.quote(str(folder.path))}"
-    print_notice(f"{DISK_FULL}: {str(error).rstrip('.')}. Once there is room, {command} continues")
+    print_notice(f"{DISK_FULL}: {str(error).rstrip('.')}. After that is fixed, {command} continues")
 
 
 def _release_reserve(folder: SweepFolder, cause: str) -> None:

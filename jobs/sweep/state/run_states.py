@@ -22,7 +22,7 @@ from structlearn.jobs.sweep.state.attempts import (
     needs_manual_retry,
     read_attempts,
 )
-from structlearn.jobs.sweep.state.disk_room import DISK_FULL_FILE
+from structlearn.jobs.sweep.state.disk_room import DISK_FULL, DISK_FULL_FILE
 from structlearn.jobs.sweep.state.job_names import job_log_path
 from structlearn.jobs.sweep.state.log_tail import read_last_line
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, Submission, SweepFolder
@@ -87,6 +87,7 @@ class RunStatus:
             a script or a run whose length is given in steps.
         obsolete: whether the submitted file no longer needs it. Such a run is shown only if it has a job or a result.
         given_up: whether it is an unfinished trial that the user has cancelled by its id, so its cell continues.
+        purged: whether it is a trial that has lost its record, and counts with the score that its search remembers.
     """
 
     id: str
@@ -123,6 +124,7 @@ class RunStatus:
     epoch_steps: tuple[int, int] | None = None
     obsolete: bool = False
     given_up: bool = False
+    purged: bool = False
 
     @property
     def is_active(self) -> bool:
@@ -132,7 +134,12 @@ class RunStatus:
     @property
     def is_needed(self) -> bool:
         """Whether the sweep is incomplete until this run has trained."""
-        return not (self.obsolete or self.given_up)
+        return not (self.obsolete or self.given_up or self.purged)
+
+    def as_purged(self, kind: StateKind = "done") -> "RunStatus":
+        """Return the state of a trial that has lost its record, and need not train again."""
+        notes = (*self.notes, "the record is gone, but the search remembers the score, so nothing trains again")
+        return replace(self, kind=kind, error="", cancelled=False, given_up=False, purged=True, notes=notes)
 
     @property
     def is_idle(self) -> bool:
@@ -187,7 +194,8 @@ def read_run_states(
         at = math.inf if was_disk_full and job and known else now
         state = derive_run_state(run, job, status, read_attempts(run_dir), job_state, known=known, now=at, doing=doing)
         if state.kind == "new" and (log := find_job_log(folder, job)) is not None:  # its job ended before the run began
-            return replace(state, error=read_last_line(log, 0))
+            line = read_last_line(log, 0)
+            return replace(state, error=f"its job has ended because {DISK_FULL}" if DISK_FULL in line else line)
         if state.kind in {"stopped", "lost"} and (log := find_job_log(folder, job)) is not None:
             line = read_last_line(log, 0)
             if line.startswith("structlearn: resources."):  # its job could not set up the environment to resume it

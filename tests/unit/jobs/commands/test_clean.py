@@ -155,7 +155,7 @@ def test_the_checkpoints_that_a_script_writes_itself_stay(folder, capsys) -> Non
 
 
 def test_a_clean_that_was_broken_off_is_finished(folder, capsys, monkeypatch) -> None:
-    monkeypatch.setattr(cleaning.shutil, "rmtree", lambda _: (_ for _ in ()).throw(KeyboardInterrupt))
+    monkeypatch.setattr(shutil, "rmtree", lambda _: (_ for _ in ()).throw(KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         clean_sweep(folder.path, everything=True, dry_run=False, as_json=True)
     assert left(folder, "a") == [OLD, NEW]
@@ -211,7 +211,7 @@ def test_a_run_whose_folder_is_held_is_not_touched(dry_run, folder, capsys) -> N
 
 def test_a_run_that_is_started_in_between_is_not_touched(folder, monkeypatch, capsys) -> None:
     answers = iter([True, False, False])  # b comes after a, or before: it is not done either way
-    monkeypatch.setattr(cleaning, "_is_done_or_paused", lambda run_dir: run_dir.name == "a" and next(answers))
+    monkeypatch.setattr(cleaning, "_has_ended", lambda run_dir, *_: run_dir.name == "a" and next(answers))
     clean_sweep(folder.path, everything=True, dry_run=False, as_json=False)
     assert "freed 0 bytes" in capsys.readouterr().out
     assert left(folder, "a") == [OLD, NEW]
@@ -296,7 +296,7 @@ def test_what_cannot_be_removed_is_named(folder, capsys, monkeypatch) -> None:
         (path / "shared.h5").unlink()
         raise PermissionError(13, "Permission denied", str(path / "rank-0000.h5"))
 
-    monkeypatch.setattr(cleaning.shutil, "rmtree", refuse)
+    monkeypatch.setattr(shutil, "rmtree", refuse)
     manifest = (folder.run_dir("a") / "checkpoints" / OLD / "manifest.json").stat().st_size
     found = told(folder, capsys, code=1)
     assert found["problem"].endswith("rank-0000.h5: Permission denied")

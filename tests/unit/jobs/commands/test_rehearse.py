@@ -12,8 +12,11 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.rehearsal_log import LaunchCosts, read_launch_costs
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.files.model_files import measure_paths
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands import rehearse
+from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.rehearsal.estimate import training_seconds
 from structlearn.jobs.rehearsal.short_runs import group_into_kinds
 from structlearn.jobs.sweep.file.expansion import load_sweep
@@ -84,6 +87,35 @@ def test_a_rehearsal_estimates_all_runs_and_leaves_nothing(rehearsed, tmp_path):
     assert report["disk_bytes"] > 10**5
     assert "expected disk space" in rehearse.format_report(report)
     assert list((tmp_path / "runs").iterdir()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keep_models", [True, False])
+def test_the_forecast_is_near_what_a_tuned_study_takes(rehearsed, tmp_path, monkeypatch, keep_models):
+    tuning = {"keep_models": keep_models, "proxy": {"epochs": 2}}
+    _, report = rehearsed(
+        epochs=4,
+        model={"name": "mlp", "widths": [512, 256]},
+        data={"batch_size": 256},
+        optimizer={"name": "sgd", "lr": 0.05, "momentum": 0.9},
+        checkpoint={"every_epochs": 1, "keep": 3},
+        sweep={"seeds": 2, "tuning": tuning, "variants": {"SGD": {"tune": ["optimizer.lr"]}}},
+    )
+    assert ("keep_models" in rehearse.format_report(report)) == keep_models
+    folder, sizes, remove_old = tmp_path / "runs" / "sweep", [], CheckpointManager._remove_old
+
+    def measure_and_remove(manager):
+        sizes.append(measure_paths([folder]))
+        remove_old(manager)
+
+    monkeypatch.setattr(CheckpointManager, "_remove_old", measure_and_remove)
+    assert submit_sweep(tmp_path / "sweep.yaml", [], "debug", dry_run=False, as_json=False) == 0
+    left = measure_paths([folder])
+    measured = {"disk_bytes": left.bytes, "disk_files": left.files}
+    measured |= {"peak_bytes": max(size.bytes for size in sizes), "peak_files": max(size.files for size in sizes)}
+    for key, value in measured.items():
+        assert 1 / 1.5 < report[key] / value < 1.5, key
+    assert report["limit_bytes"] > report["peak_bytes"]
 
 
 def test_one_kind_is_cut_and_resumed_while_another_fails_to_resume(rehearsed, tmp_path, monkeypatch):
