@@ -5,7 +5,6 @@ its definition, and that a resumed run ends bit-identical.
 """
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -53,10 +52,9 @@ from structlearn.methods.options import initial_decay
 from structlearn.tasks.batch_tree import iter_tensors
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
-from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.torch_utils.sparse_gradients import densify_gradients
-from structlearn.training.compatibility import check_optimizer, summarize_optimizer
+from structlearn.training.compatibility import check_optimizer, summarize_optimizer, zeroes_state
 from structlearn.training.core import TrainingCore
 
 
@@ -109,12 +107,13 @@ def build_checked_optimizer(
     for part in parts:
         if method is None and isinstance(part.section, CustomOptimizer | Prodigy):
             forward = partial(_example_loss, training)
-            findings[part.key] = try_optimizer(config, _candidate(model, part), comm.size, forward, warn)
+            findings[part.key] = try_optimizer(config, Candidate(model, part, _build_part), comm.size, forward, warn)
     takes_own_steps = not isinstance(config.exchange, Sync | AutoExchange | CustomExchangeSection)
     draws = Draws(config.seed, comm.rank if takes_own_steps else 0, config.compute.deadline_s)
     optimizer = build_optimizer(config.optimizer, model, config.seed, comm.rank, user, method, findings, draws)
     # A class's own defaults, such as its weight decay, show only now.
-    problems = list(method_problems(config, None, method, summarize_optimizer(optimizer, config.optimizer.name)))
+    summary = summarize_optimizer(optimizer, config.optimizer.name, tries_reset=zeroes_state(config.exchange))
+    problems = list(method_problems(config, None, method, summary))
     if isinstance(optimizer, RunOptimizer):
         problems += trait_problems(config, training, parts, optimizer)
     if problems:
@@ -143,18 +142,6 @@ def _follow_traits(
             EvalWeightsMethod((lambda: None) if sparsifier is None else sparsifier.masks.on_weights)
         )
         notify("optimizer: the run evaluates, selects and exports the weights of its eval()")
-
-
-def _candidate(model: nn.Module, part: OptimizerPart) -> Candidate:
-    """Return an optimizer for its trial: on stand-ins, or on copies of the model if it takes that."""
-    candidate = Candidate(model, part, _build_part)
-    with preserve_rng_state(model), suppress(ConfigError):  # on the copy it fails again, with the user's shapes
-        if not candidate.begin().part.modules:
-            return candidate
-    candidate = replace(candidate, copies_model=True)
-    with preserve_rng_state(model):
-        candidate.begin()
-    return candidate
 
 
 def _example_loss(training: TrainingCore, copy: nn.Module) -> torch.Tensor:
@@ -249,14 +236,6 @@ def _make_gradients_dense(optimizer: Optimizer, *_: Any) -> None:
         densify_gradients(group["params"])
 
 
-def _make_gradients_sparse(optimizer: Optimizer, *_: Any) -> None:
-    """Convert the gradients of embeddings back, if an all-reduce or a penalty has made them dense."""
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            if parameter.grad is not None and parameter.dim() == 2 and not parameter.grad.is_sparse:
-                parameter.grad = parameter.grad.to_sparse(1)
-
-
 def _build_builtin(config: OptimizerConfig, groups: list[dict[str, Any]]) -> Optimizer:
     """Build an optimizer of torch in its fastest implementation.
 
@@ -317,8 +296,6 @@ def _build_custom(
             f"param_groups, so a run cannot see what it trains; name the optimizer that it wraps, if it keeps copies "
             f"of the weights for that, and leave 16-bit training to compute.precision; or freeze the others"
         )
-    if isinstance(optimizer, torch.optim.SparseAdam):
-        optimizer.register_step_pre_hook(_make_gradients_sparse)
     return CustomPart(_apply_layer_decay(part, optimizer), findings, list(model.modules()) if has_model else [])
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import warnings
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
+import torch
 from torch import Tensor
 from torch.optim import LBFGS, SGD, Optimizer
 
-from structlearn.methods.facts import Context, OptimizerSummary
+from structlearn.methods.exchange import gossip
+from structlearn.methods.facts import Context, MethodFacts, OptimizerSummary
 from structlearn.methods.method import Method, MissingArgumentError, Setting
 from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.methods.rules import find_problems
@@ -18,7 +20,8 @@ from structlearn.regularizers import Regularizer, Regularizers
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.fsdp_modules import fsdp_modules, is_under_fsdp, reshard
 from structlearn.torch_utils.model_traits import model_traits
-from structlearn.torch_utils.optimizer_traits import optimizer_traits
+from structlearn.torch_utils.optimizer_traits import OptimizerTraits, optimizer_traits
+from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
 from structlearn.torch_utils.shards import is_sharded
 from structlearn.torch_utils.spectral_norm import spectral_norms
 from structlearn.training.custom_hooks import method_hook_problem
@@ -27,6 +30,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from torch import nn
+
+_MAX_RESET_FACTOR: Final = 100
+"""Steps that are this many times longer or shorter after the state was zeroed show that it held more than averages."""
 
 
 class IncompatibleMethodError(ValueError):
@@ -169,17 +175,60 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Me
     if own is not None and not isinstance(optimizer, own.optimizer_class()):
         raise ValueError(f"{own.name} has an optimizer of its own; call run.optimizer() without arguments")
     name = type(optimizer).__name__ if own is None else own.name
-    refuse_problems(methods, Context(optimizer=summarize_optimizer(optimizer, name)))
+    summary = summarize_optimizer(optimizer, name, tries_reset=any(map(zeroes_state, methods)))
+    refuse_problems(methods, Context(optimizer=summary))
 
 
-def summarize_optimizer(optimizer: Optimizer, name: str) -> OptimizerSummary:
-    """Return what the rules need to know of an optimizer: its highest learning rate, and any weight decay."""
+def zeroes_state(method: MethodFacts) -> bool:
+    """Return whether a method is an exchange that sets the optimizer's state to zero, at the start or later."""
+    momentum = getattr(method, "momentum", None) if method.key == "exchange" else None
+    return momentum == "reset" or (momentum == "mix" and isinstance(method, gossip))
+
+
+def summarize_optimizer(optimizer: Optimizer, name: str, *, tries_reset: bool = True) -> OptimizerSummary:
+    """Return what the rules need to know of an optimizer. Without `tries_reset`, none of its code runs."""
     groups = optimizer.param_groups
     lr = max(
         (float(group["lr"]) for group in groups if isinstance(group.get("lr"), int | float | Tensor)), default=None
     )
     decays = ["auto" if group.get("auto_decay") else group.get("weight_decay") for group in groups]
-    can_reset = type(optimizer).__name__ not in {"Prodigy", "Rprop"}  # their state holds initial weights, or step sizes
+    can_reset = not tries_reset or _survives_reset(optimizer)
     is_elementwise = all(optimizer_traits(part).is_elementwise for part in optimizer_parts(optimizer))
     decay = next(filter(None, decays), None)
     return OptimizerSummary(name, isinstance(optimizer, SGD), lr, decay, can_reset, is_elementwise)
+
+
+def _survives_reset(optimizer: Optimizer) -> bool:
+    """Return False if a new optimizer of this class stalls or jumps once its state is zeroed.
+
+    That happens if the state holds step sizes, as Rprop's does, or the initial weights, as Prodigy's does. A class that
+    cannot be tried with its defaults on one small matrix counts as surviving.
+    """
+    if isinstance(optimizer, OptimizerTraits) or optimizer_traits(optimizer).is_elementwise:
+        return True  # these are known, or their method declares it
+    device = optimizer.param_groups[0]["params"][0].device
+    try:
+        with torch.compiler.set_stance("force_eager"), preserve_rng_state(device), preserve_python_rng_state():
+            usual = _distance_after_first_step(type(optimizer), device, zeroes=False)
+            zeroed = _distance_after_first_step(type(optimizer), device, zeroes=True)
+    except Exception:  # noqa: BLE001  the user's code
+        return True
+    return not usual > 0 or usual / _MAX_RESET_FACTOR < zeroed < usual * _MAX_RESET_FACTOR
+
+
+def _distance_after_first_step(kind: Any, device: torch.device, *, zeroes: bool) -> float:
+    """Return how far three further steps move a matrix, with a constant gradient that leads away from zero."""
+    first = torch.eye(4, dtype=torch.float64, device=device) + 0.5  # float32 would round tiny steps away
+    weight = first.clone().requires_grad_()
+    optimizer = kind([weight])
+    weight.grad = -first
+    optimizer.step()
+    start = weight.detach().clone()
+    if zeroes:
+        for value in optimizer.state[weight].values():
+            if isinstance(value, Tensor):
+                value.detach().zero_()
+    for _ in range(3):
+        weight.grad = -first
+        optimizer.step()
+    return float((weight.detach() - start).abs().sum())

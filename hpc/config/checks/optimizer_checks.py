@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync
-from structlearn.hpc.config.sections.optimizer import OptimizerConfig, ParamGroup, Prodigy, group_optimizer
+from structlearn.hpc.config.sections.optimizer import OptimizerConfig, ParamGroup, group_optimizer
 from structlearn.methods.facts import Context, MethodFacts
 
 
@@ -29,10 +29,10 @@ def optimizer_problems(config: Config, facts: MethodFacts) -> Iterator[str]:
             if getattr(optimizer, key):
                 yield f"optimizer.{key}: {optimizer.name} has no groups; take another optimizer, or leave {key} out"
         return
-    if isinstance(optimizer, Prodigy) and optimizer.layer_decay:
+    if optimizer.has_one_rate and optimizer.layer_decay:
         yield (
-            "optimizer.layer_decay: prodigy has one learning rate for all parameters; leave layer_decay out, or take "
-            "optimizer.name: auto"
+            f"optimizer.layer_decay: {optimizer.name} has one learning rate for all parameters; leave layer_decay out, "
+            f"or take optimizer.name: auto"
         )
     for number, group in enumerate(optimizer.groups):
         yield from _group_problems(f"optimizer.groups.{number}", group, optimizer, facts)

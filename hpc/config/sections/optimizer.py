@@ -96,6 +96,8 @@ class OptimizerSection(MethodFacts):
     key = "optimizer"
     is_sgd: ClassVar[bool] = False
     """Whether it is torch's SGD, whose single step size proximal steps rely on."""
+    has_one_rate: ClassVar[bool] = False
+    """Whether all groups must have the same `lr`."""
 
     @property
     def needs_validation(self) -> bool:
@@ -313,6 +315,7 @@ class Prodigy(OptimizerSection):
 
     can_reset = False
     chooses_lr = True
+    has_one_rate = True
 
 
 @section
@@ -328,13 +331,14 @@ class CustomOptimizer(CustomSection, OptimizerSection):
 
     Before the first step, the run tries the optimizer on small stand-ins, and refuses it unless:
 
-    - It updates the weights in `step`, and takes the same 11 steps after a checkpoint as without one.
+    - It updates the weights in `step`, and takes the same 11 steps after a checkpoint as without one. If its steps vary
+      from call to call, as rounding may on a GPU, they need to agree only as well as two uninterrupted trials do.
     - With a schedule, `layer_decay`, or a pruning method that has a penalty: it has an `lr` in each group.
     - If units are removed: its state has the shape of the parameters, is flattened, or broadcasts to them, or its
       method `restructure(cut)` prunes it. And it does not undo a shift of the weights.
     - With ``exchange.momentum: reset``, or gossip with `mix`: it can restart from a state of zeros. This excludes NAdam
       and Rprop.
-    - With lottery tickets: it can restart from an empty state.
+    - With lottery tickets: it can restart from an empty state, if need be with the first entries of its groups.
 
     On a resume with another number of ranks, what `state_dict()["state"]` has in the shape of a parameter is averaged;
     other state is that of the last rank.

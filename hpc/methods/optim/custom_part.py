@@ -42,10 +42,12 @@ class Findings:
         saving: what a checkpoint stores, so that it resumes exactly.
         needs_graph: whether it differentiates the gradients.
         needs_tensor_rates: whether it steps only if each `lr` is a tensor.
+        needs_sparse_gradients: whether it steps only if the gradients of matrices are sparse.
         draws: whether it has drawn from the global generator of numpy or Python.
         may_draw: whether its code could do so in any step.
         copies_gradients: whether it gets copies, since an exchange reuses the memory of a `grad` that it may keep.
         restores_memory: whether the weights return to their memory after each step.
+        resets_groups: whether a restart must also reset the entries of its groups, which hold state.
         weight_copies: the state that holds weights.
         tried_state: all state that was examined for that; None if the run changes weights only in steps.
         own_state: the state that its `restructure` prunes, each with its parameter's number of dimensions.
@@ -54,10 +56,12 @@ class Findings:
     saving: Saving = "both"
     needs_graph: bool = False
     needs_tensor_rates: bool = False
+    needs_sparse_gradients: bool = False
     draws: bool = False
     may_draw: bool = False
     copies_gradients: bool = False
     restores_memory: bool = True
+    resets_groups: bool = False
     weight_copies: tuple[Label, ...] = ()
     tried_state: frozenset[Label] | None = None
     own_state: frozenset[tuple[Label, int]] = frozenset()
@@ -84,6 +88,7 @@ class CustomPart:
         attributes = attributes_of(optimizer)
         self._options = {name: copy.deepcopy(value) for name, value in attributes.items() if _is_plain(value)}
         self._initial_lrs = [group.get("lr") for group in optimizer.param_groups]
+        self._first_groups = list(map(_copy_entries, optimizer.param_groups)) if findings.resets_groups else []
         self._shapes = {parameter: parameter.shape for parameter in self.graph().parameters}
         self._memories: list[tuple[Tensor, Tensor]] = []
         """Each parameter with its memory from before the latest step. Holding it keeps its address from reuse."""
@@ -99,6 +104,10 @@ class CustomPart:
             self._memories = [(parameter, parameter.data) for parameter in self._shapes]
             self._addresses = [parameter.data_ptr() for parameter in self._shapes]
         self.copies.to_values()
+        if self.findings.needs_sparse_gradients:  # an all-reduce or a penalty makes them dense
+            for parameter in self._shapes:
+                if parameter.grad is not None and parameter.dim() == 2 and not parameter.grad.is_sparse:
+                    parameter.grad = parameter.grad.to_sparse(1)
         if self.findings.needs_tensor_rates:
             with rates_as_tensors(self.optimizer):
                 code()
@@ -131,6 +140,10 @@ class CustomPart:
         for group, lr in zip(self.optimizer.param_groups, self._initial_lrs, strict=True):
             if lr is not None:
                 group["lr"] = lr
+        for group, first in zip(self.optimizer.param_groups, self._first_groups, strict=False):
+            for key in group.keys() - {"params"}:
+                del group[key]
+            group.update(_copy_entries(first))
 
     def _changed_options(self) -> dict[str, Any]:
         """Return the first values of the plain attributes that have others now."""
@@ -181,7 +194,8 @@ class CustomPart:
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Restore what :meth:`state_dict` returned, or an earlier version has saved."""
-        ours, decoder = saved.get(_OURS, {}), StateDecoder(self.graph(), saved)
+        ours = saved.get(_OURS, {})
+        decoder = StateDecoder(self.graph(), saved, follows_loader=self.findings.saving != "attributes")
         if "own" not in ours:
             encoded = {key: value for key, value in saved.items() if key != _OURS}
             with _keeping_groups_shared(self.optimizer):
@@ -253,6 +267,10 @@ def _enter_training_mode(optimizer: Optimizer) -> list[Any]:
             ) from error
         switched.append(candidate)
     return switched
+
+
+def _copy_entries(group: dict[str, Any]) -> dict[str, Any]:
+    return copy.deepcopy({key: value for key, value in group.items() if key != "params"})
 
 
 def _is_plain(value: Any) -> bool:

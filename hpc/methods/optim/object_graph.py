@@ -7,7 +7,7 @@ wrap. Checkpoints and cuts have to find it wherever it is.
 import inspect
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -73,6 +73,15 @@ def attributes_of(owner: Any) -> dict[str, Any]:
     return {name: value for name, value in vars(owner).items() if not name.startswith(skipped)}
 
 
+def is_own_module(name: str, packages: Collection[str]) -> bool:
+    """Return whether a module is from one of an optimizer's packages, or from the user's own files."""
+    package = name.partition(".")[0]
+    if package in _OTHERS_PACKAGES:
+        return False
+    file = getattr(sys.modules.get(name), "__file__", None) or ""
+    return package in packages or {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
+
+
 class ObjectGraph:
     """Tells an optimizer's own objects from those that it only refers to.
 
@@ -97,11 +106,7 @@ class ObjectGraph:
 
     def is_own_class(self, kind: type) -> bool:
         """Return whether a class is from the optimizer's package, or from the user's own files."""
-        package = kind.__module__.partition(".")[0]
-        if package in _OTHERS_PACKAGES:
-            return False
-        file = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
-        return package in self._packages or {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
+        return is_own_module(kind.__module__, self._packages)
 
     def is_holder(self, value: Any) -> bool:
         """Return whether an object's attributes are part of the optimizer's state."""

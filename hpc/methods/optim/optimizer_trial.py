@@ -1,14 +1,18 @@
 """Try out, before the first step, all that a run will ask of a custom optimizer.
 
 The trial knows no classes: an optimizer passes if it does the right thing. A remedy that it names is one that it has
-tried, or one that removes the need.
+tried, or one that removes the need. It leaves torch's compile cache, the global generators and the optimizer's shared
+variables as they were. It hides no warning, since one that is given only once would be lost.
 """
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, get_args
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -16,24 +20,33 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import AutoExchange, CustomExchangeSection, Gossip, Sync
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.sections.pruning import NoPruning
+from structlearn.hpc.config.user_code import load_user_function
+from structlearn.hpc.data.reading.rng import seeded_beside_readers
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state, zero_optimizer_state
 from structlearn.hpc.methods.optim.custom_part import Findings, Saving
 from structlearn.hpc.methods.optim.object_graph import describe_label
 from structlearn.hpc.methods.optim.pruning_trial import find_weight_copies, try_cut
 from structlearn.hpc.methods.optim.python_draws import may_draw_from_python
-from structlearn.hpc.methods.optim.stand_ins import Candidate, StepsInBackwardError, Trial
+from structlearn.hpc.methods.optim.shared_state import SharedVariables, digest_reachable_data
+from structlearn.hpc.methods.optim.stand_ins import Candidate, StepsInBackwardError, Trial, weight_gap
 from structlearn.hpc.methods.optim.trait_checks import has_rate, has_schedule
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.sparsity import ticket
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.pruning.rescale_after_cut import scaled_layers
 from structlearn.sparse.sparsifier import reset_optimizer_state
-from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.restore_state import model_device, preserve_rng_state
 
 _STEPS: Final = 2
 _STEPS_AFTER_LOADING: Final = 11
 _MAX_GAP: Final = 0.1
 """The share of their way by which weights may differ in other memory, whose strides can change the rounding."""
+_MAX_ROUNDING: Final = 1e-4
+"""The share of their way by which two equal trials may differ without a search for state that they share."""
+_VARIATION_FACTOR: Final = 4
+"""Two trials are alike if their gap is at most this many times that between repetitions of one."""
+_REPETITIONS: Final = 5
+"""How often trials that differ are compared. Rounding that varies may still repeat by chance."""
 _OTHER: Final = "take another optimizer"
 
 
@@ -44,7 +57,7 @@ def try_optimizer(
     forward: Callable[[nn.Module], Tensor],
     warn: Callable[[str], None],
 ) -> Findings:
-    """Check that a custom optimizer steps, resumes bit for bit, and suits the run's pruning and exchange.
+    """Check that a custom optimizer steps, resumes as exactly as it repeats, and suits the run's pruning and exchange.
 
     Args:
         config: the run.
@@ -58,18 +71,56 @@ def try_optimizer(
     """
     subject = f"{candidate.part.key}.name: {candidate.part.section.name}"
     candidate = candidate.having(draws=True)  # until the steps have shown that it does not
-    with preserve_rng_state(candidate.model):
-        candidate = _try_steps(subject, candidate, forward)
-        _check_group_options(candidate)
+    section, model = candidate.part.section, candidate.model
+    factory = load_user_function(candidate.part.key, section) if isinstance(section, CustomOptimizer) else None
+    shared = SharedVariables(factory)
+    with (
+        torch.compiler.set_stance("force_eager"),  # the stand-ins' shapes would count against the recompile limit
+        preserve_rng_state(model),
+        seeded_beside_readers(0, model_device(model), config.compute.deadline_s),
+    ):
+        candidate = _try_steps(subject, _choose_weights(candidate), forward)
+        shared.note_setup()
         candidate = _try_shared_memory(subject, config, candidate, ranks)
         candidate = _try_resuming(subject, candidate, warn)
+        _check_group_options(candidate)
         if has_schedule(config):
             _try_schedule(subject, candidate, warn)
         candidate = _try_changes_of_weights(subject, config, candidate, ranks, warn)
-        for key, restart, remedy in _restarts(config, candidate):
+        for key, restart, remedy in _restarts(config):
             with _refusing(f"{subject} cannot be restarted as {key} needs", f"{_OTHER}, or {remedy}"):
-                _try_restart(candidate, restart)
+                candidate = _try_restart(candidate, restart)
+    shared.restore()
     return candidate.findings
+
+
+def _choose_weights(candidate: Candidate) -> Candidate:
+    """Return the candidate on stand-ins, or on copies of the model if it takes that."""
+    with suppress(ConfigError):  # on the copy it fails again, with the user's shapes
+        if not candidate.begin().part.modules:
+            return candidate
+    candidate = replace(candidate, copies_model=True)
+    candidate.begin()
+    return candidate
+
+
+def _check_alike(run_pair: Callable[[], tuple[Trial, Trial]], problem: str) -> tuple[Trial, float]:
+    """Raise ValueError unless two trials end with the same weights, as far as the first one repeats its own.
+
+    Returns:
+        The first trial, and the largest gap between its repetitions; zero if the two were equal at once.
+    """
+    earlier, variation = None, 0.0
+    for _ in range(_REPETITIONS):
+        usual, changed = run_pair()
+        weights = usual.all_weights()
+        if earlier is not None:
+            variation = max(variation, weight_gap(weights, earlier))
+        if weight_gap(weights, changed.all_weights()) <= _VARIATION_FACTOR * variation < math.inf:
+            return usual, variation
+        earlier = weights
+        del usual, changed  # they may be copies of the model
+    raise ValueError(problem)
 
 
 @contextmanager
@@ -99,6 +150,7 @@ def _try_steps(subject: str, candidate: Candidate, forward: Callable[[nn.Module]
     if candidate.copies_model:
         ways += [replace(way, forward=forward) for way in ways]
     ways += [way.having(needs_tensor_rates=True) for way in ways]
+    ways.append(candidate.having(needs_sparse_gradients=True))
     errors = []
     for way in ways:
         try:
@@ -106,13 +158,22 @@ def _try_steps(subject: str, candidate: Candidate, forward: Callable[[nn.Module]
         except Exception as error:  # noqa: BLE001  the user's code
             errors.append(error)
         else:
-            return way
+            return _try_dense_gradients(way) if way.sparse_parameters() else way
     if isinstance(errors[0], StepsInBackwardError):
         raise ConfigError(
             f"{subject} updates the weights during the backward pass, before a run has accumulated, exchanged and "
             f"clipped the gradients; take an optimizer with the same rule in its step(), such as sgd"
         ) from errors[0]
     raise ConfigError(f"{subject} fails in a trial step ({_reason(errors[0])}); {_remedy(candidate)}") from errors[0]
+
+
+def _try_dense_gradients(candidate: Candidate) -> Candidate:
+    """Return the candidate with what it needs after an all-reduce or a penalty has made sparse gradients dense."""
+    for way in (candidate, candidate.having(needs_sparse_gradients=True)):
+        with suppress(Exception):
+            replace(way.begin(), sparse=set()).run(_STEPS)
+            return way
+    return candidate
 
 
 def _remedy(candidate: Candidate) -> str:
@@ -133,11 +194,14 @@ def _remedy(candidate: Candidate) -> str:
 def _try_shared_memory(subject: str, config: Config, candidate: Candidate, ranks: int) -> Candidate:
     """Return the candidate with what it needs if its state shares memory with the gradients or the weights."""
     with _refusing(f"{subject} fails in a trial step", f"check its options, or {_OTHER}"):
-        plain = candidate.having(restores_memory=False).begin().run(_STEPS)
+        plain = candidate.having(restores_memory=False).begin()
+        memories = {parameter: parameter.data for parameter in plain.optimizer.parameters}
+        plain.run(_STEPS)
         trial = candidate.begin()
         moved = trial.distance_to(plain)
         gap = trial.run(_STEPS).distance_to(plain)
-    if gap > _MAX_GAP * moved:
+    has_other_memory = any(parameter.data_ptr() != memory.data_ptr() for parameter, memory in memories.items())
+    if has_other_memory and gap > _MAX_GAP * moved:
         if ranks == 1 and isinstance(config.pruning, NoPruning) and not (config.sparsity or config.ema or config.swa):
             return candidate.having(restores_memory=False)
         raise ConfigError(
@@ -159,7 +223,7 @@ def _try_schedule(subject: str, candidate: Candidate, warn: Callable[[str], None
         for group in halved.optimizer.param_groups:
             group["lr"] = group["lr"] / 2
         for _ in range(_STEPS_AFTER_LOADING):
-            if not halved.run(1).has_weights_of(constant.run(1)):
+            if weight_gap(halved.run(1).all_weights(), constant.run(1).all_weights()) > candidate.rounding:
                 return
         has_moved = constant.distance_to(candidate.begin()) > 0
     if has_moved:
@@ -208,7 +272,8 @@ def _check_group_options(candidate: Candidate) -> None:
 def _has_effect(candidate: Candidate, option: str, with_option: Trial) -> bool:
     try:
         without = candidate.begin(watch=lambda group: {key: value for key, value in group.items() if key != option})
-        return not without.run(with_option.optimizer.steps).has_weights_of(with_option)
+        without.run(with_option.optimizer.steps)
+        return weight_gap(without.all_weights(), with_option.all_weights()) > candidate.rounding
     except Exception:  # noqa: BLE001  it needs the option
         return True
 
@@ -224,14 +289,12 @@ def _try_resuming(subject: str, candidate: Candidate, warn: Callable[[str], None
     for saving in savings:
         way = candidate.having(saving=saving)
         try:
-            whole, resumed = way.begin().run(_STEPS), way.begin()
-            resumed.load_checkpoint_of(whole)
-            lost = lost or resumed.part.lost
-            if not resumed.run(_STEPS_AFTER_LOADING).has_weights_of(whole.run(_STEPS_AFTER_LOADING)):
-                raise ValueError("it takes other steps after loading")  # noqa: TRY301
+            whole, variation = _check_alike(partial(_run_and_resume, way, lost), "it takes other steps after loading")
         except Exception as error:  # noqa: BLE001  the user's code
             errors.append(error)
             continue
+        if variation:
+            way = _judge_variation(subject, way, variation, lost, warn)
         if lost or saving == "state_dict":
             what = ", ".join(dict.fromkeys(lost)) or "its attributes"
             warn(
@@ -240,11 +303,46 @@ def _try_resuming(subject: str, candidate: Candidate, warn: Callable[[str], None
             )
         may_draw = may_draw_from_python(whole.part.optimizer)
         return way.having(draws=whole.optimizer.generators.has_drawn, may_draw=may_draw)
-    cause = f"a checkpoint cannot hold {lost[0]}" if lost else _reason(errors[0])
-    raise ConfigError(
+    raise _resume_error(subject, lost, _reason(errors[0])) from errors[0]
+
+
+def _run_and_resume(candidate: Candidate, lost: list[str]) -> tuple[Trial, Trial]:
+    """Return an uninterrupted trial and one from its checkpoint. The first that loses something fills `lost`."""
+    whole, resumed = candidate.begin().run(_STEPS), candidate.begin()
+    resumed.load_checkpoint_of(whole)
+    if not lost:
+        lost += resumed.part.lost
+    return whole.run(_STEPS_AFTER_LOADING), resumed.run(_STEPS_AFTER_LOADING)
+
+
+def _judge_variation(
+    subject: str, candidate: Candidate, variation: float, lost: list[str], warn: Callable[[str], None]
+) -> Candidate:
+    """Return the candidate with its rounding, or raise ConfigError if state makes its trials differ from each other.
+
+    The size alone cannot tell: an eigendecomposition may amplify rounding until it is as large as the step.
+    """
+    idle = candidate.begin()
+    before = digest_reachable_data(idle.part.optimizer)
+    moved = candidate.begin().run(_STEPS + _STEPS_AFTER_LOADING).distance_to(idle)
+    share = variation / moved if moved else math.inf
+    if share <= _MAX_ROUNDING:
+        candidate = replace(candidate, rounding=_VARIATION_FACTOR * variation)
+    elif lost or digest_reachable_data(idle.part.optimizer) != before:
+        raise _resume_error(subject, lost, "each instance takes other steps, and changes values that all share")
+    warn(
+        f"{subject} does not repeat its steps: equal trials differ by {share:.1g} of the way that the weights move, as "
+        f"rounding may on a GPU. A resume was checked only that closely, and will not be bit for bit"
+    )
+    return candidate
+
+
+def _resume_error(subject: str, lost: list[str], reason: str) -> ConfigError:
+    cause = f"a checkpoint cannot hold {lost[0]}" if lost else reason
+    return ConfigError(
         f"{subject} cannot be resumed from a checkpoint ({cause}); keep all its state in self.state or in its "
         f"attributes, as tensors and plain values, and not in globals, closures or iterators; or {_OTHER}"
-    ) from errors[0]
+    )
 
 
 # --- pruning and exchanges ---------------------------------------------------------------------------------
@@ -288,22 +386,33 @@ def _check_not_packed(subject: str, candidate: Candidate) -> None:
             )
 
 
-def _restarts(config: Config, candidate: Candidate) -> Iterator[tuple[str, Callable[[Optimizer], None], str]]:
+def _restarts(config: Config) -> Iterator[tuple[str, Callable[[Optimizer], None], str]]:
     """Yield each way in which the run resets optimizer state: the key that asks for it, the function, and a remedy."""
     momentum, keep = getattr(config.exchange, "momentum", "keep"), "set exchange.momentum: keep"
     if momentum == "reset":
         yield "exchange.momentum: reset", zero_optimizer_state, keep
     if momentum == "mix" and isinstance(config.exchange, Gossip):
         yield "exchange.momentum: mix", init_optimizer_state, keep
-    if isinstance(config.sparsity, ticket) and candidate.part.section.name != "prodigy":  # it keeps its estimate
+    if isinstance(config.sparsity, ticket):
         yield "sparsity.name: ticket", reset_optimizer_state, "another sparsity"
 
 
-def _try_restart(candidate: Candidate, restart: Callable[[Optimizer], None]) -> None:
-    """Raise ValueError unless a restarted optimizer takes the steps of a new one."""
+def _try_restart(candidate: Candidate, restart: Callable[[Optimizer], None]) -> Candidate:
+    """Return the candidate with what it needs to take a new one's steps after a restart, or raise ValueError."""
+    problem = "it then takes other steps than a new one"
+    try:
+        _check_alike(partial(_run_new_and_restarted, candidate, restart), problem)
+    except Exception:
+        if restart is not reset_optimizer_state:  # only that one reaches more than the tensors of `state`
+            raise
+        candidate = candidate.having(resets_groups=True)
+        _check_alike(partial(_run_new_and_restarted, candidate, restart), problem)
+    return candidate
+
+
+def _run_new_and_restarted(candidate: Candidate, restart: Callable[[Optimizer], None]) -> tuple[Trial, Trial]:
     trial = candidate.begin().run(0 if restart is init_optimizer_state else _STEPS)
     restart(trial.optimizer)
     new = candidate.begin(lambda weights: weights.load_state_dict(trial.weights.state_dict()))
     new.optimizer.steps = trial.optimizer.steps  # for the same random numbers
-    if not trial.run(_STEPS).has_weights_of(new.run(_STEPS)):
-        raise ValueError("it then takes other steps than a new one")
+    return new.run(_STEPS), trial.run(_STEPS)

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import numpy as np
 
-_MAX_OBJECTS: Final = 200_000
+MAX_OBJECTS: Final = 200_000
 """A search that has not ended after this many objects counts as a find."""
 _NAMES: Final = frozenset({"random", "__import__", "import_module", "resolve_name", "globals", "exec"})
 """Names by which code reaches the generators, or code that the search cannot follow."""
@@ -24,16 +24,20 @@ _LIBRARIES: Final = sys.stdlib_module_names | {"torch", "numpy"}
 
 def may_draw_from_python(optimizer: object) -> bool:
     """Return False only if nothing that the optimizer holds, or that its code names, leads to those generators."""
-    seen, waiting = {id(optimizer): optimizer}, [optimizer]
+    found = enumerate(reachable(optimizer))
+    return any(number >= MAX_OBJECTS or _leads_to_generators(value) for number, value in found)
+
+
+def reachable(start: object) -> Iterator[Any]:
+    """Yield an object, and once each object that it holds or that its code names, however indirectly."""
+    seen, waiting = {id(start): start}, [start]
     while waiting:
         value = waiting.pop()
-        if _leads_to_generators(value) or len(seen) > _MAX_OBJECTS:
-            return True
-        for reached in _reached_from(value):
+        yield value
+        for reached in reached_from(value):
             if id(reached) not in seen:
                 seen[id(reached)] = reached
                 waiting.append(reached)
-    return False
 
 
 def _leads_to_generators(value: Any) -> bool:
@@ -48,21 +52,25 @@ def _leads_to_generators(value: Any) -> bool:
     return issubclass(kind, random.Random | np.random.RandomState)
 
 
-def _reached_from(value: Any) -> Iterator[Any]:
+def reached_from(value: Any) -> Iterator[Any]:
     """Yield what an object holds. Of a module's globals, a function reaches only those that it names."""
     kind = type(value)
     if kind is FunctionType:
         # Also for a library's function, which may be a decorator's wrapper around the user's.
         yield from (value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value))
         if not _is_library(value.__globals__.get("__name__")):
-            for code in _nested_code(value.__code__):
-                yield code
-                yield from (value.__globals__[name] for name in code.co_names if name in value.__globals__)
+            yield from _nested_code(value.__code__)
+            yield from (value.__globals__[name] for name in global_names(value))
     elif issubclass(kind, ModuleType):
         if not _is_library(vars(value).get("__name__")):
             yield from (member for name, member in vars(value).items() if not name.startswith("__"))
     elif not (issubclass(kind, type) and _is_library(getattr(value, "__module__", None))):
         yield from gc.get_referents(value)
+
+
+def global_names(function: FunctionType) -> list[str]:
+    """Return the globals that a function names, as far as they exist."""
+    return [name for code in _nested_code(function.__code__) for name in code.co_names if name in function.__globals__]
 
 
 def _nested_code(code: CodeType) -> Iterator[CodeType]:

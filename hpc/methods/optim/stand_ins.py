@@ -1,6 +1,7 @@
 """A custom optimizer on small stand-ins for a model's parameters, so that trying it takes little time and memory."""
 
 import json
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
@@ -52,6 +53,7 @@ class Candidate:
         findings: the results of the trials so far.
         copies_model: whether it is tried on a copy of the whole model, since it takes the model or needs its shapes.
         forward: returns a loss of such a copy, for an optimizer that watches the passes through its layers.
+        rounding: the `weight_gap` that its own rounding explains; zero if its steps repeat bit for bit.
     """
 
     model: nn.Module
@@ -60,6 +62,7 @@ class Candidate:
     findings: Findings = field(default_factory=Findings)
     copies_model: bool = False
     forward: Callable[[nn.Module], Tensor] | None = None
+    rounding: float = 0.0
 
     def having(self, **findings: Any) -> "Candidate":
         """Return the candidate with further findings."""
@@ -79,8 +82,7 @@ class Candidate:
             oblong: whether the first two axes must differ, so that a factor does not have its matrix's shape.
             watch: as for the builder.
         """
-        embeddings = (each for each in self.model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
-        with_sparse_gradients = {embedding.weight for embedding in embeddings if embedding.sparse}
+        with_sparse_gradients = self.sparse_parameters()
         memo: dict[int, Any] = {}
         if self.copies_model:
             weights = deep_copy(self.model, self.model)
@@ -102,6 +104,11 @@ class Candidate:
         combine = ClosureOptimizer if self.part.section.takes_closure else RunOptimizer
         sparse = {memo[id(parameter)] for parameter in with_sparse_gradients if id(parameter) in memo}
         return Trial(weights, combine([custom], Draws()), sparse, self.forward)
+
+    def sparse_parameters(self) -> set[Tensor]:
+        """Return the parameters of the model whose gradients are sparse."""
+        embeddings = (each for each in self.model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
+        return {embedding.weight for embedding in embeddings if embedding.sparse}
 
     def _chosen_parameters(self, sparse: set[Tensor]) -> Iterator[tuple[str, Tensor]]:
         for group in self.part.groups:
@@ -178,10 +185,19 @@ class Trial:
         pairs = zip(self.optimizer.parameters, other.optimizer.parameters, strict=True)
         return sum(float((own - others).abs().float().sum()) for own, others in pairs)
 
-    def has_weights_of(self, other: "Trial") -> bool:
-        """Return whether two trials have the same weights, bit for bit, in training and in evaluation."""
-        own, others = ([*trial.optimizer.parameters, *trial.evaluated_weights()] for trial in (self, other))
-        return all(torch.allclose(*pair, rtol=0, atol=0, equal_nan=True) for pair in zip(own, others, strict=True))
+    def all_weights(self) -> list[Tensor]:
+        """Return the weights that a run would train, and those that it would evaluate if they are others."""
+        evaluated = self.evaluated_weights() if self.optimizer.has_average else []
+        return [*(parameter.detach() for parameter in self.optimizer.parameters), *evaluated]
+
+
+def weight_gap(weights: list[Tensor], others: list[Tensor]) -> float:
+    """Return the sum of the absolute differences. It is zero only for equal weights, also if some are not finite."""
+    gap = 0.0
+    for own, other in zip(weights, others, strict=True):
+        differs = ~torch.isclose(own, other, rtol=0, atol=0, equal_nan=True)
+        gap += float(torch.where(differs, own - other, 0).abs().float().sum())
+    return math.inf if math.isnan(gap) else gap
 
 
 def _small_shape(parameter: Tensor) -> list[int]:

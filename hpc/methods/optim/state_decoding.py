@@ -42,13 +42,14 @@ class StateDecoder:
     Args:
         graph: that of the new optimizer.
         saved: its whole encoded state.
+        follows_loader: whether state that was saved from the host stays on the device, if loading has put it there.
 
     Attributes:
         lost: where the saved optimizer had data that the checkpoint could not hold, and its class.
     """
 
-    def __init__(self, graph: ObjectGraph, saved: dict[str, Any]) -> None:
-        self._graph, self._saved = graph, saved
+    def __init__(self, graph: ObjectGraph, saved: dict[str, Any], *, follows_loader: bool) -> None:
+        self._graph, self._saved, self._follows_loader = graph, saved, follows_loader
         self.lost: list[str] = []
         self._in_place = False
         self._device = graph.parameters[0].device
@@ -204,10 +205,7 @@ class StateDecoder:
         saved: Any = node.get("value", self._saved)
         for key in node.get("path", ()):
             saved = saved[key]
-        if self._saved_device == self._device.type:
-            device = self._device if node["device"] == self._device.type else torch.device("cpu")
-        else:  # the run was on another kind of device; an optimizer may want its counters on the host
-            device = current.device if isinstance(current, Tensor) and saved.numel() == 1 else self._device
+        device = self._device_for(node, saved, current)
         if saved.layout != torch.strided:
             return saved.to(device, copy=True)  # type: ignore[no-any-return]
         strides = tuple(node.get("strides", torch.empty_like(saved, device="meta").contiguous().stride()))
@@ -216,6 +214,20 @@ class StateDecoder:
             return current  # type: ignore[no-any-return]
         new = torch.empty_strided(saved.shape, strides, dtype=saved.dtype, device=device).copy_(saved)
         return new.requires_grad_(node.get("requires_grad", False))
+
+    def _device_for(self, node: _Node, saved: Tensor, current: Any) -> torch.device:
+        """Return where a tensor belongs.
+
+        What torch calls the host may be memory that the device can read, as the paged state of bitsandbytes is. A copy
+        is not, so such an optimizer loads it to the device. That loading leaves a tensor on the host says nothing,
+        since a checkpoint's tensors come from there. A counter on the device would make each step wait.
+        """
+        now = current.device if isinstance(current, Tensor) else None
+        is_counter = saved.numel() == 1
+        if self._saved_device != self._device.type:  # the run was on another kind of device
+            return now if now is not None and is_counter else self._device
+        was_moved = self._follows_loader and now == self._device and not is_counter
+        return self._device if was_moved or node["device"] == self._device.type else torch.device("cpu")
 
     def _packed(self, node: _Node, _current: Any, place: str) -> Any:
         kind: Any = _find_class(node["class"])

@@ -172,7 +172,7 @@ class StateEncoder:
         return self._object_node(value)
 
     def _object_node(self, value: Any) -> dict[str, Any]:
-        generator = _generator_state(value)
+        generator = generator_state(value)
         if generator is not None:
             return {KIND: "generator", "library": generator[0], "state": self._encode(generator[1])}
         if self._graph.is_holder(value):
@@ -217,7 +217,7 @@ class StateEncoder:
         return node
 
 
-def _generator_state(value: Any) -> tuple[str, Any] | None:
+def generator_state(value: Any) -> tuple[str, Any] | None:
     """Return the library and the state of a random generator; None for another value."""
     if isinstance(value, torch.Generator):
         return f"torch.{value.device.type}", value.get_state().numpy()

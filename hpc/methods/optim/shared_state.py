@@ -1,0 +1,116 @@
+"""What an optimizer keeps in class attributes and globals, which its trials share with each other and with the run."""
+
+import gc
+import random
+from collections import deque
+from collections.abc import Iterator
+from itertools import chain, islice
+from types import FunctionType, ModuleType
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+
+from structlearn.hpc.methods.optim.object_graph import is_own_module
+from structlearn.hpc.methods.optim.python_draws import MAX_OBJECTS, global_names, reachable, reached_from
+from structlearn.hpc.methods.optim.state_encoding import digest_of, generator_state
+
+_GENERATORS: Final = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
+_DATA: Final = (int, float, torch.Tensor, np.ndarray, Iterator, *_GENERATORS)
+_PRINTED_ENTRIES: Final = 10_000
+"""More than the state of a generator has."""
+
+
+class _Saved(NamedTuple):
+    """A variable's value and, for a container, its entries."""
+
+    value: Any
+    content: Any
+
+    def ids(self) -> list[int]:
+        items = chain(*self.content.items()) if isinstance(self.content, dict) else self.content
+        return [id(self.value), *map(id, items)]
+
+
+class SharedVariables:
+    """Undoes what trials count and collect in an optimizer's classes, and in the globals that its code names.
+
+    What only the first trial steps change stays as it is. It may stand for a set-up that cannot be repeated, such as
+    the registration of an operator.
+
+    Args:
+        factory: the optimizer's class or function, before its first trial.
+    """
+
+    def __init__(self, factory: Any) -> None:
+        origins = getattr(factory, "__mro__", [factory])
+        packages = {str(getattr(origin, "__module__", "")).partition(".")[0] for origin in origins}
+        reached = islice(reachable(factory), MAX_OBJECTS)
+        self._owners = [value for value in reached if _is_own_code(value, packages)]
+        self._first = self._after_setup = self._read()
+
+    def note_setup(self) -> None:
+        """Note that an optimizer has been built and has stepped."""
+        self._after_setup = self._read()
+
+    def restore(self) -> None:
+        """Give the variables that have changed since the set-up the values from before the first trial."""
+        now, before = self._read(), self._after_setup
+        changed = [key for key in now if key not in before or now[key].ids() != before[key].ids()]
+        if changed:
+            gc.collect()  # the finalizer of a trial's optimizer must not release a number that the run's has by then
+        for owner, name in changed:
+            first = self._first.get((owner, name))
+            if isinstance(owner, FunctionType):
+                owner.__globals__.pop(name, None)
+                if first is not None:
+                    owner.__globals__[name] = _refilled(first)
+            elif first is None:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, _refilled(first))
+
+    def _read(self) -> dict[tuple[Any, str], _Saved]:
+        found = {}
+        for owner in self._owners:
+            if isinstance(owner, FunctionType):
+                variables = {name: owner.__globals__[name] for name in global_names(owner)}
+            else:
+                variables = dict(vars(owner))
+            for name, value in variables.items():
+                if not (name.startswith("__") or callable(value) or issubclass(type(value), ModuleType)):
+                    found[owner, name] = _Saved(value, _content(value))
+        return found
+
+
+def _is_own_code(value: Any, packages: set[str]) -> bool:
+    if type(value) is FunctionType:
+        return is_own_module(str(value.__globals__.get("__name__")), packages)
+    return issubclass(type(value), type) and is_own_module(str(getattr(value, "__module__", "")), packages)
+
+
+def _content(value: Any) -> dict[Any, Any] | list[Any]:
+    if issubclass(type(value), dict):  # `isinstance` would run the code of proxies
+        return dict(value)
+    return list(value) if issubclass(type(value), list | deque | set) else []
+
+
+def _refilled(saved: _Saved) -> Any:
+    """Return the value. A container gets its entries back in place, since others may refer to it."""
+    if isinstance(saved.value, list | deque):
+        saved.value.clear()
+        saved.value.extend(saved.content)
+    elif isinstance(saved.value, set | dict):
+        saved.value.clear()
+        saved.value.update(saved.content)
+    return saved.value
+
+
+def digest_reachable_data(optimizer: object) -> list[int]:
+    """Return a checksum of each number, tensor, iterator and generator that an optimizer or its code can reach."""
+    digests = []
+    with np.printoptions(threshold=_PRINTED_ENTRIES):
+        for holder in islice(reachable(optimizer), MAX_OBJECTS):
+            data = [value for value in reached_from(holder) if issubclass(type(value), _DATA)]
+            digests += [digest_of(generator_state(value) or value) for value in data]
+    return digests
