@@ -20,6 +20,8 @@
 | `sweep/waiting.json` | exists while runs wait for a job: the seeds of winners, or what a full queue has refused |
 | `sweep/published.json` | the [published values](#published-values) |
 | `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, drawn or chosen as a winner |
+| `sweep/reserve` | room that a job frees on a full disk, so that it can note why it ends; safe to delete |
+| `sweep/disk-full` | takes the reserve's place, with the error, until a job or `retry` finds room again |
 | `sweep/logs/` | the output of the jobs, and submitit's files |
 
 An entry of `runs.json` has:
