@@ -101,6 +101,8 @@ SWEEP_DIR: Final = "sweep"
 CAPTURED_VARIABLE: Final = "STRUCTLEARN_CAPTURED_RUN"
 """Environment variable with the name of the run folder into whose output log a job redirects this process's output."""
 RECORD_LOST: Final = f"it was done, but its {RECORD_FILE} is missing or damaged"
+MODEL_LOST: Final = "it was done, but its model is gone, and other runs have yet to start from it"
+MODEL_REPLACED: Final = "it has started from a model that has trained again since, and has other weights now"
 
 
 def has_results(run_dir: Path) -> bool:

@@ -47,6 +47,9 @@ def write_result(config: Config) -> None:
     (run_dir / "config.yaml").write_text(config_to_yaml(config))
     table = {name: np.array([value]) for name, value in {"epoch": 1, **scores}.items()}
     RecordContents({"schema_version": 1, "state": "done"}, {"epochs": table}).write(run_dir / "record.h5")
+    checkpoint = run_dir / "checkpoints" / "step-000000001-epoch-00001"
+    checkpoint.mkdir(parents=True, exist_ok=True)
+    (checkpoint / "manifest.json").write_text(json.dumps({"manifest": {"files": {}}}))
     (run_dir / "status.json").write_text(json.dumps({"state": "done", "ended_by": "epochs", "epoch": 1, **scores}))
 
 

@@ -35,6 +35,8 @@ SOURCES: Final = (
     "structlearn/arguments/tuning_file.py:StoredCell",
     "structlearn/arguments/tuning_file.py:Trial",
     "structlearn/arguments/tuning_messages.py:Edge",
+    "structlearn/arguments/tuning_file.py:RunScore",
+    "structlearn/arguments/tuning_file.py:SourceModel",
     "jobs/sweep/state/attempts.py",
     "jobs/sweep/state/attempts.py:Attempt",
     "jobs/sweep/published_values/published.py",

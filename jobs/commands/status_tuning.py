@@ -29,7 +29,7 @@ def render_study(about: Mapping[str, Any], path: Path, *, has_jobs: bool, everyt
     if about["replaced"]:
         text.append(f"; replaced by a new winner: {format_count(about['replaced'], 'run')}")
     folder = shlex.quote(str(path))
-    rows = [(cell, _cell_problems(cell, folder)) for cell in about["cells"]]
+    rows = [(cell, [*_describe_sources(cell), *_cell_problems(cell, folder)]) for cell in about["cells"]]
     if len(rows) > MAX_CELLS and not everything:
         rows = sorted(rows, key=lambda row: (not row[1], row[0]["decided"]))[:MAX_CELLS]
     for cell, problems in rows:
@@ -54,6 +54,8 @@ def _cell_progress(cell: Mapping[str, Any]) -> str:
     trials, winner = format_count(cell["trials"], "trial"), cell["winner"]
     if cell["waits_for"]:
         return f"waits for {' and '.join(cell['waits_for'])}"
+    if not cell["tuned"] and cell["lost_sources"]:
+        return "waits for its models"
     if not cell["tuned"]:
         values = make_labels([cell["inherited"]], complete=False)[0] if cell["inherited"] else ""
         return "is due" if not cell["decided"] else f"takes over {values}" if values else "has its models to start from"
@@ -84,6 +86,19 @@ def _cell_problems(cell: Mapping[str, Any], folder: str) -> list[str]:
     if cell["error"]:
         return [f"the winner's runs could not be created: {cell['error']}", f"structlearn retry {folder}   tries again"]
     return []
+
+
+def _describe_sources(cell: Mapping[str, Any]) -> list[str]:
+    """Return what has happened to the models from which the cell starts."""
+    sentences = []
+    if runs := ", ".join(cell["lost_sources"]):
+        sentences.append(f"it starts from runs that have to train again ({runs}); if their weights change, it follows")
+    if runs := ", ".join(cell["retrained_sources"]):
+        sentences.append(
+            f"it starts from runs that have trained again ({runs}); the results that this has replaced are in "
+            f"sweep/outdated"
+        )
+    return sentences
 
 
 def _describe_diverged_seeds(cell: Mapping[str, Any]) -> list[str]:

@@ -3,10 +3,12 @@
 ### Tuning
 
 `sweep/tuning.json` is a JSON object. The following tables have its keys, those of a cell that its sweep file decides,
-those that follow from results, those of a trial, and those of an entry of `edge_facts`.
+those that follow from results, those of a trial, and those of an entry of `edge_facts`, `scores` and `models`.
 """
 
 import json
+import statistics
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Annotated, Any, Final
 
@@ -15,6 +17,52 @@ from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.arguments.tuning_messages import Edge
 
 TUNING_FILE: Final = "tuning.json"
+
+
+@dataclass
+class RunScore:
+    """What a study remembers of a trial's finished run, so that it can do without the run's files.
+
+    Attributes:
+        run: the run's id.
+        rule: the `rule` of the cell that has read it. Under another one, it does not count.
+        objective: the name of its score.
+        mode: `min` or `max`; empty if that is not known.
+        score: null if it has diverged, or has none.
+        loss: its validation loss, which breaks ties; null if it has no finite one.
+        at_chance: whether it is no better than chance.
+        seconds: its training time; null if that is not known.
+        code_checksum: the checksum of the user's code that has trained it.
+    """
+
+    run: Annotated[str, "run"]
+    rule: Annotated[dict[str, str], "rule"]
+    objective: Annotated[str, "objective"]
+    mode: Annotated[str, "mode"]
+    score: Annotated[float | None, "score"]
+    loss: Annotated[float | None, "loss"]
+    at_chance: Annotated[bool, "at_chance"] = False
+    seconds: Annotated[float | None, "seconds"] = None
+    code_checksum: Annotated[str, "code_checksum"] = ""
+
+
+@dataclass
+class SourceModel:
+    """What a study remembers of a model that runs start from.
+
+    Attributes:
+        run: the id of the run that trains it.
+        checksum: a hash of its tensors' checksums, when its checkpoint was last seen; empty if that is not known.
+        files: the files beside that checkpoint which it needs.
+        successors: for each run that starts from it, the `checksum` with which that run has begun.
+        has_trained_again: whether it or its successors have started over, because it was lost or has changed.
+    """
+
+    run: Annotated[str, "run"]
+    checksum: Annotated[str, "checksum"] = ""
+    files: Annotated[list[str], "files"] = field(default_factory=list)
+    successors: Annotated[dict[str, str], "successors"] = field(default_factory=dict)
+    has_trained_again: Annotated[bool, "has_trained_again"] = False
 
 
 @dataclass
@@ -29,6 +77,8 @@ class Trial:
             trial without a score counts as diverged.
         score: the mean score of its runs, if it is done.
         round: the round of the climb that has chosen it, from 1; 0 if the file lists or draws it.
+        loss: the mean validation loss of its finished runs; null unless each has a finite one.
+        at_chance: whether it is finished, and none of its runs is better than chance.
     """
 
     values: Annotated[dict[str, Any], "values"]
@@ -37,6 +87,14 @@ class Trial:
     state: Annotated[str, "state"] = "open"
     score: Annotated[float | None, "score"] = None
     round: Annotated[int, "round"] = 0
+    loss: Annotated[float | None, "loss"] = None
+    at_chance: Annotated[bool, "at_chance"] = False
+
+    def sum_up(self, runs: Sequence[RunScore]) -> None:
+        """Take the state and the means of its runs, which have all finished."""
+        self.score, self.loss = _mean([run.score for run in runs]), _mean([run.loss for run in runs])
+        self.state = "diverged" if self.score is None else "done"
+        self.at_chance = all(run.at_chance for run in runs)
 
     @property
     def is_finished(self) -> bool:
@@ -47,6 +105,11 @@ class Trial:
     def holds_cell(self) -> bool:
         """Whether no winner may be chosen without it."""
         return self.state in {"open", "failed"}
+
+
+def _mean(values: Sequence[float | None]) -> float | None:
+    known = [value for value in values if value is not None]
+    return statistics.fmean(known) if len(known) == len(values) else None
 
 
 @dataclass
@@ -60,6 +123,7 @@ class CellDefinition:
         space: the variant's `tune`, which may be empty. A key without a range has its options under `climb`.
         objective: the score by which trials are compared; for a script without a monitor, empty until one has ended.
         mode: `min` or `max`; empty until it is known.
+        rule: the `answer`, `monitor` and `mode` that select the results of its runs; empty up to version 0.4.
         has_one_loss: whether the trials' validation losses can be compared, to break ties.
         seeds: the number of runs that the winner gets.
         file: the position of its sweep file among the study's.
@@ -84,6 +148,7 @@ class CellDefinition:
     _: KW_ONLY
     objective: Annotated[str, "objective"] = ""
     mode: Annotated[str, "mode"] = ""
+    rule: Annotated[dict[str, str], "rule"] = field(default_factory=dict)
     has_one_loss: Annotated[bool, "has_one_loss"] = True
     seeds: Annotated[int, "seeds"] = 1
     file: Annotated[int, "file"] = 0
@@ -113,6 +178,7 @@ class StoredCell(CellDefinition):
         edge_facts: why better values may exist. The key `edges` has a sentence for each of these.
         error: why the winner's runs could not be created.
         inherited: the values that it takes from the variant that it extends.
+        models: the runs whose models it may start from, each with the checksum of the code that has trained it.
         sources: for each of its runs, the id of the run whose model it starts from.
         waits_for: the unfinished runs of the variants that it builds on, for which it waits.
         setting: a hash of the values of its final runs, without their seeds.
@@ -126,6 +192,7 @@ class StoredCell(CellDefinition):
     edge_facts: Annotated[list[Edge], "edge_facts"] = field(default_factory=list)
     error: Annotated[str, "error"] = ""
     inherited: Annotated[dict[str, Any], "inherited"] = field(default_factory=dict)
+    models: Annotated[dict[str, str], "models"] = field(default_factory=dict)
     sources: Annotated[dict[str, str], "sources"] = field(default_factory=dict)
     waits_for: Annotated[list[str], "waits_for"] = field(default_factory=list)
     setting: Annotated[str, "setting"] = ""
@@ -147,6 +214,8 @@ class TuningFile:
         untuned: the ids of the runs of the variants without `tune`.
         created: the runs that waited for a job in version 0.3, which had no backlog yet.
         climb_version: the rule by which the study's climbs choose their trials; 1 where it is missing.
+        scores: the results of the trials' finished runs, also of those that no cell has any more.
+        models: the models that runs start from.
     """
 
     cells: Annotated[list[StoredCell], "cells"]
@@ -154,6 +223,8 @@ class TuningFile:
     untuned: Annotated[list[str], "untuned"] = field(default_factory=list)
     created: Annotated[dict[str, int], "created"] = field(default_factory=dict)
     climb_version: Annotated[int, "climb_version"] = 1
+    scores: Annotated[list[RunScore], "scores"] = field(default_factory=list)
+    models: Annotated[list[SourceModel], "models"] = field(default_factory=list)
 
     @classmethod
     def parse(cls, content: bytes | str) -> "TuningFile":

@@ -20,6 +20,15 @@ def accuracy(config):
     return 0.9 - abs(math.log10(100 * config["optimizer"]["lr"] / config["data"]["batch_size"])) / 10
 
 
+def write_model(run_dir, weights=0):
+    """Give a run a last checkpoint whose one tensor has the checksum `weights`."""
+    checkpoint = run_dir / "checkpoints" / "step-000000001-epoch-00001"
+    checkpoint.mkdir(parents=True, exist_ok=True)
+    (checkpoint / "shared.h5").touch()
+    files = {"shared.h5": {"tensors": {"answer/weight": {"crc32": weights}}}}
+    (checkpoint / "manifest.json").write_text(json.dumps({"manifest": {"files": files}}))
+
+
 class Lab(SteppedCluster):
     """The test accuracy ranks the runs the other way round, and the loss falls with the rate."""
 
@@ -39,6 +48,8 @@ class Lab(SteppedCluster):
             score, file.attrs["schema_version"] = self.accuracy(config), 1
             file["epochs/epoch"], file["epochs/valid_loss"] = [1], [1 / rate]
             file["epochs/valid_accuracy"], file["epochs/test_accuracy"] = [score], [1 - score]
+        if "model.weights" in self.file.read_text():
+            write_model(run_dir)
         (run_dir / "status.json").write_text(json.dumps({"state": "done", "ended_by": self.outcome(rate), "epoch": 1}))
 
     def send(self, *overrides, rates=RATES, name="SGD", others=None, dry_run=False, only=(), **sweep):
@@ -51,9 +62,10 @@ class Lab(SteppedCluster):
         """Return the variant, rate and seed of the finished runs of a stage, as their folders have them."""
         found = []
         for file in self.folder.path.glob("*/variant.json"):
-            variant, config = json.loads(file.read_text()), yaml_io.load_yaml(file.with_name("config.yaml"))
+            variant = json.loads(file.read_text())
             rows = [variant, *(shared["variant"] for shared in variant.get("shared_with", ()))]
             if read_status(file.parent).get("state") == "done":
+                config = yaml_io.load_yaml(file.with_name("config.yaml"))
                 names = [row["name"] for row in rows if row.get("stage") == stage]
                 found += [(name, config["optimizer"]["lr"], config["seed"]) for name in names]
         return sorted(found)

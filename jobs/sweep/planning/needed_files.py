@@ -25,7 +25,7 @@ class NeededFiles:
             return f"{variant} has yet to start from its model"
         run_dir, entry = self._folder.run_dir(run), self._listed.get(run)
         status = read_status(run_dir)
-        if status.get("state") == "done" or entry is None or entry.obsolete:
+        if status.get("state") == "done" or entry is None or entry.obsolete or run in self._remembered:
             return ""
         if paused_epoch(status):
             return "halving may still promote it"
@@ -39,6 +39,10 @@ class NeededFiles:
 
     def _is_done(self, run: str) -> bool:
         return read_status(self._folder.run_dir(run)).get("state") == "done"
+
+    @cached_property
+    def _remembered(self) -> set[str]:
+        return self._study.remembered
 
     @cached_property
     def _listed(self) -> dict[str, PlannedRun]:

@@ -21,12 +21,11 @@ from structlearn.hpc.run_warnings import save_warnings
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.jobs.sweep.file.code_section import Code
 from structlearn.jobs.sweep.file.run_kind import Run, RunKind, Variant
+from structlearn.jobs.sweep.state.restarts import OUTDATED_DIR
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.submitted_code import describe_copy, store_code, takes_current_code
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
-OUTDATED_DIR: Final = "outdated"
-"""The folder in `sweep/` for the results that ``--outdated`` has replaced."""
 _RELEASED_CHECKSUMS: Final = "code.json"
 """The file in `sweep/` in which versions up to 0.2 kept one checksum of each named module or script."""
 

@@ -56,7 +56,8 @@ class Revision:
         file, folder = proposal.file, proposal.file.folder
         self._file, self._searches, self._code = file, proposal.searches, code
         trainings = Trainings(folder, lambda: [*file.whole.runs, *file.finals])
-        runs = [] if file.sample else [trainings.find(run, file.source) for run in file.runs]
+        found = [] if file.sample else [(run, trainings.find(run, file.source)) for run in file.runs]
+        runs = [in_folder for _, in_folder in found]
         draft = self._draft = Draft(
             trainings,
             file.stored.hash,
@@ -64,13 +65,15 @@ class Revision:
             has_jobs=bool(scheduled or unreachable),
             set_aside=code.retire,
             expanded=replace(file.whole, runs=()),
+            found=found,
             other_runs=[trainings.find(run, file.source) for run in file.other_runs],
-            may_settle=not (code.retrain or file.is_partial),
+            retrains_outdated=code.retrain,
         )
         selected = {run.id for run in runs}
         draft.want(runs, kept_names={variant_name(run) for run in draft.other_runs if run.id in selected})
         states = list(draft.states.values())
-        draft.restarting = {state.id for state in states if _is_restarted(state)} | code.find_restarted(states)
+        draft.restarting = {state.id for state in states if _is_restarted(state)}
+        draft.outdated = code.find_restarted(states)
         for search in self._searches:
             search.revise(draft)
         if not draft.has_exact_rows:
@@ -179,7 +182,7 @@ class Revision:
         self._draft.trainings.save(listed, touched=listed)
         stop_obsolete_runs(folder, self.stopped)
         backlog = Backlog.read(folder)
-        backlog.discard(self.expanded.run_ids)  # the caller gives the idle ones jobs
+        backlog.discard(state.id for state in self.states)  # the caller gives the idle ones jobs
         backlog.discard(run.id for run in listed.values() if run.obsolete)
         backlog.save()
         save_defaults_version(folder.path, self.expanded.defaults_version)
@@ -187,20 +190,22 @@ class Revision:
             search.save()
         # This moves the folders of outdated runs away, so it comes before the new ones are written.
         self._code.apply()
-        unfinished = [pair for pair in zip(self.expanded.runs, self.states, strict=False) if pair[1].kind != "done"]
+        built = {run.id: run for run in self.expanded.runs}
+        unfinished = [state for state in self.states if state.kind != "done" and not state.purged]
         with ThreadPoolExecutor(_NUM_THREADS) as pool:
-            for _ in pool.map(lambda pair: self._prepare_run_folder(*pair), unfinished):
+            for _ in pool.map(lambda state: self._prepare_run_folder(built.get(state.id), state), unfinished):
                 pass
 
-    def _prepare_run_folder(self, run: Run, state: RunStatus) -> None:
+    def _prepare_run_folder(self, run: Run | None, state: RunStatus) -> None:
         """Create the folder of a run without a job. A failed one gets the file's values, but waits for its retry."""
-        run_dir = self._file.folder.run_dir(run.id)
+        run_dir = self._file.folder.run_dir(state.id)
         if state.is_idle:
-            run.freeze()
+            if run:
+                run.freeze()
             prepare_restart(run_dir)
         elif _is_restarted(state):
             allow_restart(run_dir)
-        elif state.kind == "failed":
+        elif run and state.kind == "failed":
             with contextlib.suppress(RunError):  # its damaged folder must not hold up the other runs
                 run.freeze()
 

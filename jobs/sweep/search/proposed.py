@@ -97,12 +97,14 @@ class Draft:
         has_jobs: whether the sweep has a pending or running job.
         set_aside: is told which runs leave a study, and returns those that ``--outdated`` moves away.
         expanded: the wanted runs that exist by now, in their folders.
+        found: each of the part's runs that the file lists itself, paired with that run in its folder.
         other_runs: the file's runs that ``--only`` leaves out, in their folders.
-        may_settle: whether finished runs are sure not to start over.
-        settled: further wanted runs, which have finished under this very file, and so need not be built.
+        retrains_outdated: whether the submission has ``--outdated``.
+        settled: further wanted runs, which stay as they are listed, and so need not be built.
         listed: the sweep's list with the wanted runs.
         states: the states of all listed runs.
-        restarting: the runs that are about to train, whatever their folders say.
+        restarting: the unfinished runs that are about to train, whatever their folders say.
+        outdated: the runs that start over because of their code.
         stopped: the obsolete runs that are cancelled.
         has_exact_rows: whether a search has dropped the rows that the file no longer has.
         is_contest: whether the file's runs compete, and no others.
@@ -116,12 +118,14 @@ class Draft:
     has_jobs: bool
     set_aside: Callable[[Iterable[PlannedRun], Collection[str]], set[str]]
     expanded: ExpandedSweep
+    found: list[tuple[Run, Run]]
     other_runs: list[Run]
-    may_settle: bool
+    retrains_outdated: bool
     settled: set[str] = field(default_factory=set)
     listed: dict[str, PlannedRun] = field(default_factory=dict)
     states: dict[str, RunStatus] = field(default_factory=dict)
     restarting: set[str] = field(default_factory=set)
+    outdated: set[str] = field(default_factory=set)
     stopped: list[str] = field(default_factory=list)
     has_exact_rows: bool = False
     is_contest: bool = False

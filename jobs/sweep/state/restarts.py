@@ -25,6 +25,8 @@ from structlearn.jobs.sweep.state.attempts import (
 )
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
+OUTDATED_DIR: Final = "outdated"
+"""The folder in `sweep/` for the results of the runs that have started over."""
 PAUSED_RECORD_LOST: Final = f"it was paused, but its {RECORD_FILE} is missing"
 
 
@@ -40,7 +42,7 @@ def set_damaged_files_aside(run_dir: Path) -> None:
     if is_paused_without_record(run_dir):  # or a job would take it for being at its rung
         write_final_status(run_dir, "stopped", PAUSED_RECORD_LOST, EXIT_STOPPED)
     checkpoints = list(complete_checkpoints(run_dir))
-    if not all(map(_lacks_files, checkpoints)):  # the run itself passes over the others, and says so
+    if not all(map(lacks_files, checkpoints)):  # the run itself passes over the others, and says so
         return
     for checkpoint in checkpoints:
         aside, number = checkpoint.with_name(f"damaged-{checkpoint.name}"), 0
@@ -58,7 +60,8 @@ def is_paused_without_record(run_dir: Path) -> bool:
         return False
 
 
-def _lacks_files(checkpoint: Path) -> bool:
+def lacks_files(checkpoint: Path) -> bool:
+    """Return whether a file of a checkpoint's manifest is gone."""
     try:
         files = json.loads((checkpoint / MANIFEST_FILE).read_bytes())["manifest"]["files"]
         return not {path.name for path in checkpoint.iterdir()}.issuperset(files)

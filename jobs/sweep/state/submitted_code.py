@@ -21,7 +21,7 @@ from structlearn.hpc.code_copy.project_files import top_entry
 from structlearn.hpc.code_copy.snapshot import LATEST, CodeStore
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.run_folder import RECORD_LOST
+from structlearn.hpc.run_folder import MODEL_LOST, MODEL_REPLACED, RECORD_LOST
 from structlearn.hpc.runtime.console import format_bytes, format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
@@ -60,8 +60,9 @@ def list_copy(code: CurrentCode) -> Iterator[str]:
 
 
 def takes_current_code(state: RunStatus) -> bool:
-    """Return whether a command gives a run the code as it is now. One that only restores its record keeps its own."""
-    return state.kind in {"new", "stopped", "lost", "failed"} and state.error != RECORD_LOST
+    """Return whether a command gives a run the code as it is now. One that repeats its result keeps its own."""
+    is_repeated = state.error in {RECORD_LOST, MODEL_LOST, MODEL_REPLACED}
+    return state.kind in {"new", "stopped", "lost", "failed"} and not is_repeated
 
 
 def renew_code(folder: SweepFolder, states: Sequence[RunStatus]) -> None:

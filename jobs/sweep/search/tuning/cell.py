@@ -2,17 +2,19 @@
 
 import json
 import math
-import statistics
 from collections.abc import Mapping
+from copy import copy
+from dataclasses import fields, replace
 from typing import Any, Final
 
-from structlearn.arguments.tuning_file import StoredCell, Trial
+from structlearn.arguments.tuning_file import CellDefinition, RunScore, StoredCell, Trial
+from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.climb import Outcome, Score
-from structlearn.jobs.sweep.search.results import Objective, Progress, ReadRun, Result
+from structlearn.jobs.sweep.search.results import Objective, Progress, ReadRun
 from structlearn.jobs.sweep.trial_ranking import State, best_trial
 
-_BY_PRECEDENCE: Final[tuple[State, ...]] = ("cancelled", "open", "failed", "diverged", "done")
-"""A trial has the first of these states that one of its runs has. A run in any other state counts as open."""
+_BY_PRECEDENCE: Final[tuple[State, ...]] = ("cancelled", "open", "failed")
+"""An unfinished trial has the first of these states that one of its runs has. Any other state counts as open."""
 _TIE_TOLERANCE: Final = 1e-12
 
 
@@ -59,50 +61,82 @@ class Cell(StoredCell):
         """Whether the trials have ended, but the winner has not been chosen."""
         return not self.decided and not any(trial.holds_cell for trial in self.trials)
 
-    def read_trial(self, trial: Trial, read: ReadRun) -> None:
-        """Update a trial from its runs."""
-        before = trial.state, trial.score
-        results = [self._read_result(read(run)) for run in trial.runs]
-        states = {result.state if result.state in _BY_PRECEDENCE else "open" for result in results}
-        trial.state = next(state for state in _BY_PRECEDENCE if state in states)
-        scores = [self._signed(result.score) for result in results if result.score is not None]
-        trial.score = statistics.fmean(scores) if trial.state == "done" else None
-        if (trial.state, trial.score) != before:
+    @property
+    def inputs(self) -> tuple[object, ...]:
+        """What its runs follow from, beside the scores of its trials: its file, and the cells that it builds on."""
+        own_starts = {key: start for key, start in self.starts.items() if key not in self.inherited}
+        listed = self.trial_runs if self.combination is None else []
+        given = self.definition, self.rule, self.seeds, self.only_seeds, own_starts, listed
+        return *given, stored_text(self.inherited), self.models
+
+    def with_results(self, stored: "Cell") -> "Cell":
+        """Return a copy with all that has followed from results in a cell with the same `inputs`."""
+        from_file = {each.name for each in fields(CellDefinition)} - {"objective", "mode", "starts"}
+        results = {name: value for name, value in vars(stored).items() if name not in from_file}
+        return replace(self, **results | {"trials": list(map(copy, stored.trials)), "waits_for": self.waits_for})
+
+    def recall(self, run: str, scores: Mapping[str, RunScore]) -> RunScore | None:
+        """Return the remembered score of a run, if it was read under this cell's rule."""
+        return scores[run] if run in scores and scores[run].rule == self.rule else None
+
+    def read_run(self, run: str, progress: Progress, scores: dict[str, RunScore]) -> RunScore | State:
+        """Return the score of a trial's run and remember it in `scores`; or else return the run's state."""
+        status, known = progress.status, self.recall(run, scores)
+        objective = Objective(self.objective, self.mode)
+        result = objective.read_result(progress)
+        lacks_answer = "logged" in status and not is_script_run(progress.run_dir)  # that is in its launch file
+        if result.state in {"done", "diverged"} and not (known and lacks_answer):
+            score = loss = None if result.score is None else objective.signed(result.score)
+            if score is not None and (objective.name, objective.mode) != ("valid_loss", "min"):
+                loss = Objective("valid_loss", "min").read_result(progress).score
+            known = scores[run] = RunScore(
+                run, self.rule, objective.name, objective.mode, score, loss, status.get("failed") == "chance",
+                status.get("seconds"), status.get("code_checksum", ""),
+            )  # fmt: skip
+        if known is None:
+            return result.state if result.state in _BY_PRECEDENCE else "open"
+        if known.mode and not self.mode:  # the record knows the task and the direction
+            self.objective, self.mode = known.objective, known.mode
+        return known
+
+    def read_trial(self, trial: Trial, read: ReadRun, scores: dict[str, RunScore]) -> None:
+        """Update a trial from its runs, or from the `scores` of those whose files are gone."""
+        before = copy(trial)
+        results = [self.read_run(run, read(run), scores) for run in trial.runs]
+        finished = [result for result in results if isinstance(result, RunScore)]
+        if len(finished) == len(results):
+            trial.sum_up(finished)
+        else:
+            trial.state = next(state for state in _BY_PRECEDENCE if state in results)
+            trial.score, trial.loss, trial.at_chance = None, None, False
+        if trial != before:
             self.decided = False
 
-    def best_trial(self, read: ReadRun) -> int | None:
+    def best_trial(self) -> int | None:
         """Return the position of the best trial; None if none has a score."""
         scores = {
             index: self._signed(trial.score) for index, trial in enumerate(self.trials) if trial.score is not None
         }
         if not scores:
             return None
-        return best_trial(scores, lambda index: self._tie_break(self.trials[index], read), _TIE_TOLERANCE)
+        return best_trial(scores, lambda index: self._tie_break(self.trials[index]), _TIE_TOLERANCE)
 
-    def outcome(self, trial: Trial, read: ReadRun) -> Outcome:
+    def outcome(self, trial: Trial) -> Outcome:
         """Return what a climb learns from a trial."""
         if trial.holds_cell:
             return "open"
         if trial.score is None:
             return "cancelled" if trial.state == "cancelled" else "diverged"
-        at_chance = all(read(run).status.get("failed") == "chance" for run in trial.runs)
-        return Score(self._signed(trial.score), self._tie_break(trial, read), at_chance)
-
-    def _read_result(self, run: Progress) -> Result:
-        objective = Objective(self.objective, self.mode)
-        result = objective.read_result(run)
-        self.objective, self.mode = objective.name, objective.mode  # the record knows the task and the direction
-        return result
+        return Score(self._signed(trial.score), self._tie_break(trial), trial.at_chance)
 
     def _signed(self, score: float) -> float:
         return Objective(self.objective, self.mode).signed(score)
 
-    def _tie_break(self, trial: Trial, read: ReadRun) -> float:
+    def _tie_break(self, trial: Trial) -> float:
         """Return a trial's mean validation loss; 0 if the losses of the trials cannot be compared."""
         if not self.has_one_loss:
             return 0.0
-        losses = [Objective("valid_loss", "min").read_result(read(run)).score for run in trial.runs]
-        return statistics.fmean(math.inf if loss is None else loss for loss in losses)
+        return math.inf if trial.loss is None else trial.loss
 
 
 def cell_key(variant: str, point: object) -> str:

@@ -53,18 +53,14 @@ class CellPlanner:
 
         The trials that it has must have been read. Raises ConfigError.
         """
-        links, trial_runs, ends = Links(), list[Run](), list[Edge]()
-        if cell.combination is not None:
-            resolved = self._finder.resolve(cell, self._study, lambda each: self._find(cell, each), self._around.read)
-            self._forget_other_links(cell, resolved)
-            if resolved is None:
-                return []
-            links = resolved
+        links, trial_runs, ends = self.link(cell), list[Run](), list[Edge]()
+        if links is None or cell.waits_for:
+            return []
         winner = None
         if cell.combination is not None and cell.space:
             winner, trial_runs, ends = self._replay_trials(cell, links)
         elif not any(trial.holds_cell for trial in cell.trials):
-            winner = cell.best_trial(self._around.read)
+            winner = cell.best_trial()
         if any(trial.holds_cell for trial in cell.trials):
             cell.decided = False
             return trial_runs
@@ -75,14 +71,21 @@ class CellPlanner:
         finals = self._build_listed_finals(cell, cell.trials[winner])
         return [run for seed, run in finals.items() if cell.only_seeds is None or seed in cell.only_seeds]
 
-    def _forget_other_links(self, cell: Cell, links: Links | None) -> None:
-        """Let a cell start again unless its runs come from exactly these values and models."""
-        models = {model.run for model in links.models.values()} if links else set()
+    def link(self, cell: Cell) -> Links | None:
+        """Give a cell its `inherited` values and its `models`. It starts again unless its runs come from these."""
+        if cell.combination is None:
+            return Links()
+        links = self._finder.resolve(cell, self._study, lambda each: self._find(cell, each), self._around.read)
+        models = {model.run: model.code_checksum for model in links.models.values()} if links else {}
         is_same = links is not None and stored_text(links.inherited) == stored_text(cell.inherited)
-        if not is_same or not models.issuperset(cell.sources.values()):
+        has_models = all(run in models and cell.models.get(run) in {None, models[run]} for run in cell.sources.values())
+        if not is_same or not has_models:
             cell.trials, cell.winner, cell.final, cell.decided = [], None, [], False
             cell.edge_facts, cell.sources, cell.final_by_seed = [], {}, {}
-        cell.inherited = links.inherited if links else {}
+        if cell.waits_for and models != cell.models:
+            cell.decided = False
+        cell.inherited, cell.models = links.inherited if links else {}, models
+        return links
 
     def _decide(self, cell: Cell, winner: int | None, links: Links, ends: list[Edge]) -> list[Run]:
         finals = self._build_finals(cell, winner, links) if winner is not None or not cell.space else {}
@@ -135,7 +138,7 @@ class CellPlanner:
 
     def _replay_trials(self, cell: Cell, links: Links) -> tuple[int | None, list[Run], list[Edge]]:
         """Give a cell the trials that its results lead to; return the winner, the new runs, and how it has ended."""
-        search, read = self._source.searches[cell.variant], self._around.read
+        search = self._source.searches[cell.variant]
         known = {stored_text(trial.values): trial for trial in cell.trials}
         earlier_winner = None if cell.winner is None else cell.trials[cell.winner]
         built: dict[str, list[Run]] = {}
@@ -149,8 +152,8 @@ class CellPlanner:
                 built[key] = self._build_trial(cell, values, links)
                 runs = [run.id for run in built[key]]
                 known[key] = Trial({name: values.get(name) for name in cell.space}, cell.combination or 0, runs)
-                cell.read_trial(known[key], read)
-            return cell.outcome(known[key], read)
+                cell.read_trial(known[key], self._around.read, self._study.scores)
+            return cell.outcome(known[key])
 
         axes = self._make_axes(cell, links)
         climb = plan_climb(axes, search.candidates, outcome, is_valid, self._study.climb_version)

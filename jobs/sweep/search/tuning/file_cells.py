@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from structlearn.arguments.stored_json import to_json
 from structlearn.arguments.tuning_file import Trial
 from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.identity import hash_identity
@@ -115,6 +116,7 @@ def _new_cell(source: SweepSource, combination: Combination, point: dict[str, An
 def _set_objective(cell: Cell, trials: ExpandedSweep) -> None:
     where, first = f"sweep.variants.{cell.variant}: tune", trials.runs[0]
     cell.defaults_version = trials.kind.defaults_version([first], latest_defaults_version()) or 0
+    cell.rule = to_json(first.training.rule)
     if not cell.space:
         return
     objective = choose_objective(trials, where)

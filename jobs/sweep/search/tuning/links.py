@@ -35,10 +35,12 @@ class Model(NamedTuple):
         run: its id.
         name: what stands for its folder in the identity of those runs. It is the same for all seeds of a setting, and
             wherever the sweep is. It changes with the code, so that a model that is trained again gets new successors.
+        code_checksum: that of this code.
     """
 
     run: str
     name: str
+    code_checksum: str
 
 
 @dataclass
@@ -101,7 +103,10 @@ class LinkFinder:
             self._find_cell(cell, cell.starts_from, cells)
 
     def resolve(self, cell: Cell, study: Study, build: Callable[[Combination], Run], read: ReadRun) -> Links | None:
-        """Return what a cell takes from others, or None, and set its `waits_for`. Raises ConfigError."""
+        """Return what a cell takes from others; None while one has no winner. Raises ConfigError.
+
+        It sets the cell's `waits_for`. The models of these runs cannot be used yet.
+        """
         links, cell.waits_for = Links(), []
         if cell.extends:
             parent = self._find_cell(cell, cell.extends, study.cells)
@@ -122,11 +127,13 @@ class LinkFinder:
             setting, by_seed = origin.setting, origin.final_by_seed
         for seed, run in by_seed.items():
             progress = read(run)
+            code = progress.status.get("code_checksum", "")
             if progress.state != "done":
                 cell.waits_for.append(run)
-            name = hash_identity({"setting": setting, "code": progress.status.get("code_checksum", "")})
-            links.models[seed] = Model(run, f"{VARIANT_MODEL_PREFIX}{name}")
-        return None if cell.waits_for or not by_seed else links
+                code = cell.models.get(run, "")
+            name = hash_identity({"setting": setting, "code": code})
+            links.models[seed] = Model(run, f"{VARIANT_MODEL_PREFIX}{name}", code)
+        return links if by_seed else None
 
     def _find_cell(self, cell: Cell, variant: str, cells: Sequence[Cell]) -> Cell:
         offered = [(other.point, other) for other in cells if other.variant == variant]

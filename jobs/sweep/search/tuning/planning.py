@@ -5,8 +5,9 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
+from structlearn._compat.trial_scores import upgrade_cells
 from structlearn.arguments.stored_json import to_json
-from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.run_folder import MODEL_LOST, MODEL_REPLACED, read_status
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.run_filter import RunFilter
@@ -25,6 +26,7 @@ from structlearn.jobs.sweep.search.tuning.file_cells import (
     sample_run,
     stand_in_runs,
 )
+from structlearn.jobs.sweep.search.tuning.models import SourceModels, list_starts
 from structlearn.jobs.sweep.search.tuning.prerequisites import add_prerequisites
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
@@ -33,7 +35,8 @@ from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 class TuningProposal(SearchProposal):
     """The submitted cells follow from the file and the results alone.
 
-    Of the earlier state, listed trials take only a winner to show until they are decided.
+    A stored cell has the inputs of its decision. If they are the same now, it stays, and its runs are not built. Of any
+    other, listed trials take only a winner to show until they are decided.
     """
 
     def __init__(self, file: Submitted) -> None:
@@ -42,7 +45,8 @@ class TuningProposal(SearchProposal):
         self._cells: list[Cell] = []
         self._other_cells: list[Cell] = []
         self._finals: dict[str, Run] = {}
-        self._study: Study | None = None
+        self._study = Study(SweepFolder(file.source.folder.absolute()))
+        self._models: SourceModels | None = None
 
     def check(self) -> None:
         """Make the file's cells."""
@@ -85,20 +89,23 @@ class TuningProposal(SearchProposal):
         file, sweep = self.file, self.file.source.file.sweep
         if not self._cells and not any(state.stage in {"tuning", "final"} for state in draft.states.values()):
             return
-        found = dict(zip(map(_row, file.runs), draft.expanded.runs, strict=False))
+        found = {_row(run): in_folder for run, in_folder in draft.found}
+        named = set(map(_row, [*draft.expanded.runs, *draft.other_runs]))
         for cell in self._cells:
             for trial in cell.trials:
                 trial.runs = [found[run, cell.variant].id for run in trial.runs]
-        folder = SweepFolder(file.source.folder.absolute())
+        folder = self._study.folder
         earlier = Study.read(folder) or Study(folder)
-        study = self._study = Study(folder, list(self._cells), [file.stored], climb_version=earlier.climb_version)
+        upgrade_cells(earlier, draft.trainings.listed)
+        study = self._study = replace(earlier, cells=list(self._cells), files=[file.stored], created={})
+        models = self._models = SourceModels(study)
         going_on, deleted = self._sort_earlier_cells(earlier, renamed=draft.want([], sweep.variants))
         for cell in going_on:
             _keep_cell(cell, earlier, study)
-        derived = self._advance_cells(draft, study, earlier)
+        derived = self._advance_cells(draft, earlier, self._make_reader(draft, models))
         renamed = draft.want(derived, {*sweep.variants, *(cell.variant for cell in going_on)})
 
-        plain = self._find_plain_rows(draft, earlier)
+        plain = self._find_plain_rows(draft, earlier, named)
         study.untuned = sorted({run for run, _ in plain})
         wanted = plain | study.rows | set(map(_row, draft.other_runs))
         definitions = {cell.definition for cell in self._cells}
@@ -111,6 +118,7 @@ class TuningProposal(SearchProposal):
                 f"run_dir: {file.source.folder} cannot hold both tune and halving or tpe; choose another folder"
             )
         self._drop_rows(draft, wanted, searched={run for cell in earlier.cells for run in cell.runs})
+        self._account_for_losses(draft, models)
 
     def _sort_earlier_cells(self, earlier: Study, renamed: Collection[str]) -> tuple[list[Cell], list[Cell]]:
         """Return the earlier cells that stay as they are, and those of deleted variants. The file replaces the others.
@@ -131,41 +139,52 @@ class TuningProposal(SearchProposal):
                 deleted.append(cell)
         return going_on, deleted
 
-    def _advance_cells(self, draft: Draft, study: Study, earlier: Study) -> list[Run]:
-        """Give the submitted cells their results and what follows from them, and return the runs that follow."""
-        file, source, derived = self.file, self.file.source, list[Run]()
+    def _make_reader(self, draft: Draft, models: SourceModels) -> ReadRun:
+        """Return a reader for which a run that is about to train is open. It forgets what starts over."""
+        study = self._study
         # `--only` leaves the other variants as they are. The trials of a renamed climb still have its old name.
-        left_out = source.file.sweep.variants.keys() - file.variants
+        left_out = self.file.source.file.sweep.variants.keys() - self.file.variants
+        old_code = {draft.states[run].code_checksum for run in draft.outdated}
+        sources = {run: source for source, model in study.models.items() for run in model.successors}
 
         @cache
         def read(run: str) -> Progress:
             progress = read_progress(study.folder.run_dir(run), draft.trainings.rules.get(run))
-            is_restarting = run in draft.restarting and not left_out.issuperset(draft.listed[run].names)
-            return progress._replace(state="open") if is_restarting else progress
+            if run in sources:
+                models.restart_stale_runs([(run, sources[run])])
+            if run in models.restarted:
+                return progress._replace(state="open")
+            if run not in draft.listed or left_out.issuperset(draft.listed[run].names):
+                return progress
+            if run in draft.outdated or (run in study.scores and study.scores[run].code_checksum in old_code):
+                study.scores.pop(run, None)
+            return progress._replace(state="open") if run in draft.restarting or run in draft.outdated else progress
 
+        return read
+
+    def _advance_cells(self, draft: Draft, earlier: Study, read: ReadRun) -> list[Run]:
+        """Give the submitted cells their results and what follows from them, and return the runs that follow."""
+        file, source, study, derived = self.file, self.file.source, self._study, list[Run]()
         planner = CellPlanner(study, source, Surroundings(draft.listed, draft.trainings.find, read, file.site.place))
         order = order_variants(
             {name: source.searches.get(name, VariantSearch()) for name in source.file.sweep.variants}
         )
         before = {cell.key: cell for cell in earlier.cells}
         same_files = {index for index, stored in enumerate(earlier.files) if stored.hash == draft.file}
-        replayed: set[str] = set()
         all_finals = _finals_by_winner(earlier.cells)
         for cell in sorted(self._cells, key=lambda cell: order.index(cell.variant)):
-            stored = before.get(cell.key)
-            may_stay = draft.may_settle and replayed.isdisjoint({cell.extends, cell.starts_from})
-            if may_stay and stored and stored.file in same_files and _is_settled(cell, stored, draft, read):
-                vars(cell).update(vars(stored), file=0, sweep_file=file.path)
-                draft.settled.update(cell.runs)
-                continue
-            replayed.add(cell.variant)
-            cell.sweep_file = file.path
+            stored, cell.sweep_file = before.get(cell.key), file.path
+            if stored and not draft.retrains_outdated:
+                cell.models = stored.models
+                planner.link(cell)
+                if self._take_over(cell, stored, draft, read, has_same_file=stored.file in same_files):
+                    continue
             shown: list[Run] = []
             # A shared trial may have won for another variant, so the cell's own winner comes first.
             own = _finals_by_winner([stored] if stored else [])
             earlier_finals = all_finals if own.keys().isdisjoint(cell.trial_runs) else own
             for index, trial in enumerate(cell.trials):
-                cell.read_trial(trial, read)
+                cell.read_trial(trial, read, study.scores)
                 if finals := earlier_finals.get(trial.runs[0]):
                     of_file = planner.final_runs(replace(cell, only_seeds=None), index)
                     cell.winner, cell.final = index, [run.id for run in of_file if run.id in finals]
@@ -176,9 +195,52 @@ class TuningProposal(SearchProposal):
                     other.decided = False
         return derived
 
-    def _find_plain_rows(self, draft: Draft, earlier: Study) -> set[tuple[str, str]]:
-        """Return the rows that a file has named itself. An earlier file's stay, unless this one has their variant."""
-        named = {_row(run) for run in (*draft.expanded.runs[: len(self.file.runs)], *draft.other_runs)}
+    def _take_over(self, cell: Cell, stored: Cell, draft: Draft, read: ReadRun, *, has_same_file: bool) -> bool:
+        """Give a cell what is stored and return True, if the same inputs have led to that, and it needs no new run."""
+        entries = [draft.listed[run] for run in stored.runs if run in draft.listed and not draft.listed[run].obsolete]
+        if cell.inputs != stored.inputs or len(entries) < len(stored.runs):
+            return False
+        kept, scores = cell.with_results(stored), self._study.scores
+        for trial in kept.trials:
+            kept.read_trial(trial, read, scores)
+        # No run can be built from a source that trains again. Until that has ended, the cell keeps those that it has.
+        if not kept.waits_for:
+            unscored = [entry for entry in entries if not kept.recall(entry.id, scores)]
+            is_finished = kept.is_complete and all(read(entry.id).state == "done" for entry in unscored)
+            if not (has_same_file and is_finished and all(_follows_file(each, draft, read) for each in entries)):
+                return False
+        vars(cell).update(vars(kept))
+        draft.settled.update(cell.runs)
+        return True
+
+    def _account_for_losses(self, draft: Draft, models: SourceModels) -> None:
+        """Give the runs that have lost files or a model their states, and say which train again."""
+        study = self._study
+        models.restart_stale_runs(list_starts(self._cells))
+        models.restart_lost_sources(self._cells)
+        models.note_starts(self._cells)
+        wanted = {*study.untuned, *(run for run, _ in study.rows)}
+        for reason in (MODEL_LOST, MODEL_REPLACED):
+            runs = [run for run in models.restarted if models.restarted[run] == reason and run in wanted]
+            for run in runs:
+                draft.states[run] = replace(draft.states[run], kind="lost", error=reason, epoch=0, code_checksum="")
+            if runs:
+                draft.settled.update(runs)
+                label = draft.listed[runs[0]].label
+                print_notice(f"starting over: {format_count(len(runs), 'run')}, such as {label}: {reason}")
+        # The files of an obsolete run may be gone, and with them the checksums of its code.
+        for run in study.scores.keys() - (wanted if draft.retrains_outdated else draft.listed.keys()):
+            del study.scores[run]
+        draft.states |= study.find_purged(draft.states)
+        read_before = {run for cell in self._cells for run in cell.trial_runs} & study.scores.keys()
+        if unknown := [run for run in read_before - study.remembered if draft.states[run].is_idle]:
+            print_notice(
+                f"training again: {format_count(len(unknown), 'trial run')} without a record. The study remembers "
+                f"only the scores under the earlier answer and monitor"
+            )
+
+    def _find_plain_rows(self, draft: Draft, earlier: Study, named: set[tuple[str, str]]) -> set[tuple[str, str]]:
+        """Return the rows that a file has `named` itself. An earlier file's stay, unless this one has their variant."""
         searched = earlier.rows
         plain = set()
         for run in draft.listed.values():
@@ -217,6 +279,13 @@ class TuningProposal(SearchProposal):
                 f"{replaced[0].label}. Their folders stay, and a file that lists them too shows them again"
             )
 
+    def claim(self, draft: Draft, idle: Sequence[str], restarted: Collection[str]) -> list[str]:
+        """Forget the scores of the runs that start over, and keep back the runs that must wait for their model."""
+        for run in restarted:
+            self._study.scores.pop(run, None)
+        models, sources = self._models, dict(list_starts(self._cells))
+        return [run for run in idle if not (models and run in sources and models.is_held(run, sources[run]))]
+
     def runs_to_come(self, missing: Sequence[PlannedRun]) -> list[PlannedRun]:
         """Return the trials up to each climb's limit, and the runs of the winners."""
         trials, finals = stand_in_runs(self.file.source, self.file.whole, self._cells)
@@ -244,8 +313,9 @@ class TuningProposal(SearchProposal):
         return {"runs": runs, "stages": stages}
 
     def save(self) -> None:
-        """Write ``tuning.json``."""
-        if self._study:
+        """Set aside the runs that start over for a model, and write ``tuning.json``."""
+        if self._models:
+            self._models.apply()
             self._study.save()
 
 
@@ -257,29 +327,12 @@ def _rows_of(cells: Sequence[Cell]) -> set[tuple[str, str]]:
     return {(run, cell.variant) for cell in cells for run in cell.runs}
 
 
-def _is_settled(cell: Cell, stored: Cell, draft: Draft, read: ReadRun) -> bool:
-    """Return whether a cell of an unchanged file would be derived as it is stored. That spares building its runs."""
-    starts = {key: start for key, start in cell.starts.items() if key not in stored.inherited}
-    if not (stored.is_complete and stored.only_seeds is None and stored.definition == cell.definition):
+def _follows_file(entry: PlannedRun, draft: Draft, read: ReadRun) -> bool:
+    """Return whether a run is listed for this file, and has its rule. A killed submission may have left another."""
+    if entry.file != draft.file or entry.training is None:
         return False
-    has_other_trials = bool(cell.trials) and cell.trial_runs != stored.trial_runs
-    if has_other_trials or any(stored.starts.get(key) != start for key, start in starts.items()):
-        return False
-    for run in (*stored.runs, *stored.sources.values()):
-        entry = draft.listed.get(run)
-        if entry is None or entry.training is None or entry.obsolete or entry.file != draft.file:
-            return False
-        # A submission that was killed may have given it another rule.
-        progress, rule = read(run), to_json(entry.training.rule)
-        if progress.state != "done" or progress.rule or progress.status.get("rule", rule) != rule:
-            return False
-    # A model that has trained again with other code gets new successors, and only building them tells.
-    if any(draft.states[run].code_checksum for run in stored.sources.values()):
-        return False
-    again = replace(stored, trials=[replace(trial) for trial in stored.trials])
-    for trial in again.trials:
-        again.read_trial(trial, read)
-    return again.decided
+    progress, rule = read(entry.id), to_json(entry.training.rule)
+    return progress.rule is None and bool(progress.status.get("rule", rule) == rule)
 
 
 def _finals_by_winner(cells: Sequence[Cell]) -> dict[str, list[str]]:

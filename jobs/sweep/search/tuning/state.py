@@ -1,13 +1,15 @@
 """The persistent state of a study. It is modified under the sweep's lock, and replaced atomically."""
 
 import json
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
-from structlearn.arguments.tuning_file import TuningFile
+from structlearn.arguments.tuning_file import RunScore, SourceModel, TuningFile
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.climb import CLIMBERS
 from structlearn.jobs.sweep.search.tuning.cell import Cell
+from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -22,6 +24,8 @@ class Study:
     untuned: list[str] = field(default_factory=list)
     created: dict[str, int] = field(default_factory=dict)
     climb_version: int = field(default_factory=lambda: max(CLIMBERS))
+    scores: dict[str, RunScore] = field(default_factory=dict)
+    models: dict[str, SourceModel] = field(default_factory=dict)
 
     @classmethod
     def read(cls, folder: SweepFolder) -> "Study | None":
@@ -35,7 +39,9 @@ class Study:
                     f"{folder.tuning_file}: has the climb_version {version!r}, but this release knows only up to "
                     f"{max(CLIMBERS)}; use the release that has begun this study, or a later one"
                 )
-            return cls(SweepFolder(folder.path.absolute()), cells, files, stored.untuned, stored.created, version)
+            scores, models = {score.run: score for score in stored.scores}, {each.run: each for each in stored.models}
+            absolute = SweepFolder(folder.path.absolute())
+            return cls(absolute, cells, files, stored.untuned, stored.created, version, scores, models)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
@@ -50,7 +56,9 @@ class Study:
             self.folder.tuning_file.unlink(missing_ok=True)
             return
         files = [file.encode() for file in self.files]
-        values = TuningFile(list(self.cells), files, self.untuned, self.created, self.climb_version).to_json()
+        stored = TuningFile(list(self.cells), files, self.untuned, self.created, self.climb_version)
+        stored.scores, stored.models = list(self.scores.values()), list(self.models.values())
+        values = stored.to_json()
         write_atomically(self.folder.tuning_file, json.dumps(values, separators=(",", ":")) + "\n")
 
     def dependents(self, cell: Cell) -> list[Cell]:
@@ -61,6 +69,24 @@ class Study:
     def rows(self) -> set[tuple[str, str]]:
         """Each run of a cell, with the name of that cell's variant."""
         return {(run, cell.variant) for cell in self.cells for run in cell.runs}
+
+    @property
+    def remembered(self) -> set[str]:
+        """The runs of trials that need no files any more."""
+        runs = {run for cell in self.cells for run in cell.trial_runs if cell.recall(run, self.scores)}
+        for cell in self.cells:
+            if not cell.rule:  # an earlier version has stored only the trials' means
+                runs.update(run for trial in cell.trials if trial.is_finished for run in trial.runs)
+        return runs.difference(self.untuned)
+
+    def find_purged(self, states: Mapping[str, RunStatus]) -> dict[str, RunStatus]:
+        """Return new states for the remembered runs that are not done according to their folders."""
+        purged = {}
+        for run in self.remembered & states.keys():
+            if states[run].kind not in {"done", "running"}:
+                code = self.scores[run].code_checksum if run in self.scores else ""
+                purged[run] = replace(states[run].as_purged(), code_checksum=code or states[run].code_checksum)
+        return purged
 
     @property
     def undecided(self) -> list[Cell]:

@@ -16,11 +16,11 @@ def summarize_study(study: Study, states: Sequence[RunStatus]) -> dict[str, Any]
         "final": count_states([state for state in states if state.stage in {"final", ""}]),
         "final_to_come": sum(cell.runs_to_come for cell in study.cells),
         "replaced": sum(state.stage == "replaced" for state in states),
-        "cells": [_summarize_cell(cell, by_id) | {"waits_for": _awaited(cell, study, by_id)} for cell in study.cells],
+        "cells": [_summarize_cell(cell, study, by_id) for cell in study.cells],
     }
 
 
-def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, Any]:
+def _summarize_cell(cell: Cell, study: Study, states: Mapping[str, RunStatus]) -> dict[str, Any]:
     done, cancelled, failed = 0, 0, []
     for trial in cell.trials:
         runs = [states[run] for run in trial.runs if run in states]
@@ -31,6 +31,9 @@ def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, An
         else:
             failed += [run.id for run in runs if run.kind == "failed"]
     winner = None if cell.winner is None else cell.trials[cell.winner]
+    sources = sorted(set(cell.sources.values()) & states.keys())
+    lost = [] if cell.is_frozen else [run for run in sources if states[run].kind != "done"]
+    retrained = [run for run in sources if run in study.models and study.models[run].has_trained_again]
     return {
         "label": cell.label,
         "variant": cell.variant,
@@ -50,7 +53,11 @@ def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, An
         "inherited": cell.inherited,
         "seeds": len(cell.final),
         "diverged": _find_diverged(cell.final, states),
-        "diverged_sources": _find_diverged(sorted(set(cell.sources.values())), states),
+        "diverged_sources": _find_diverged(sources, states),
+        "waits_for": _awaited(cell, study, states),
+        "purged": [run for run in cell.trial_runs if run in states and states[run].purged],
+        "lost_sources": lost,
+        "retrained_sources": [run for run in retrained if run not in lost],
     }
 
 

@@ -81,13 +81,14 @@ class _RunCreator:
         folder = self._study.folder
         cell.error = ""
         # Trials may name different modules, and a winner needs those of its own.
-        like = cell.trials[cell.best_trial(self._read) or 0].runs[0] if cell.trials else ""
+        like = cell.trials[cell.best_trial() or 0].runs[0] if cell.trials else ""
         with self._study.files[cell.file].in_directory():
             with creating_runs(folder, like=like) as give_code:
                 runs = self._planner(cell.file).advance(cell)
             self.trainings.request_rules({run.id for run in runs})
             added = {run.id: run for run in runs if run.id not in self._known and run.id not in self.untrained}
-            untrained = [run for run in added.values() if self._read(run.id).state != "done"]
+            unscored = [run for run in added.values() if not cell.recall(run.id, self._study.scores)]
+            untrained = [run for run in unscored if self._read(run.id).state != "done"]
             give_code(run.id for run in untrained)
             for run in untrained:
                 run.freeze()

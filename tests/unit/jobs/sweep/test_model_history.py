@@ -17,6 +17,7 @@ from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.stepped_cluster import SteppedCluster
+from tests.support.study_lab import write_model
 
 RATES = [0.01, 0.1, 1]
 
@@ -51,6 +52,7 @@ class Chain(SteppedCluster):
             file.attrs["schema_version"] = 1
             file["epochs/epoch"], file["epochs/valid_loss"] = [1], [1]
             file["epochs/valid_accuracy"] = [config["optimizer"]["lr"]]
+        write_model(run_dir)
         (run_dir / "status.json").write_text(json.dumps({"state": "done", "ended_by": "epochs", "epoch": 1}))
 
     def trainings(self, run):
