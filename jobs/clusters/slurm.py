@@ -98,11 +98,12 @@ def _submit_array(
             number, cluster = slurm_cli.submit_script(file, env)
             break
         except RunError as error:
-            if isinstance(error, slurm_cli.QueueFullError) and (
-                size := slurm_cli.largest_accepted_array(file, env, size)
-            ):
+            if isinstance(error, slurm_cli.QueueFullError):
+                # A site's filter may refuse what --test-only has accepted. Halving bounds the number of attempts.
+                size = slurm_cli.largest_accepted_array(file, env, size // 2 + 1 if full else size)
                 full = error
-                continue
+                if size:
+                    continue
             file.unlink()
             if default:
                 folder.rmdir()
@@ -205,11 +206,11 @@ def make_executor(resources: Resources, logs: Path, name: str) -> Any:
         "array_parallelism": needs.parallel,
         "signal_delay_s": needs.signal_s,
         "use_srun": False,
-        "setup": list(checked_setup_lines(needs.setup)),
+        "setup": [*slurm_cli.settings_lines(), *checked_setup_lines(needs.setup)],
         "stderr_to_stdout": True,
     }
     named = {"partition": needs.partition, "account": needs.account, "qos": needs.qos, "constraint": needs.constraint}
-    named["wckey"] = os.environ.get("SBATCH_WCKEY")  # the user's wckey overrides submitit's
+    named["wckey"] = slurm_cli.submit_environment().get("SBATCH_WCKEY")  # the user's wckey overrides submitit's
     options |= {key: value for key, value in named.items() if value is not None}
     if needs.mem_gb is not None:
         options["mem"] = f"{needs.side_by_side * needs.mem_mb}M"

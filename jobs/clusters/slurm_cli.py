@@ -4,15 +4,20 @@ Queries (squeue, scontrol, ...) go to the right cluster, whose configuration is 
 that cannot override the script's options.
 """
 
+import base64
+import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
+import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.ranks import probes
 from structlearn.jobs.sweep.file.resources import Resources
@@ -26,7 +31,15 @@ _FILTER_VARIABLES: Final = re.compile(r"SQUEUE_(ACCOUNT|LICENSES|NAMES|PARTITION
 _SBATCH_TIMEOUT_S: Final = 300.0
 """Timeout for sbatch, which itself retries for two minutes while the controller's queue is full."""
 _JOB_PREFIXES: Final = ("SLURM_", "SRUN_", "SUBMITIT_", "PMI_", "PMIX_", CLUSTER_VARIABLE)
-_SITE_VARIABLES: Final = frozenset({"SLURM_CONF", "SLURM_CONF_SERVER"})
+_NODE_VARIABLES: Final = ("SLURM_CONF", "SLURM_CONF_SERVER", "KRB5CCNAME")
+"""Variables with which sbatch reaches the controller from this machine."""
+SUBMIT_ENVIRONMENT_VARIABLE: Final = "STRUCTLEARN_SUBMIT_ENVIRONMENT"
+"""Carries the whole environment of ``submit`` from job to job. That may hold secrets, so it is kept in no file, and is
+hidden from the ranks, whose code may log its variables. Queued jobs have it: keep its name and its encoding."""
+_SETTINGS_VARIABLE: Final = f"{SUBMIT_ENVIRONMENT_VARIABLE}_SETTINGS"
+"""For a job that lacks that variable: the names of the user's settings that look like SLURM's own variables."""
+_MAX_VARIABLE_LENGTH: Final = 130_000
+"""Linux starts no program with a variable of more than 128 KiB."""
 _IMPLICIT_OPTIONS: Final = ("array", "clusters", "error", "export", "no-requeue", "requeue", "wait")
 """Options whose absence from a script is deliberate, too."""
 _MEMORY_VARIABLES: Final = ("SBATCH_MEM_PER_NODE", "SBATCH_MEM_PER_CPU", "SBATCH_MEM_PER_GPU")
@@ -43,9 +56,10 @@ _OPTION_VARIABLES: Final = {
 """Variables that override or conflict with an option, where the name is not simply SBATCH_OPTION (sbatch's source,
 20.11 to 26.05).
 """
-_SUBMIT_LIMIT: Final = re.compile(r"\w*(?:Max|Grp)SubmitJob\w*")
+_SUBMIT_LIMIT: Final = re.compile(r"\w*(?:Max|Grp)SubmitJob\w*|Too many simultaneous jobs in queue")
 """SLURM's names for the limits of associations and QOS on jobs in the queue, such as AssocMaxSubmitJobLimit. sbatch
-prints them before its last line, which is the same for limits of time and size (seen in 22.05)."""
+prints them before its last line, which is the same for limits of time and size (seen in 22.05). The sentence is
+that of TACC's submit filter."""
 _NO_ANSWER: Final = re.compile(
     r"timed out|Unable to contact slurm controller|Zero Bytes were transmitted|Unexpected message received"
     r"|Message (send|receive) failure|Connection reset|Broken pipe",
@@ -171,19 +185,52 @@ class QueueFullError(RunError):
     """SLURM accepts no more jobs from this user or account until some have finished."""
 
 
+def submit_environment() -> dict[str, str]:
+    """Return the environment of the user's command. In a sweep's job, that is the one from which the job descends.
+
+    The job's own will not do. It has the results of `resources.setup`, which the next job runs again, and SLURM's
+    variables cannot be told from the user's. Any other job passes on its own without SLURM's variables, which srun
+    would read as options of the new job.
+    """
+    if packed := os.environ.get(SUBMIT_ENVIRONMENT_VARIABLE):
+        env: dict[str, str] = json.loads(zlib.decompress(base64.b64decode(packed)))
+    elif "SLURM_JOB_ID" in os.environ:
+        env = {key: value for key, value in os.environ.items() if not _is_job_variable(key)}
+    else:
+        env = dict(os.environ)
+    return env | {key: os.environ[key] for key in _NODE_VARIABLES if key in os.environ}
+
+
+def _is_job_variable(key: str) -> bool:
+    is_setting = key.startswith("PMIX_MCA_") or key in os.environ.get(_SETTINGS_VARIABLE, "").split()
+    return key.startswith((*_JOB_PREFIXES, _SETTINGS_VARIABLE)) and not is_setting
+
+
+def settings_lines() -> list[str]:
+    """Return the line of a batch script that names the user's SLURM settings, if any, without their values."""
+    names = sorted(key for key in submit_environment() if key.startswith(_JOB_PREFIXES) and key not in _NODE_VARIABLES)
+    return [f"export {_SETTINGS_VARIABLE}={shlex.quote(' '.join(names))}"] if names else []
+
+
 def sbatch_environment(options: Iterable[str]) -> dict[str, str]:
     """Return the environment for sbatch, given the long names of the options that the script sets.
 
     Environment variables take precedence over ``#SBATCH`` lines (sbatch's manual, 20.11 to 26.05), so the variables for
-    these options are removed. Others, such as an account set in a shell's start-up file, are the user's choice. Inside
-    a job, that job's variables are removed too: the new job would inherit them, and srun would read them as options.
+    these options are removed. Others, such as an account set in a shell's start-up file, are the user's choice.
     """
     hidden: set[str] = set()
     for option in (each.replace("_", "-") for each in (*_IMPLICIT_OPTIONS, *options)):
         hidden.update(_OPTION_VARIABLES.get(option, [f"SBATCH_{option.upper().replace('-', '_')}"]))
-    if "SLURM_JOB_ID" in os.environ:
-        hidden |= {key for key in os.environ if key.startswith(_JOB_PREFIXES)} - _SITE_VARIABLES
-    return {key: value for key, value in os.environ.items() if key not in hidden}
+    whole = submit_environment()
+    env = {key: value for key, value in whole.items() if key not in hidden}
+    packed = base64.b64encode(zlib.compress(json.dumps(whole).encode())).decode()
+    if len(packed) > _MAX_VARIABLE_LENGTH:
+        print_notice(
+            "the environment is too large to pass on, so jobs that these jobs submit will run resources.setup on top "
+            "of its own results; unset the largest variables"
+        )
+        return env
+    return env | {SUBMIT_ENVIRONMENT_VARIABLE: packed}
 
 
 def check_log_folder(folder: Path) -> None:
@@ -234,13 +281,13 @@ def _run_sbatch(script: Path, env: dict[str, str], *options: str) -> str:
     try:
         done = subprocess.run(
             line, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace",
-            timeout=_SBATCH_TIMEOUT_S, check=False,
+            timeout=_SBATCH_TIMEOUT_S, check=False, executable=shutil.which("sbatch"),  # by this machine's PATH
         )  # fmt: skip
     except subprocess.TimeoutExpired:
         raise _unknown_outcome_error(f"no response within {_SBATCH_TIMEOUT_S:g} s") from None
     if not done.returncode:
         return done.stdout
-    if limit := _SUBMIT_LIMIT.search(done.stderr):
+    if limit := _SUBMIT_LIMIT.search(done.stderr + done.stdout):
         raise QueueFullError(f"SLURM accepts no more of your jobs for now ({limit[0]})")
     lines = done.stderr.strip().splitlines()
     output = "; ".join(lines[-2:]) or f"it ended with code {done.returncode}"

@@ -32,7 +32,7 @@ from structlearn.jobs.clusters.lost_nodes import describe_lost_nodes
 from structlearn.jobs.clusters.rank_environment import PythonStartError, check_rank_environment
 from structlearn.jobs.clusters.side_by_side import Worker, run_side_by_side
 from structlearn.jobs.clusters.slurm import submit_job
-from structlearn.jobs.clusters.slurm_cli import SlurmCommandError, run_slurm_command
+from structlearn.jobs.clusters.slurm_cli import SUBMIT_ENVIRONMENT_VARIABLE, SlurmCommandError, run_slurm_command
 from structlearn.jobs.ranks import probes
 from structlearn.jobs.ranks.job_controller import DEFERRED, STOP_SIGNAL_CODES, JobController
 from structlearn.jobs.scripts.program_check import CHOSEN_PYTHON_VARIABLE
@@ -44,7 +44,7 @@ from structlearn.jobs.sweep.state.provenance import collect_provenance
 from structlearn.jobs.sweep.state.run_states import newest_jobs
 from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
-_HIDDEN_PREFIXES: Final = ("SUBMITIT_", "SLURM_OVERLAP")
+_HIDDEN_PREFIXES: Final = ("SUBMITIT_", "SLURM_OVERLAP", SUBMIT_ENVIRONMENT_VARIABLE)
 _ALREADY_PENDING: Final = "Job is pending"
 """SLURM's error when a job to be requeued is already in the queue."""
 MAX_OUTAGE_S: Final = 3600.0

@@ -77,7 +77,12 @@ def _queue_full_advice(folder: SweepFolder, left: Collection[str]) -> str:
     jobs = {state.id: state.job for state in states if state.is_active and state.job}
     failed = any(state.kind == "failed" for state in states if state.id in left)
     again = f"structlearn retry {name} --cluster slurm{' --failed' if failed else ''}"
+    # A job takes only runs with its own resources.
+    offered = [planned[run].resources for run in jobs]
+    others = sum(planned[run].resources not in offered for run in left)
     taken = ", which the sweep's jobs take as they become free" if jobs else ""
+    if jobs and others:
+        taken = f". The queued jobs lack the resources for {others:,} of them, and submit those only if there is room"
     later = f"{format_count(len(left), 'run')} left{taken}. When jobs have ended, {again} submits more"
     groups = group_by_resources([(run, planned[run].resources) for run in {*jobs, *left}])
     sizes = [-(-len(group) // resources.side_by_side) for resources, group in groups]

@@ -27,7 +27,9 @@ class SteppedCluster:
 
     def __init__(self, path: Path, monkeypatch) -> None:
         monkeypatch.setitem(BACKENDS, "slurm", self)
-        monkeypatch.setattr(RunQueue, "_request_jobs", lambda _, folder: submit_promoted(folder, "slurm"))
+        monkeypatch.setattr(
+            RunQueue, "_request_jobs", lambda _, folder, **when: submit_promoted(folder, "slurm", **when)
+        )
         monkeypatch.setattr("os.fsync", lambda _: None)
         self.file, self.folder = path / "sweep.yaml", SweepFolder(path / "runs")
         self.jobs, self.numbers, self.starts, self.busy = {}, itertools.count(), Counter(), {}

@@ -58,10 +58,12 @@ class Resources:
     """Resources of each run of the sweep. With --cluster debug only `ranks` counts: the runs train here, one by one.
 
     - Jobs inherit the environment of `submit`, with its loaded modules. `SBATCH_*` variables apply to options that the
-      sweep does not set.
+      sweep does not set. Jobs that a job submits get that same environment, without the results of its `setup`. It
+      travels in a variable of the job, and is written into no file of the sweep.
     - A sweep beyond `MaxArraySize` or `max_array_tasks` is split into several arrays.
-    - If the queue is too small (`MaxSubmitJobs`), `submit` fills it, exits with 1, and says which `pack` fits. `retry`
-      submits more later.
+    - If the queue is too small (`MaxSubmitJobs`), `submit` fills it, exits with 1, and says which `pack` fits. The
+      jobs take the other runs that have their resources. Together they ask for further jobs at most every five minutes,
+      and also when runs are added or a job leaves some behind. `retry` submits more, too.
     - Where requeueing is off, a stopped run resumes in a new job. If the queue is full then, it waits for `retry`.
     - `sbatch: {clusters: NAME}` submits to another cluster that sees the sweep's folder; with `'a,b'` or `all`, sbatch
       chooses for each array. The default is `SLURM_CLUSTERS` or `SBATCH_CLUSTERS`. Such jobs are named `12_3@NAME`.

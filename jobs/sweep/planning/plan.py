@@ -112,8 +112,8 @@ class Plan:
 
     def needs_jobs(self, *, is_leaving: bool) -> bool:
         """Return whether a job should ask for further jobs. One that `is_leaving` may be the last that can."""
-        if self.backlog.is_request_due or (is_leaving and self.backlog.runs):
-            return True
+        if self.backlog.runs:  # the cluster has taken no more at the last request, so a search's runs wait too
+            return is_leaving or self.backlog.is_request_due
         return bool(self.search.needing_jobs())
 
     def runs_needing_jobs(self, live_jobs: Collection[str], runs_per_job: Callable[[Resources], int]) -> list[str]:

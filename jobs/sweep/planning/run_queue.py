@@ -6,6 +6,9 @@ Between two runs, a job:
 2. takes its own next run, or else runs of the backlog, unless the search has a more urgent one;
 3. saves the plan and unlocks;
 4. starts ``commands/promote.py`` if runs remain that no job is about to take.
+
+All jobs of a sweep together ask the cluster once in each interval of the backlog. Many may find at the same time that
+a request is due, so ``promote.py`` checks again under the lock. Only a job that leaves always asks: it may be the last.
 """
 
 import contextlib
@@ -97,7 +100,7 @@ class RunQueue:
             return (assigned.popleft(), 0) if assigned else None
         if last is None and not has_rungs(folder):  # the first run needs no lock, for which all jobs would queue
             if self.resources and Backlog.read(folder).is_request_due:  # a preemption may have ended a request
-                self._request_jobs(folder)
+                self._request_jobs(folder, if_due=True)
             return assigned.popleft(), 0
         if last:
             import_libraries(folder)
@@ -109,7 +112,7 @@ class RunQueue:
             plan.save()
             needs_jobs = plan.needs_jobs(is_leaving=assignment is None)
         if self.resources and needs_jobs:
-            self._request_jobs(folder)
+            self._request_jobs(folder, if_due=assignment is not None)
         return assignment
 
     def _take_most_urgent(self, plan: Plan, assigned: deque[Path]) -> Assignment | None:
@@ -155,9 +158,11 @@ class RunQueue:
                 self._submitting.wait(1)
                 self._submitting = None
 
-    def _request_jobs(self, folder: SweepFolder) -> None:
+    def _request_jobs(self, folder: SweepFolder, *, if_due: bool) -> None:
         """Submit jobs for waiting runs in a subprocess. If that fails, they wait for a free job or for `retry`."""
         line = [sys.executable, "-m", "structlearn.jobs.commands.promote", str(folder.path), self.cluster]
+        if if_due:
+            line.append("--if-due")
         try:
             self._submitting = subprocess.Popen(line, env=self.env, stdin=subprocess.DEVNULL)
         except OSError as error:

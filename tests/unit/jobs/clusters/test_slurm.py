@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +19,7 @@ from structlearn.jobs.clusters.slurm import (
     query_pending_reasons,
     submit_jobs,
 )
+from structlearn.jobs.clusters.slurmjob import SlurmJob
 from structlearn.jobs.sweep.file.resources import Resources
 
 if TYPE_CHECKING:
@@ -246,3 +248,64 @@ def test_a_cluster_without_gpus_gets_advice(fake, pair) -> None:
 def test_the_limit_of_an_array_is_explained_by_its_key(fake) -> None:
     fake(squeue="echo '7_1|JobArrayTaskLimit|N/A'")
     assert "resources.parallel" in query_pending_reasons(["7_1"])["7_1"]
+
+
+def become(monkeypatch, variables) -> None:
+    for key in os.environ.keys() - variables.keys():
+        monkeypatch.delenv(key)
+    for key, value in variables.items():
+        monkeypatch.setenv(key, value)
+
+
+def test_each_generation_of_jobs_gets_the_environment_of_submit(tmp_path, monkeypatch) -> None:
+    shell = {
+        "PATH": "/bin", "PMIX_MCA_psec": "native", "SLURM_CPU_BIND": "none", "SBATCH_WCKEY": "mine", "ODD": "a\n\udcff",
+    }  # fmt: skip
+    become(monkeypatch, shell)
+    first = env = slurm_cli.sbatch_environment(["wckey"])
+    assert env.keys() == shell.keys() - {"SBATCH_WCKEY"} | {slurm_cli.SUBMIT_ENVIRONMENT_VARIABLE}
+    for job in "12":
+        of_slurm = {"SLURM_JOB_ID": job, "SLURM_CPU_BIND": "cores", "CUDA_VISIBLE_DEVICES": "3"}
+        become(monkeypatch, env | of_slurm | {"PATH": f"/setup:{env['PATH']}", "LOADED": "1"})
+        env = slurm_cli.sbatch_environment(["wckey"])
+        assert env == first
+    assert "--wckey=mine\n" in preview_scripts(Resources(), tmp_path, "n", 1)
+    monkeypatch.setenv("SLURM_CONF", "/of/this/node")
+    assert slurm_cli.sbatch_environment([])["SLURM_CONF"] == "/of/this/node"
+
+
+def test_the_environment_of_submit_reaches_no_file_and_no_rank(fake, pair, monkeypatch) -> None:
+    fake(scontrol=slurm_config(10), sbatch="echo Submitted batch job 77")
+    monkeypatch.setenv("MY_TOKEN", "not-for-files")
+    job, env = SlurmJob([pair.run_dir("a")], Resources(), ""), slurm_cli.sbatch_environment([])
+    list(submit_jobs([job], Resources(), pair.logs, "n"))
+    stored = b"".join(file.read_bytes() for file in pair.logs.iterdir())
+    assert b"not-for-files" not in stored
+    assert slurm_cli.SUBMIT_ENVIRONMENT_VARIABLE.encode() not in stored
+    assert env.keys() - job.environment(env).keys() == {slurm_cli.SUBMIT_ENVIRONMENT_VARIABLE}
+
+
+def test_an_environment_too_large_for_one_variable_still_passes_on_its_settings(tmp_path, monkeypatch, capsys) -> None:
+    shell = {"SLURM_CPU_BIND": "none", "SLURM_JWT": "not-for-files"}
+    become(monkeypatch, shell)
+    monkeypatch.setattr(slurm_cli, "_MAX_VARIABLE_LENGTH", 10)
+    assert slurm_cli.sbatch_environment([]) == shell
+    assert "resources.setup" in capsys.readouterr().err
+    script = preview_scripts(Resources(), tmp_path, "n", 1)
+    assert "not-for-files" not in script
+    exported = [shlex.split(line)[1].split("=") for line in script.splitlines() if line.startswith("export ")]
+    become(monkeypatch, shell | dict(exported) | {"SLURM_JOB_ID": "1", "SLURM_NTASKS": "4"})
+    assert slurm_cli.sbatch_environment([]) == shell
+
+
+def test_a_sites_filter_that_ignores_tests_is_a_full_queue_after_few_attempts(fake, pair) -> None:
+    sbatch = (
+        '[ "$1" = --test-only ] && exit; grep -qE "array=0-[1-4]%" "$1" && { echo Submitted batch job 7; exit; }; '
+        'echo "[*] Too many simultaneous jobs in queue."; exit 1'
+    )
+    fake(scontrol=slurm_config(1000), sbatch=sbatch)
+    arrays = submit_jobs(calls(40), Resources(), pair.logs, "n")
+    assert next(arrays) == ["7_0", "7_1", "7_2", "7_3"]
+    with pytest.raises(slurm_cli.QueueFullError):
+        next(arrays)
+    assert sum("--test-only" not in line for line in fake.called("sbatch")) == 5  # 40, 39, 19, 9 and 4 jobs

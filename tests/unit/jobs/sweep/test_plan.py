@@ -14,12 +14,14 @@ from structlearn.jobs.clusters.side_by_side import run_side_by_side
 from structlearn.jobs.clusters.slurm_cli import QueueFullError
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.collect import collect_sweep
+from structlearn.jobs.commands.promote import submit_promoted
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks import job_controller
 from structlearn.jobs.ranks.job_controller import DEFERRED, DONE, JobController
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.sweep.planning.run_queue import Places, RunQueue
 from structlearn.jobs.sweep.state.attempts import Attempt
+from structlearn.jobs.sweep.state.backlog import REQUEST_INTERVAL_S, Backlog
 from structlearn.jobs.sweep.state.restarts import prepare_restart
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.study_lab import Lab, seeds_of
@@ -152,7 +154,7 @@ class LimitedLab(Lab):
 @pytest.fixture
 def limited(tmp_path, monkeypatch):
     lab = LimitedLab(tmp_path, monkeypatch)
-    monkeypatch.setattr(RunQueue, "_request_jobs", lambda *_: None)
+    monkeypatch.setattr(RunQueue, "_request_jobs", lambda *_, **__: None)
     return lab
 
 
@@ -163,6 +165,29 @@ def test_jobs_take_the_runs_that_a_full_queue_has_refused(limited, sweep):
     assert [state.kind for state in query_run_states(limited.folder)] == ["pending"] * 3
     assert limited.finish().keys() == {"done"}
     assert set(limited.starts.values()) == {1}
+
+
+def test_jobs_that_start_together_ask_the_cluster_once_in_an_interval(limited, monkeypatch):
+    with pytest.raises(RunError):
+        limited.send(variants=FIXED, seeds=4)
+    backlog = Backlog.read(limited.folder)
+    backlog.requested_at -= 2 * REQUEST_INTERVAL_S
+    backlog.save()
+    helpers, requests = [], []
+    monkeypatch.setattr(RunQueue, "_request_jobs", lambda *_, **when: helpers.append(when))
+    for job in list(limited.jobs):
+        limited.step(job)
+    monkeypatch.setattr(limited, "submit", lambda *call: requests.append(call) or [])
+    for when in helpers:
+        submit_promoted(limited.folder, "slurm", **when)
+    assert (len(helpers), len(requests)) == (2, 1)
+    submit_promoted(limited.folder, "slurm")  # as a job that leaves
+    assert len(requests) == 2
+
+
+def test_submit_counts_the_runs_that_no_queued_job_can_take(limited):
+    with pytest.raises(RunError, match=r"4 runs left.*resources for 3 "):
+        limited.send(variants=FIXED | {"large": {"optimizer.lr": 0.1, "resources.mem_gb": 8}}, seeds=3)
 
 
 def test_retry_fills_a_free_place_while_other_jobs_are_queued(limited):
@@ -193,7 +218,7 @@ def test_submit_says_if_several_arrays_exceed_parallel(lab, capsys, memory, says
 def test_a_requeued_job_asks_for_the_jobs_that_its_preemption_has_prevented(lab, monkeypatch):
     lab.send(rates=[0.1], seeds=3)
     with monkeypatch.context() as patch:
-        patch.setattr(RunQueue, "_request_jobs", lambda *_: None)
+        patch.setattr(RunQueue, "_request_jobs", lambda *_, **__: None)
         for _ in range(3):
             lab.step()
     (resources,) = {run.resources.parallel: run.resources for run in lab.folder.runs().values()}.values()
@@ -204,7 +229,7 @@ def test_a_requeued_job_asks_for_the_jobs_that_its_preemption_has_prevented(lab,
 
 
 def test_the_waiting_seeds_of_version_0_3_are_still_taken(lab, monkeypatch):
-    monkeypatch.setattr(RunQueue, "_request_jobs", lambda *_: None)
+    monkeypatch.setattr(RunQueue, "_request_jobs", lambda *_, **__: None)
     lab.send(rates=[0.1], seeds=3)
     for _ in range(3):
         lab.step()

@@ -123,7 +123,7 @@ class Lab:
 @pytest.fixture
 def lab(tmp_path, monkeypatch) -> Lab:
     monkeypatch.setitem(BACKENDS, "local", made := Lab(tmp_path))
-    monkeypatch.setattr(RunQueue, "_request_jobs", lambda _, folder: submit_promoted(folder, "local"))
+    monkeypatch.setattr(RunQueue, "_request_jobs", lambda _, folder, **when: submit_promoted(folder, "local", **when))
     monkeypatch.setattr("os.fsync", lambda _: None)
     return made
 

@@ -235,7 +235,7 @@ def test_the_seeds_of_a_winner_train_side_by_side_within_the_limit(lab, parallel
 
 
 def test_the_last_job_trains_the_winner_where_jobs_may_not_submit(lab, monkeypatch):
-    monkeypatch.setattr(RunQueue, "_request_jobs", lambda *_: None)
+    monkeypatch.setattr(RunQueue, "_request_jobs", lambda *_, **__: None)
     lab.send()
     assert lab.finish() == {"done": 5}
 
