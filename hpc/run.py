@@ -56,6 +56,7 @@ from structlearn.hpc.data.sample_history import MAX_RECORDED_WINDOWS, SampleHist
 from structlearn.hpc.data.scored_samples import scored_samples_checksum
 from structlearn.hpc.data.split_overlap import overlap_warnings
 from structlearn.hpc.data.train_test_split import describe_split
+from structlearn.hpc.data.trees.stream import SEED_ADVICE
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import PauseSchedule
 from structlearn.hpc.exchange.gossip_peers import matrix_checksum
@@ -558,7 +559,7 @@ def _check_data_equal(fingerprint: str, comm: Communicator) -> None:
         raise ConfigError(
             f"data: rank {differing[0]} reads other samples than rank 0, under the same configuration; make the "
             f"copies of the data set on their machines alike (a custom function must return the same on every rank: "
-            f"the run shards the samples itself, also those of a stream)"
+            f"the run shards the samples itself, also those of a stream; {SEED_ADVICE})"
         )
 
 

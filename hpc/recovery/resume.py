@@ -14,6 +14,8 @@ from structlearn.hpc.config.frozen_config import load_previous_config
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.resume_rules import ConfigChange, config_changes, resume_objection
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data.trees.stream import SEED_ADVICE
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
@@ -171,9 +173,10 @@ def _check_samples(components: Components, loaded: LoadedCheckpoint) -> None:
             f"input scaling of model.weights; restore it, or start in a new run_dir"
         )
     if not fingerprints_match(shared["samples"], components.fingerprint):
+        hint = f" ({SEED_ADVICE})" if isinstance(components.config.data, CustomData) else ""
         raise ConfigError(
             f"data: the samples are not those that this run was trained on until step {loaded.step} (their "
-            f"checksum differs); restore them, or start in a new run_dir"
+            f"checksum differs); restore them, or start in a new run_dir{hint}"
         )
 
 

@@ -293,7 +293,8 @@ class CustomData(CustomSection, DataSection):
       values and tensors, is taken every 1,000 samples. A resume checks that it gives the same 1,000 samples again.
       That of Hugging Face does not after `shuffle`, whose buffer it lacks, unless `buffer_size` is 1. The run says so.
     - Otherwise a resume replays the current pass up to its position, with any number of ranks. A stream that does not
-      start the same way twice is replayed from pass 0. Only the first 256 and the held-out samples are checked for
+      start the same way twice is replayed from pass 0, and gets a warning: a generator of its own needs a seed, as in
+      WebDataset's `shuffle`. The run seeds the global ones. Only the first 256 and the held-out samples are checked for
       changes. Under asynchronous exchanges, a change of ranks may skip or repeat samples.
     - With `steps` it may be endless; defaults then assume 1,000,000 samples. With `epochs` its length is `__len__`, or
       is counted once, up to 200,000 samples.

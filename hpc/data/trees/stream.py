@@ -31,6 +31,7 @@ from structlearn.torch_utils.seeding import seed_for
 CHUNK: Final = 64
 """Samples that are read at once where they are only counted, hashed or skipped."""
 RESTART_ADVICE: Final = "its __iter__ must start again from the beginning each time that it is called"
+SEED_ADVICE: Final = "if a stream shuffles or augments with a generator of its own, give that a fixed seed"
 
 
 def is_stream(value: Any) -> bool:

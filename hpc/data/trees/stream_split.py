@@ -11,7 +11,7 @@ from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
 from structlearn.hpc.data.stratified_sampling import Split
 from structlearn.hpc.data.train_test_split import Partition
-from structlearn.hpc.data.trees.stream import EpochRefusedError, StreamSamples, UserStream
+from structlearn.hpc.data.trees.stream import SEED_ADVICE, EpochRefusedError, StreamSamples, UserStream
 from structlearn.hpc.data.trees.stream_cursor import PassStart, StreamCursor
 from structlearn.hpc.data.trees.stream_policy import SCANNED_SAMPLES, FirstPass, StreamPolicy, compare_passes
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
@@ -52,8 +52,9 @@ DEFAULT_LIMITS: Final = ReadLimits()
 
 
 def read_evaluation_stream(stream: UserStream, count: int | None) -> tuple[TreeSamples, tuple[str, ...]]:
-    """Read the first samples of a validation or test stream into memory. Also return a note if it has more."""
-    checksum = f"{hash_tree(stream.first_samples(FINGERPRINT_SAMPLES)):016x}"
+    """Read the first samples of a validation or test stream into memory. Also return notes for the user."""
+    start = stream.first_samples(FINGERPRINT_SAMPLES)
+    checksum = f"{hash_tree(start):016x}"
     limit = count or MAX_EVALUATION_SAMPLES
 
     def read() -> tuple[list[Any], bool]:
@@ -68,7 +69,18 @@ def read_evaluation_stream(stream: UserStream, count: int | None) -> tuple[TreeS
     samples, has_more = stream.batcher.reader.call(read)
     note = f"scores are of the first {len(samples):,} samples of the stream {stream.part!r} (evaluation.samples)"
     part = replace(TreeSamples.of(samples, stream.part, stream.batcher, checksum), stream=stream)
-    return part, (note,) * has_more
+    notes = [note] if has_more else []
+    if hash_tree(start[: len(samples)]) != hash_tree(samples[: len(start)]):
+        notes.append(_unrepeated_note(stream))
+    return part, tuple(notes)
+
+
+def _unrepeated_note(stream: UserStream) -> str:
+    """Return the warning about a stream whose start differs. Whether a new process would repeat it is not known."""
+    return (
+        f"data: the stream {stream.part!r} starts with other samples each time that it is read. Unless they follow "
+        f"from a seed, this run cannot resume, be evaluated later, or use several ranks; {SEED_ADVICE}"
+    )
 
 
 def split_stream(
@@ -115,6 +127,8 @@ def split_stream(
     if guarded.dropped:  # what is skipped depends on evaluation.samples, and the fingerprint must not
         train = replace(train, checksum=f"{first:016x}")
     notes += policy.training_notes(train, given)
+    if not train.repeatable:
+        notes += (_unrepeated_note(stream),)
     valid, test = (
         TreeSamples.of(held.samples.get(name, []), name, stream.batcher) if part is None else part
         for name, part in own.items()

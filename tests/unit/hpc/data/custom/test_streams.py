@@ -263,3 +263,14 @@ def test_a_change_of_shares_beyond_the_committed_batches_does_not_replay_the_str
     seen += numbers(batches, 20)
     assert seen == [4 * step + number for step, share in enumerate(shares) for number in share][:23]
     assert len(stream.opened) == opened
+
+
+@pytest.mark.parametrize("unseeded", [None, "train", "valid"])
+def test_a_stream_that_does_not_repeat_its_order_asks_for_a_seed(load_stream: Loaded, unseeded: str | None) -> None:
+    def part(name: str, first: int) -> Stream:
+        generator = random.Random() if name == unseeded else random  # the run seeds the global one
+        return Stream(lambda _: generator.sample(range(first, first + 40), 40))
+
+    dataset = load_stream({"train": part("train", 0), "valid": part("valid", 100)}, test=0.0)
+    warned = [name for name in ("train", "valid") for note in dataset.notes if "seed" in note and repr(name) in note]
+    assert warned == ([unseeded] if unseeded else [])
