@@ -1,6 +1,7 @@
 """Image datasets with one folder per class, optionally inside folders for training, validation and test."""
 
 import os
+import unicodedata
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -141,6 +142,18 @@ def class_groups(part: str, by_class: Mapping[int, Sequence[bytes]]) -> list[Cla
     return [ClassGroup(part, label, NameArray.from_names(by_class[label])) for label in sorted(by_class)]
 
 
+def _lookalike_notes(root: Path, classes: Sequence[str]) -> list[str]:
+    """Warn of classes whose names differ only in spaces or invisible characters. A stored run has them as two."""
+    by_look: dict[str, list[str]] = {}
+    for name in classes:
+        visible = "".join(character for character in name if unicodedata.category(character) != "Cf")
+        by_look.setdefault(" ".join(visible.split()), []).append(name)
+    groups = [" and ".join(map(repr, names)) for names in by_look.values() if len(names) > 1]
+    if not groups:
+        return []
+    return [f"{root}: {format_some(groups)} look the same, but count as different classes; spell each class one way"]
+
+
 def build_listing(
     root: Path, classes: tuple[str, ...], groups: Sequence[ClassGroup], notes: Sequence[str], skipped: Mapping[str, int]
 ) -> ImageListing:
@@ -151,7 +164,7 @@ def build_listing(
     """
     if len(classes) < 2:
         raise ConfigError(f"{root}: there is one class only, {classes[0]}; needed: two or more, {LAYOUT_ADVICE}")
-    all_notes = [*notes, *skipped_note(root, skipped)]
+    all_notes = [*notes, *skipped_note(root, skipped), *_lookalike_notes(root, classes)]
     if elsewhere := {group.label for group in groups if group.part != "train"}:
         lonely = [name for label, name in enumerate(classes) if label not in elsewhere]
         all_notes += (

@@ -105,7 +105,8 @@ def _check_classes(root: Path, classes: Sequence[str], groups: Collection[tuple[
     if len(classes) < 2:
         raise ConfigError(f"{root}: all training images have the label {classes[0]!r}; two classes or more are needed")
     if strangers := sorted({label for _, label in groups}.difference(classes)):
+        shown = [name if name.isprintable() else repr(name) for name in strangers]  # as with a no-break space
         raise ConfigError(
-            f"{root}: {format_some(strangers)}: no such class among the training images; every class needs images to "
+            f"{root}: {format_some(shown)}: no such class among the training images; every class needs images to "
             f"train on: add them, or leave the class out"
         )

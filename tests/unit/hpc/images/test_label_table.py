@@ -74,3 +74,11 @@ def test_images_without_a_row_are_counted(tmp_path):
     assert held_out(tmp_path) == VALIDATION
     notes = open_images(tmp_path, read_table=read_path_table).listing.notes
     assert any("1 image" in note and "val_annotations.txt" in note for note in notes)
+
+
+@pytest.mark.parametrize(("other", "warns"), [("sea\xa0lion", True), ("sea li\u200bon", True), ("sea lions", False)])
+def test_classes_that_look_the_same_are_shown_with_their_difference(tmp_path, other, warns):
+    write_files(tmp_path, "a.jpg", "b.jpg")
+    (tmp_path / "images.csv").write_text(f"path,label\na.jpg,sea lion\nb.jpg,{other}\n", "utf-8")
+    listing = open_images(tmp_path / "images.csv", imagenet=False, read_table=read_path_table).listing
+    assert any(repr(other) in note for note in listing.notes) == warns
