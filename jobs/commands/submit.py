@@ -23,15 +23,17 @@ from structlearn.jobs.commands.custom_defaults import find_custom_defaults
 from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.commands.submit_code_check import check_custom_code
 from structlearn.jobs.commands.submit_jobs import submit_runs, warn_of_several_arrays
+from structlearn.jobs.commands.submit_proxy_check import review_proxy
 from structlearn.jobs.commands.submit_summary import preview_lines, print_summary, site_presets, submission_summary
 from structlearn.jobs.sweep.file.expansion import ExpandedSweep, SweepSource, load_sweep_source
 from structlearn.jobs.sweep.file.run_kind import Run
+from structlearn.jobs.sweep.file.run_labels import label_on_proxy
 from structlearn.jobs.sweep.planning.moves import follow_move
 from structlearn.jobs.sweep.planning.outdated_runs import CodeReview
 from structlearn.jobs.sweep.planning.proposal import Proposal
 from structlearn.jobs.sweep.planning.revision import Revision
 from structlearn.jobs.sweep.published_values.published import PublishedRow, read_published, save_published
-from structlearn.jobs.sweep.search.proposed import Site
+from structlearn.jobs.sweep.search.proposed import Site, Submitted
 from structlearn.jobs.sweep.state.run_states import SchedulerState, newest_jobs
 from structlearn.jobs.sweep.state.submitted_code import list_copy
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
@@ -69,7 +71,7 @@ def submit_sweep(
             print_line(f"site preset: {preset}", sys.stdout)
     if expanded.earlier:
         print_notice("this sweep keeps the earlier defaults of its runs; a new run_dir has today's")
-    _print_warnings(expanded)
+    _print_warnings(file, expanded)
     published = _check_published(source, [*file.whole.runs, *file.finals])
     if cluster == "slurm":
         _check_torch(expanded.runs, dry_run=dry_run)
@@ -80,7 +82,7 @@ def submit_sweep(
     code = CodeReview(folder, expanded.kind, names, source.file.code, copy=copy_code, retrain=outdated)
     if dry_run:
         revision = Revision(proposal, code, *query_schedulers(folder))
-        _print_preview(folder, revision, code, cluster, launches, as_json=as_json)
+        _print_preview(file, revision, code, cluster, launches, as_json=as_json)
         return 0
     with folder.locked():
         follow_move(folder)
@@ -102,7 +104,7 @@ def submit_sweep(
 
 
 def _print_preview(
-    folder: SweepFolder,
+    file: Submitted,
     revision: Revision,
     code: CodeReview,
     cluster: ClusterName,
@@ -111,7 +113,11 @@ def _print_preview(
     as_json: bool,
 ) -> None:
     """Print what a submission would do."""
-    missing = revision.missing
+    folder, missing, tuning = file.folder, revision.missing, file.source.file.sweep.tuning
+    if tuning and tuning.proxy:
+        trials = [run for run in revision.expanded.runs if run.variant and run.variant.stage == "tuning"]
+        labels = {run.id: label_on_proxy(run, tuning.proxy) for run in reversed(trials)}
+        missing = [replace(run, label=labels.get(run.id, run.label)) for run in missing]
     warn_of_several_arrays(folder, revision.remaining_states, [(run.id, run.resources) for run in missing], cluster)
     # Also for --json: it finds what the cluster refuses.
     preview = [*preview_lines(folder, revision.expanded, missing, cluster), *(launches if missing else ())]
@@ -200,11 +206,12 @@ def _check_torch(runs: Sequence[Run], *, dry_run: bool) -> None:
     print_notice(problem)
 
 
-def _print_warnings(expanded: ExpandedSweep) -> None:
+def _print_warnings(file: Submitted, expanded: ExpandedSweep) -> None:
+    """Print the warnings about the runs. Raises ConfigError if the proxy cannot serve."""
     missing = missing_library_warnings(
         name for run in expanded.runs if not run.resources.python for name in run.logger_names
     )
-    for text in (*expanded.kind.warnings(expanded.runs), *missing.values()):
+    for text in (*review_proxy(file, expanded.kind.warnings(expanded.runs)), *missing.values()):
         print_notice(text)
 
 

@@ -15,8 +15,8 @@ def single_rank_warnings(config: Config, ranks: int) -> Iterator[str]:
         sync = "balanced sync" if vars(config.exchange).get("balance") else "compressed sync"
         name = {"persyn": "local_sgd", "sync": sync}.get(config.exchange.name, config.exchange.name)
         yield (
-            f"exchange: {name} needs several ranks, and sends nothing on a single rank; give resources.ranks in a "
-            f"sweep, or --ranks to train"
+            f"exchange: {name} needs several ranks, and sends nothing on a single rank; give more as "
+            f"resources.ranks in a sweep and in its proxy, or as --ranks to train"
         )
 
 

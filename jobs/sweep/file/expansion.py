@@ -18,7 +18,7 @@ from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.loading import load_raw_values, validate_section
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
-from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, Code, script_has_code_key
 from structlearn.jobs.sweep.file.combinations import Combination, list_combinations
 from structlearn.jobs.sweep.file.defaults import load_defaults_version
@@ -264,6 +264,19 @@ def _normalize_and_draw(
 
 def build_run(source: SweepSource, combination: Combination, defaults_version: int) -> Run:
     """Return the run of one combination, with the id that it gets if it is new. Raises ConfigError."""
+    try:
+        return _build_run(source, combination, defaults_version)
+    except ConfigError as error:
+        if not combination.proxy:
+            raise
+        whole = combination._replace(proxy={})
+        others = list(collect_problems(partial(_build_run, source, whole, defaults_version)))
+        raise ConfigError(
+            [text if text in others else f"{text} (with the values of sweep.tuning.proxy)" for text in error.problems]
+        ) from None
+
+
+def _build_run(source: SweepSource, combination: Combination, defaults_version: int) -> Run:
     chosen = combination.values_with_proxy()
     resources = _run_resources(source.sections, source.file, chosen)
     own = {key: value for key, value in chosen.items() if not key.startswith("resources.")}

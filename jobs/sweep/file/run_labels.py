@@ -4,6 +4,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run, variant_name
+from structlearn.jobs.sweep.file.variants import comparable_key
+
 
 def make_labels(combinations: Sequence[Mapping[str, Any]], *, complete: bool = True) -> list[str]:
     """Return a label for each combination, with the values that it sets: "lr=0.1 seed=2".
@@ -17,6 +20,15 @@ def make_labels(combinations: Sequence[Mapping[str, Any]], *, complete: bool = T
         " ".join(f"{short[key]}={texts[key][number]}" for key in chosen) or "the only run"
         for number, chosen in enumerate(combinations)
     ]
+
+
+def label_on_proxy(trial: Run, proxy: Mapping[str, Any]) -> str:
+    """Return a trial's label by what it trains: without the values that the proxy replaces, and with the proxy's."""
+    replaced = tuple(f"{comparable_key(key)}." for key in proxy)
+    own = {key: value for key, value in trial.shown.items() if not f"{comparable_key(key)}.".startswith(replaced)}
+    given = {key: "null" if value is EXPLICIT_NULL else value for key, value in proxy.items()}
+    own_label, proxy_label = make_labels([own, given], complete=False)
+    return f"{variant_name(trial)} {own_label}, on the proxy {proxy_label}"
 
 
 def _short_keys(keys: Sequence[str]) -> dict[str, str]:

@@ -55,7 +55,11 @@ class Tuning:
     """Number of seeds for each trial. They start at 1,000,000."""
     proxy: dict[Text, Any] = Field(default_factory=dict)
     """Keys that only the trials get, such as a shorter `steps`, a narrower model or a part of the data. They are
-    nested or dotted, and replace the values of variants and grids. Cells that then have equal trials share them."""
+    nested or dotted, and replace the values of variants and grids. Cells that then have equal trials share them.
+    `submit` checks the trials like the final runs. It refuses a proxy that sets a tuned key, has one rank while a key
+    of `exchange` is tuned, or has fewer steps than `schedule.warmup_steps` or `decay_steps`. It warns of one that
+    changes the total batch, leaves an exchange a single rank, or is all warm-up. A sweep that has begun with such ranks
+    or steps only gets a warning. Of a script's proxy, only the keys are checked."""
     keep_models: bool = True
     """Whether finished trials keep their checkpoints. false: they keep only their records and logs. The winner's runs
     always keep theirs. Changing it trains nothing."""
