@@ -24,6 +24,7 @@ from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.rehearsal_log import RESUME_EPOCH, is_rehearsal
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.planning.plan import Plan
 from structlearn.jobs.sweep.search.stored import has_rungs, import_libraries
@@ -98,7 +99,8 @@ class RunQueue:
             apply_requested_rule(last[0])  # the file's `answer` may have changed while it trained
         if not Plan.is_dynamic(folder):
             return (assigned.popleft(), 0) if assigned else None
-        if last is None and not has_rungs(folder):  # the first run needs no lock, for which all jobs would queue
+        # The first run needs no lock, for which all jobs would queue.
+        if last is None and not has_rungs(folder) and _may_be_due(folder, assigned[0].name):
             if self.resources and Backlog.read(folder).is_request_due:  # a preemption may have ended a request
                 self._request_jobs(folder, if_due=True)
             return assigned.popleft(), 0
@@ -167,3 +169,11 @@ class RunQueue:
             self._submitting = subprocess.Popen(line, env=self.env, stdin=subprocess.DEVNULL)
         except OSError as error:
             print_notice(f"no jobs were submitted for waiting runs: {error}")
+
+
+def _may_be_due(folder: SweepFolder, run: str) -> bool:
+    """Return False if the plan is sure that a run must not train, as after a purge of its files or of its source's."""
+    try:
+        return Plan(folder).search.is_due(run)
+    except ConfigError:  # the job reports the damaged file after this run
+        return True
