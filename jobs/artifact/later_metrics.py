@@ -1,9 +1,7 @@
 """The metrics that `evaluate` has added to finished runs. No submission has copied their code, so it is today's."""
 
-import json
 import os
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -16,7 +14,7 @@ from structlearn.hpc.code_copy.snapshot import Snapshot
 from structlearn.jobs.artifact.code_folder import find_search_path
 from structlearn.jobs.artifact.code_versions import CodeVersion, SweepCode
 from structlearn.jobs.artifact.stored_runs import StoredRun
-from structlearn.jobs.sweep.state.evaluated_metrics import EVALUATED_FILE
+from structlearn.jobs.sweep.state.evaluated_metrics import read_evaluated
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
@@ -39,9 +37,7 @@ class LaterMetrics:
 
 def add_later_metrics(sweep: SweepFolder, runs: Sequence[StoredRun], code: SweepCode, project: str) -> LaterMetrics:
     """Add the metrics' new modules to the newest version of the code. No submitted file is replaced."""
-    later = LaterMetrics()
-    with suppress(OSError, ValueError, TypeError):
-        later.metrics = list(json.loads((sweep.metadata / EVALUATED_FILE).read_bytes()))
+    later = LaterMetrics(read_evaluated(sweep))
     # A file may name a metric that none of its runs has trained with.
     named = {
         name for run in runs if run.file and not run.launch for name in names_in_values(run.file.values.get("metrics"))

@@ -16,20 +16,21 @@ from structlearn.jobs.sweep.file.run_kind import Run, Training
 from structlearn.jobs.sweep.file.training_runs import parse_metrics, write_metric
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
-EVALUATED_FILE: Final = "evaluated.json"
+_EVALUATED_FILE: Final = "evaluated.json"
 
 
 def note_evaluated(folder: SweepFolder, metrics: Sequence[MetricConfig]) -> None:
     """Note that the sweep's runs get these metrics from `evaluate`."""
-    known = _read_evaluated(folder)
+    known = read_evaluated(folder)
     listed = [*known, *(metric for metric in map(write_metric, metrics) if metric not in known)]
     with suppress(OSError):  # `submit` cannot use a folder that it cannot write either
-        write_atomically(folder.metadata / EVALUATED_FILE, json.dumps(listed) + "\n")
+        write_atomically(folder.metadata / _EVALUATED_FILE, json.dumps(listed) + "\n")
 
 
-def _read_evaluated(folder: SweepFolder) -> list[Any]:
+def read_evaluated(folder: SweepFolder) -> list[Any]:
+    """Return the metrics that `evaluate` has added; none if their file is damaged."""
     try:
-        return list(json.loads((folder.metadata / EVALUATED_FILE).read_bytes()))
+        return list(json.loads((folder.metadata / _EVALUATED_FILE).read_bytes()))
     except (OSError, ValueError, TypeError):
         return []
 
@@ -41,7 +42,7 @@ def describe_missing_metrics(
 
     The `reselected` runs get another rule, and so perhaps another model than the one that was evaluated.
     """
-    evaluated, missing, counts = _read_evaluated(folder), dict[str, list[Any]](), Counter[str]()
+    evaluated, missing, counts = read_evaluated(folder), dict[str, list[Any]](), Counter[str]()
     for run in runs:
         if run.training is None or run.training.metrics == run.training.recorded:
             continue

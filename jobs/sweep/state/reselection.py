@@ -36,7 +36,7 @@ def select_again(run_dir: Path, status: Status, rule: Rule) -> tuple[RecordConte
     """Return a run's record as it is, and its record and status under a rule. Raises what a damaged folder raises."""
     record = read_record(run_dir / RECORD_FILE)
     if "logged" in record.attributes:
-        return record, *select_for_script(record, status, rule)
+        return record, *_select_for_script(record, status, rule)
     config = yaml_io.parse_yaml(record.attributes["config"], str(run_dir))
     now, attributes = config_with_rule(config, rule), dict(record.attributes)
     if now != config:
@@ -44,7 +44,7 @@ def select_again(run_dir: Path, status: Status, rule: Rule) -> tuple[RecordConte
     # A kill may have come between the record and the status.
     if now.get("monitor") != config.get("monitor") or status.get("monitor", "") != attributes.get("monitor", ""):
         attributes, status = _with_monitor(attributes, status, record.groups["epochs"], config, now)
-    return record, *select_for_training(record._replace(attributes=attributes), status, rule.answer, run_dir)
+    return record, *_select_for_training(record._replace(attributes=attributes), status, now, run_dir)
 
 
 def config_with_rule(config: Mapping[str, Any], rule: Rule) -> dict[str, Any]:
@@ -110,17 +110,16 @@ def _size_epochs(record: RecordContents) -> list[int]:
     return list(record.groups["sizes"]["answer_epoch"].tolist()) if "sizes" in record.groups else []
 
 
-def select_for_training(
-    record: RecordContents, status: Status, answer: str, run_dir: Path
+def _select_for_training(
+    record: RecordContents, status: Status, config: Mapping[str, Any], run_dir: Path
 ) -> tuple[RecordContents, Status]:
-    """Return the record and the status of a configured run with the epochs that `answer` selects."""
+    """Return the record and the status of a configured run with the epochs that its `answer` selects."""
     attributes, groups = dict(record.attributes), dict(record.groups)
-    config = yaml_io.parse_yaml(attributes["config"], str(run_dir))
-    rule = training_rule(answer, attributes.get("monitor", ""), json.loads(attributes.get("metrics", "{}")))
+    rule = training_rule(config["answer"], attributes.get("monitor", ""), json.loads(attributes.get("metrics", "{}")))
     table = groups["epochs"]
     selections = select_rows(rule, table, read_marks(config, groups))
     if not selections:
-        return record._replace(attributes=attributes, groups=groups), status
+        return record, status
     rows = [{name: column[selection.row].item() for name, column in table.items()} for selection in selections]
     epochs = [row["epoch"] for row in rows]
     attributes["answer_epoch"] = epochs[-1]
@@ -174,9 +173,8 @@ def _read_constant_scores(run_dir: Path) -> dict[str, Any] | None:
     for checkpoint in sorted(complete_checkpoints(run_dir), reverse=True):
         try:
             with open_unlocked(checkpoint / "shared.h5") as file:
-                skeleton = json.loads(file["skeleton"][()].tobytes())
-            data = dict(dict(skeleton["dict"])["data"]["dict"])
-            return dict(_plain_value(data["constant"])) if "constant" in data else {}
+                shared = json.loads(file["skeleton"][()].tobytes(), object_hook=_plain_value)
+            return dict(shared["data"].get("constant", {}))
         except (OSError, ValueError, LookupError, TypeError, RuntimeError):
             continue
     return None
@@ -191,14 +189,12 @@ def read_stored_epoch(run_dir: Path) -> int:
         return 0
 
 
-def _plain_value(skeleton: Mapping[str, Any]) -> Any:
-    """Return the nested dicts of numbers in a part of a checkpoint's skeleton; see `torch_utils/state_tree.py`."""
-    if "dict" in skeleton:
-        return {key: _plain_value(inner) for key, inner in skeleton["dict"]}
-    return skeleton["value"]
+def _plain_value(node: Mapping[str, Any]) -> Any:
+    """Return the dict or the number in a node of a checkpoint's skeleton; see `torch_utils/state_tree.py`."""
+    return dict(node["dict"]) if "dict" in node else node.get("value")
 
 
-def select_for_script(record: RecordContents, status: Status, rule: Rule) -> tuple[RecordContents, Status]:
+def _select_for_script(record: RecordContents, status: Status, rule: Rule) -> tuple[RecordContents, Status]:
     """Return the record and the status of a script run under another monitor, as `ScriptRecord` writes them."""
     from structlearn.hpc.script.script_record import dataset_name, selection_attributes  # loads h5py
 
