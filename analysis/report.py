@@ -32,6 +32,7 @@ from structlearn.analysis.html_report.provenance import (
 from structlearn.analysis.load import load
 from structlearn.analysis.other_answer import select_answer
 from structlearn.analysis.output_folder import renew_files
+from structlearn.analysis.paper.planned_names import name_missing_runs
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import LOGGED, RecordError
 from structlearn.analysis.report_options import read_options
@@ -218,7 +219,7 @@ def _relative_to_source(problem: RecordError, source: Path | str | Sequence[Path
 
 
 def _write_settings(study: ReportData, out: Path, doubts: str) -> None:
-    records, runs = study.records, study.records.runs
+    records, runs = name_missing_runs(study.records, study.records, study.names), study.records.runs
     bold, note = best_rows_and_note(runs, study.tasks)
     sentences = [note, doubts, *describe_irregular_runs(records, runs), *describe_evaluated_scores(records, runs)]
     note = " ".join(filter(None, sentences))

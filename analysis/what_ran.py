@@ -179,11 +179,7 @@ def describe_irregular_runs(records: Records, runs: pd.DataFrame) -> list[str]:
 
 def find_irregular_runs(records: Records, runs: pd.DataFrame) -> dict[str, list[str]]:
     """Return the setting of each run that `describe_irregular_runs` counts, by what is irregular."""
-    found = {}
-    if len(records.missing):
-        rows, labels = records.study.missing_rows, zip(records.missing["run"], records.missing["label"], strict=True)
-        seeds = {run: f"seed={listed[0].setting.get('seed')}" for run, listed in rows.items()}
-        found[MISSING_RUNS] = [label.removesuffix(seeds.get(run, "")).rstrip() or label for run, label in labels]
+    found = {MISSING_RUNS: records.missing["label"].tolist()} if len(records.missing) else {}
     changes = records.changes[~records.changes["key"].isin(["epochs", "steps"])]
     is_edit = changes["key"].astype(str).str.startswith("code of ")
     edits, changes = changes[is_edit], changes[~is_edit]

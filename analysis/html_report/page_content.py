@@ -24,6 +24,7 @@ from structlearn.analysis.grouping import (
 )
 from structlearn.analysis.html_report.provenance import tool_versions
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, monitored
+from structlearn.analysis.paper.planned_names import name_missing_runs
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import COMMUNICATION, LOGGED
 from structlearn.analysis.run_costs import find_estimates
@@ -317,7 +318,8 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     if len(runs) > 1:
         text += f" of {many} setting{'s' * (many != 1)}"
     text += f"{_describe_model_and_data(runs, names)}: {ended}."
-    text = " ".join([text, *describe_irregular_runs(records, runs), *describe_evaluated_scores(records, runs)])
+    irregular = describe_irregular_runs(name_missing_runs(records, records, names), runs)
+    text = " ".join([text, *irregular, *describe_evaluated_scores(records, runs)])
     found = split_by_task(runs, names)
     scored = [task for task in found if len(task.ranked)]
     if len(set(loss_identities(runs))) > 1 and any(task.score_name == "loss" for task in scored):

@@ -246,9 +246,8 @@ def describe_unaveraged(shown: pd.DataFrame) -> list[Note]:
 
 def _describe_irregular(loaded: Records, records: Records, names: SettingLabels, shown: pd.DataFrame) -> list[Note]:
     """Return notes on the runs without a record, and on those whose label or mean does not tell what happened."""
-    missing = records.missing.assign(label=name_missing_runs(records.missing, loaded, names))
     notes = []
-    for text, settings in find_irregular_runs(replace(records, missing=missing), group_by_cell(shown)).items():
+    for text, settings in find_irregular_runs(name_missing_runs(records, loaded, names), group_by_cell(shown)).items():
         brief = f"{text}: {count_with_names(settings)}."
         whole = f"{text}: {count_with_names(settings, len(settings))}."
         if text == MISSING_RUNS:

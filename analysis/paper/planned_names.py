@@ -71,10 +71,11 @@ def _phrase(names: SettingLabels, column: str, value: Any) -> str:
     return names.texts.get((column, grouping.value_text(value))) or names.phrase(column, without_folders(value))
 
 
-def name_missing_runs(missing: pd.DataFrame, loaded: Records, names: SettingLabels) -> list[str]:
-    """Return the name of each missing run's setting."""
+def name_missing_runs(records: Records, loaded: Records, names: SettingLabels) -> Records:
+    """Return arranged records in which each missing run has the name of its setting as its label."""
+    missing = records.missing
     if missing.empty:
-        return []
+        return records
     of_cells: dict[str, list[str]] = {}
     for cell in name_cells(loaded, names):
         for run in cell.final:
@@ -83,10 +84,11 @@ def name_missing_runs(missing: pd.DataFrame, loaded: Records, names: SettingLabe
     keys = {key for rows in listed.values() for row in rows for key in row.setting} - {"seed"}
     columns = {key: _find_column(runs, key) for key in keys}
     columns = {key: column for key, column in columns.items() if not _follows_data(runs, column)}
-    return [
+    labels = [
         " and ".join(of_cells.get(run) or [_name_row(row, columns, names) for row in listed.get(run, ())]) or label
         for run, label in zip(missing["run"], missing["label"], strict=True)
     ]
+    return replace(records, missing=missing.assign(label=labels))
 
 
 def _find_column(runs: pd.DataFrame, key: str) -> str:

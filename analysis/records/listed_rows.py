@@ -46,7 +46,8 @@ def join_metrics(found: Mapping[str, RunRecord], listed: Mapping[str, Sequence[L
     """
     groups: dict[object, list[str]] = {}
     for name, run in found.items():
-        if listed.get(name) and listed[name][0].is_exact and run.logged is None:  # a script's `metrics` is its own key
+        is_shown = listed.get(name) and listed[name][0].is_exact and run.attributes[STAGE] != REPLACED
+        if is_shown and run.logged is None:  # a script's `metrics` is its own key
             groups.setdefault((name.rpartition("/")[0], run.variant), []).append(name)
     runs = dict(found)
     for names in groups.values():

@@ -95,6 +95,13 @@ def test_different_metrics_under_one_name_are_not_averaged(sweep):
     assert len(paper.table(sweep.folder, score="test_accuracy")) == 2
 
 
+def test_the_metrics_of_a_replaced_run_split_no_row(sweep):
+    sweep("A", 0.7, {"seed": 0}, "replaced", metrics=[{"name": "f1", "average": "macro"}])
+    for seed, added in enumerate(([], [{"name": "auroc"}])):
+        sweep("A", 0.8 + 0.02 * seed, {"seed": seed}, metrics=[{"name": "f1", "average": "micro"}, *added])
+    assert len(paper.table(sweep.folder, score="test_accuracy")) == 1
+
+
 def test_a_shared_run_joins_the_later_seeds_of_its_second_row(sweep):
     sweep("AB", 0.8, {"seed": 0}, metrics=[])
     sweep("B", 0.82, {"seed": 1}, metrics=[{"name": "f1"}])
