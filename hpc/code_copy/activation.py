@@ -9,8 +9,8 @@ from typing import Final
 
 from structlearn.arguments.code_versions import list_files
 from structlearn.hpc.code_copy.checksums import file_checksum
-from structlearn.hpc.code_copy.overlay import canonical_path, overlaid
-from structlearn.hpc.code_copy.overlay.files import stamp_of, stat_original
+from structlearn.hpc.code_copy.overlay import overlaid
+from structlearn.hpc.code_copy.overlay.files import canonical_path, stamp_of, stat_original
 from structlearn.hpc.code_copy.overlay.patches import Overlay
 from structlearn.hpc.code_copy.run_code import RunCode, submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore, Snapshot

@@ -9,7 +9,7 @@ from typing import Any, Final
 from structlearn.arguments.code_versions import list_files
 from structlearn.hpc.code_copy.checksums import version_checksum
 from structlearn.hpc.code_copy.other_programs import OtherPrograms
-from structlearn.hpc.code_copy.overlay.files import MISSING, PROGRAM_SUFFIXES, hash_original, stamp_of, stat_original
+from structlearn.hpc.code_copy.overlay.files import MISSING, PROGRAM_SUFFIXES, hash_original, stamp_of, suffix_of
 from structlearn.hpc.code_copy.overlay.observer import OVERWRITTEN_DIR
 from structlearn.hpc.code_copy.overlay.project import PROGRAM, RUN, SubmittedProject
 from structlearn.hpc.code_copy.snapshot import Snapshot
@@ -22,8 +22,7 @@ def find_edits(project: SubmittedProject, snapshot: Snapshot) -> dict[str, str]:
     """Return the hash of each known file that the user has changed. It reads none whose size and time are the same."""
     edits = {}
     for name, (size, time_ns, submitted) in project.stamps.items():
-        path = project.path(name)
-        about = stat_original(path)
+        path, about = project.path(name), project.stat(name)
         if about and about.st_mtime_ns == time_ns and about.st_size == size:
             continue
         if submitted or name in snapshot.checksums:
@@ -71,7 +70,7 @@ class Comparison:
         self._copies_read = journal.files("copy", "inline", "name") & project.copies.keys()
         self._read = self._copies_read | journal.files("disk")
         self._others = OtherPrograms(project, self._read, has_ended=late_edits is not None)
-        self.written = journal.files("write") | self._written_by_programs()
+        self.written = journal.files("write")
         self.files: dict[str, list[str]] = {}
         self._read_from_disk: set[str] = set()
         self._outside: set[str] = set()
@@ -99,6 +98,7 @@ class Comparison:
         also_copied = {name for name in self._maybe_read & self._copies_read if not name.endswith(PROGRAM_SUFFIXES)}
         elsewhere = self._maybe_read - also_copied
         modules = {name for name in elsewhere if name.endswith(".py") and name in project.copies}
+        gone_before = {name for name, now in self._early.items() if now == MISSING}
         maybe_read = "since submit, and a program of this run may have read it from the disk"
         keep_copy = "a Python gets the copy only with the run's variables, so write PYTHONPATH=FOLDER:$PYTHONPATH"
         way_out = "if the run writes it, add it to code.exclude"
@@ -107,12 +107,12 @@ class Comparison:
             (from_disk - uncopied - maybe_outputs, "since submit, and this run has read it from the disk"),
             (uncopied, "since submit, and this run has read it from the disk; to copy it, add it to code.include"),
             (maybe_outputs, f"while a program of this run was running, so it was read from the disk; {way_out}"),
-            (journal.files("doubt"), f"during this run, which has read the submitted copy; {way_out}"),
-            (elsewhere - modules, maybe_read),
+            (journal.files("doubt") - gone_before, f"during this run, which has read the submitted copy; {way_out}"),
+            (elsewhere - modules, f"{maybe_read}; {way_out}"),
             (modules, f"{maybe_read}; {keep_copy}"),
             (also_copied, "since submit; Python has read the copy, but another program may have read the edit"),
             (journal.files("overwrote"), f"since submit, and this run has read the copy and replaced the file; {kept}"),
-            (journal.files("missed"), "since submit: it was gone when this run looked for it"),
+            (journal.files("missed"), f"since submit: it was gone when this run looked for it; {way_out}"),
         ]
         return [f"the code of {list_files(files)} has changed {text}" for files, text in messages if files]
 
@@ -146,13 +146,8 @@ class Comparison:
 
     def _author(self, name: str) -> str:
         """Return who has changed a file; empty if nobody has."""
-        about = stat_original(self._project.path(name))
+        about = self._project.stat(name)
         return self._project.author(name, about) if self._project.is_touched(name, about) else ""
-
-    def _written_by_programs(self) -> set[str]:
-        mentioned = filter(self._others.mentions, self._project.stamps) if self._others else ()
-        gone = [name for name, now in self._early.items() if now == MISSING]  # an earlier run's shell may remove them
-        return {name for name in (*mentioned, *gone) if self._author(name) == RUN}
 
     def _add_disk_read(self, entry: Mapping[str, Any]) -> None:
         name, content_hash = entry["file"], entry["hash"]
@@ -170,7 +165,10 @@ class Comparison:
         edits = {**self._early, **(self._late or {})}
         lost_modules = self._others.lost_modules()
         unseen = (self._given_files() | lost_modules) - self._read - self.written
+        data_suffixes = {entry["suffix"] for entry in self._project.journal.events("data")}
         for name in edits.keys() - self.written - self._read_from_disk - self._project.journal.files("inline"):
+            if edits[name] == UNKNOWN and suffix_of(name) in data_suffixes and self._author(name) != PROGRAM:
+                self._maybe_read.add(name)
             is_unread_argument = self._late is not None and name in unseen
             is_readable = is_unread_argument or self._others.may_have_read(name)
             if not is_readable or self._is_same_code(name, edits[name]):
@@ -198,11 +196,11 @@ class Comparison:
         return {name for name in named if not name.endswith(".py")} | self._others.arguments()
 
 
-def note_outputs(project: SubmittedProject, written: Collection[str]) -> None:
-    """Tell later runs how an attempt has left the files that it has written, so that they can tell an edit from it."""
-    observed = project.journal.files("write")
-    for name in sorted(filter(project.may_be_shared, written)):
-        about = stat_original(project.path(name))
-        # A program's argument may as well be settings that the user has edited, which later runs must not trust.
-        if name in observed or project.author(name, about, by_arguments=False) == RUN:
-            project.outputs.add("written", file=name, run=project.run, stamp=stamp_of(about))
+def note_outputs(project: SubmittedProject, edits: Collection[str]) -> None:
+    """Tell later runs how an attempt has left its outputs, and those of `edits` that may be outputs of its programs."""
+    for name in sorted(filter(project.may_be_shared, project.journal.files("write"))):
+        project.outputs.add("written", file=name, run=project.run, stamp=stamp_of(project.stat(name)))
+    for name in sorted(edits):
+        about = project.stat(name)
+        if project.author(name, about) == PROGRAM and project.is_given_to_program(name, about):
+            project.outputs.add_once("left", file=name, stamp=stamp_of(about))

@@ -99,7 +99,8 @@ class CurrentCode:
     def _list_project(self) -> ProjectFiles:
         repository = Repository.around(self._root)
         # A repository of dotfiles would bring all the user's documents.
-        is_wider = repository and str(repository.top) != os.path.realpath(os.path.expanduser("~"))
+        is_home = repository and str(repository.top) == os.path.realpath(os.path.expanduser("~"))
+        is_wider = repository and not is_home and repository.holds(self._root, self._scanner.contents)
         top = repository.top if repository and is_wider else self._root
         files = self._no_files()
         files.add_folder(self._root, repository)

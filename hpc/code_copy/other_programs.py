@@ -4,22 +4,16 @@ Their reads cannot be observed. So in doubt a changed file counts as read, unles
 """
 
 import os
-import re
 from contextlib import suppress
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import yaml
 
-from structlearn.hpc.code_copy.overlay.files import (
-    PROGRAM_SUFFIXES,
-    SETTINGS_SUFFIXES,
-    YAML_SUFFIXES,
-    read_original,
-    stat_original,
-)
-from structlearn.hpc.code_copy.overlay.project import PROGRAM, SubmittedProject
+from structlearn.hpc.code_copy.overlay.files import PROGRAM_SUFFIXES, SETTINGS_SUFFIXES, YAML_SUFFIXES, read_original
+from structlearn.hpc.code_copy.overlay.project import SubmittedProject
 from structlearn.hpc.code_copy.scan import CodeScanner
 
 _PROSE_SUFFIXES: Final = (".md", ".rst", ".tex", ".bib", ".html", "LICENSE")
@@ -41,8 +35,8 @@ class OtherPrograms:
         unobserved = [entry for entry in journal.events("python") if has_ended and entry["python"] not in observed]
         self._programs = journal.events("program")
         self._lost = [*unobserved, *(program for program in self._programs if program["lost"])]
-        self._words = {word for program in (*self._programs, *unobserved) for word in program["words"]}
-        self._words.update(target for program in self._programs for target in program["targets"])
+        self._words = _paths_in([*self._programs, *unobserved])
+        self._has_no_observed_code = bool(self) and not any(name.endswith(".py") for name in read)
         self._base_names = set(map(os.path.basename, self._words))
 
     def __bool__(self) -> bool:
@@ -62,7 +56,7 @@ class OtherPrograms:
         """Return the scripts that have run in a Python without the overlay, and the modules that they import."""
         if not self._has_ended:
             return set()
-        words = self._words if self._has_no_observed_code else {word for one in self._lost for word in one["words"]}
+        words = self._words if self._has_no_observed_code else _paths_in(self._lost)
         scripts = [script for word in words for script in self._scripts(word)]
         found = CodeScanner(Path(self._project.root)).scan(scripts, in_functions=False).values()
         names = {self._project.name_of(file) or "" for files in found for file in files}
@@ -90,27 +84,22 @@ class OtherPrograms:
             name: the changed file.
             is_early: whether it had already changed when the attempt began.
         """
-        about, is_code = stat_original(self._project.path(name)), name.endswith((".py", *PROGRAM_SUFFIXES))
+        project, is_code = self._project, name.endswith((".py", *PROGRAM_SUFFIXES))
+        about = project.stat(name)
+        if not is_code and project.is_left_by_program(name, about) and not (about and self._has_ended):
+            return False  # this attempt's program may yet write it again
         if about is None:
             return is_early or is_code
-        if self._project.author(name, about) == PROGRAM:
+        working = project.journal.programs_at(about.st_ctime_ns)
+        if any(working) or (working and self.mentions(name) and not name.endswith(SETTINGS_SUFFIXES)):  # as with tee
             return is_code or (name.endswith(YAML_SUFFIXES) and self.mentions(name))
-        if is_early:
-            return True
-        has_started_since = any(program["time"] >= about.st_ctime_ns for program in self._programs)
-        return has_started_since or bool(self._project.journal.programs_at(about.st_ctime_ns))
-
-    @cached_property
-    def _has_no_observed_code(self) -> bool:
-        return bool(self) and not any(name.endswith(".py") for name in self._read)
+        return is_early or bool(working) or any(program["time"] >= about.st_ctime_ns for program in self._programs)
 
     @cached_property
     def _has_unread_script(self) -> bool:
         """Whether a Python may have lost the overlay unseen, because it was too brief or ran on another machine."""
-        if not self._has_ended:
-            return False
         candidates = filter(None, map(self._scripts, self._words))
-        return self._has_no_observed_code or any(self._read.isdisjoint(scripts) for scripts in candidates)
+        return self._has_ended and (self._has_no_observed_code or any(map(self._read.isdisjoint, candidates)))
 
     def _scripts(self, word: str) -> list[str]:
         """Return the Python files that a word may stand for, whatever its variables and its directory are."""
@@ -120,8 +109,7 @@ class OtherPrograms:
         exact = project.name_of(os.path.join(project.root, word))
         if exact in project.stamps:
             return [str(exact)]
-        ending = os.sep + re.sub(r"^(.*\$[^/]*/|/)?(\.\.?/)*", "", word)
-        return [name for name in project.stamps if f"{os.sep}{name}".endswith(ending)]
+        return [name for name in project.stamps if os.path.basename(name) == os.path.basename(word)]
 
     def _is_sweep_file(self, name: str) -> bool:
         """Return whether a file is one that only `submit` reads."""
@@ -132,3 +120,10 @@ class OtherPrograms:
                 values = yaml.load(text, yaml.BaseLoader)  # noqa: S506 - it builds only strings
                 return isinstance(values, dict) and "run_dir" in values and bool(values.keys() & {"command", "sweep"})
         return False
+
+
+def _paths_in(programs: list[dict[str, Any]]) -> set[str]:
+    """Return the words of some programs, and the files of the modules after ``-m``."""
+    words = [word for program in programs for word in program["words"]]
+    modules = [word.replace(".", "/") for before, word in pairwise(words) if before == "-m"]
+    return {*words, *(module + ending for module in modules for ending in (".py", "/__main__.py"))}

@@ -11,8 +11,9 @@ from typing import Any, Final, Self
 from structlearn.hpc.code_copy.checksums import code_checksum, file_checksum
 from structlearn.hpc.code_copy.comparison import Comparison, find_edits, note_outputs
 from structlearn.hpc.code_copy.git import git_state
-from structlearn.hpc.code_copy.overlay import Journal, SubmittedProject
 from structlearn.hpc.code_copy.overlay.files import short_hash, stamp_of, stat_original, unobserved
+from structlearn.hpc.code_copy.overlay.journal import Journal
+from structlearn.hpc.code_copy.overlay.project import SubmittedProject
 from structlearn.hpc.code_copy.scan import CodeScanner
 from structlearn.hpc.code_copy.snapshot import CodeStore, Snapshot
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -159,7 +160,7 @@ def update_run_code(run_dir: Path, *, has_ended: bool = False) -> RunCode | None
         dirty = _is_dirty(snapshot, files, has_used_edits=comparison.has_used_edits)
         before, code = code, replace(code, files=files, dirty=dirty, messages=[*warnings, *notes])
         if has_ended:
-            note_outputs(project, comparison.written)
+            note_outputs(project, [file for file, _ in (late_edits or {}).items() - code.edits.items()])
             code = replace(code, began=0, named=[], earlier={}, edits={})
         if code.messages != before.messages:
             remove_warnings(run_dir, before.messages)

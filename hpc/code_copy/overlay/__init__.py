@@ -17,36 +17,13 @@ import json
 import os
 import sys
 
-from .files import canonical_path
-from .journal import Journal, process_name
 from .patches import Overlay
-from .programs import (
-    OVERLAY_VARIABLE,
-    STARTUP_FOLDER,
-    STARTUP_VARIABLE,
-    describe_program,
-    is_python_name,
-    possible_paths,
-)
+from .programs import OVERLAY_VARIABLE, STARTUP_FOLDER, STARTUP_VARIABLE
 from .project import SubmittedProject
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
-
-__all__ = [
-    "Journal",
-    "SubmittedProject",
-    "canonical_path",
-    "describe_program",
-    "effective_path",
-    "install_from_environment",
-    "is_python_name",
-    "overlaid",
-    "overlay_variables",
-    "possible_paths",
-    "process_name",
-]
 
 
 def overlay_variables(
@@ -92,5 +69,5 @@ def overlaid(snapshot_file: str, journal_file: str = "", only: Sequence[str] | N
 
 def effective_path(file: str | os.PathLike[str]) -> str:
     """Return the file that this process gets when it opens a path. That counts as no read."""
-    copies = (finder.copy_of(file) for finder in sys.meta_path if hasattr(finder, "copy_of"))
+    copies = (finder.copy_of(file) for finder in reversed(sys.meta_path) if hasattr(finder, "copy_of"))
     return next(filter(None, copies), os.fspath(file))

@@ -30,6 +30,7 @@ MAX_TEXT_BYTES = 1_000_000
 MISSING = "missing"
 """In place of the hash or the checksum of a file that cannot be read."""
 
+_stat = getattr(posix.stat, "__wrapped__", posix.stat)  # an overlay may be installed already
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))))
 _LIBRARIES = tuple(
     os.path.realpath(folder) + os.sep
@@ -71,10 +72,23 @@ def is_hidden(name: str) -> bool:
     return any(part.startswith(".") and part != ".." for part in name.split(os.sep))
 
 
+def suffix_of(path: str) -> str:
+    """Return what follows a path's last dot; empty if that is no suffix."""
+    suffix = path.rpartition(".")[2]
+    return suffix if suffix.isalnum() else ""
+
+
 def canonical_path(file: str | os.PathLike[str]) -> str:
     """Return an absolute path without links among its folders. The file may be a link, whose target may change."""
     folder, name = os.path.split(file)
     return os.path.join(os.path.realpath(folder), name)
+
+
+def locate(path: Any, dir_fd: int | None = None) -> str:
+    """Return a path or a descriptor as text that holds without `dir_fd`. Raises OSError and TypeError."""
+    if isinstance(path, int):
+        return os.readlink(f"/proc/self/fd/{path}")
+    return os.fsdecode(path) if dir_fd is None or dir_fd < 0 else os.path.join(locate(dir_fd), os.fsdecode(path))
 
 
 def existing_root(root: str) -> str:
@@ -85,7 +99,7 @@ def existing_root(root: str) -> str:
 def stat_original(file: str | os.PathLike[str]) -> os.stat_result | None:
     """Return what the disk says of a file; None if it is missing."""
     try:
-        return posix.stat(file)
+        return _stat(file)
     except (OSError, ValueError):
         return None
 
@@ -116,7 +130,7 @@ def hash_original(file: str | os.PathLike[str]) -> str:
 
 def read_snapshot(file: str | os.PathLike[str]) -> Any:
     """Return the values in a snapshot's file, which the caller must not change. Raises OSError and ValueError."""
-    about = posix.stat(file)
+    about = _stat(file)
     return _parse_snapshot(os.fspath(file), (about.st_ino, about.st_size, about.st_ctime_ns))
 
 

@@ -3,18 +3,19 @@
 | event | fields | meaning |
 |---|---|---|
 | `begin` | `time` | the attempt begins |
-| `start`, `exit` | `process`, `time` | a Python has installed the overlay; it ends |
+| `start`, `exit` | `process`, `time`, `words` | a Python with these known arguments installs the overlay; it ends |
 | `program` | `process`, `time`, and those of `describe_program` | it starts a program that is no such Python |
 | `waited` | `process`, `time` | all of those have ended |
 | `python` | `python`, `words` | a script's guard has seen a Python, which may lack its `start` |
 | `copy` | `file` | Python has read the copy |
 | `inline` | `file` | a shell was given the copy's text |
 | `disk` | `file`, `hash`, `changed`, `module` | Python has read the original |
+| `data` | `suffix` | it has read so many files of this kind that it notes no more |
 | `write` | `file` | the run has written, renamed or removed a file or a folder |
 | `update` | `file` | it has opened the file to read and write |
-| `doubt` | `file` | it has read the copy, although it may have written the original itself |
+| `doubt` | `file` | it has got the copy, although it may have changed the original itself |
 | `overwrote` | `file` | it has read the copy, and then replaced a newer original |
-| `missed` | `file` | it has looked for a submitted file that is gone |
+| `missed` | `file` | it has looked for a submitted file that is gone, and has not got the copy |
 
 Times are nanoseconds on the clock of the file system, because they are compared with those of files.
 """
@@ -106,20 +107,20 @@ class Journal:
         """Return the files in the events of some kinds."""
         return {entry["file"] for entry in self.events(*kinds)}
 
-    def programs_at(self, time: int) -> list[tuple[dict[str, Any], bool]]:
-        """Return the programs that ran at a time, each with whether it had started a Python that was running, too."""
-        running: list[tuple[dict[str, Any], set[str]]] = []
+    def programs_at(self, time: int) -> list[bool]:
+        """Return, for each program that ran at a time, whether it worked; if not, it waited for a Python."""
+        running: list[tuple[str, set[str]]] = []
         earliest_end = time + (10**9 if time % 10**9 == 0 else 0)  # some file systems keep only whole seconds
         for entry in self.events("program", "waited", "start", "exit"):
             event, process = entry["event"], entry["process"]
             if event == "program" and entry["time"] <= earliest_end:
-                running.append((entry, set()))
+                running.append((process, set()))
             elif event == "waited" and entry["time"] < time:
-                running = [(program, pythons) for program, pythons in running if program["process"] != process]
+                running = [(parent, pythons) for parent, pythons in running if parent != process]
             elif event == "start" and entry["time"] < time:
                 for _, pythons in running:
                     pythons.add(process)
             elif event == "exit" and entry["time"] <= earliest_end:
                 for _, pythons in running:
                     pythons.discard(process)
-        return [(program, bool(pythons)) for program, pythons in running]
+        return [not pythons for _, pythons in running]

@@ -1,101 +1,114 @@
-"""A folder with the modules that it had at the submission. Registries import whatever they find in their folder."""
+"""The statuses and listings of a project as it was submitted, and the return of what is gone from it."""
 
 from __future__ import annotations
 
 import contextlib
+import io
+import itertools
 import os
-import posix
 import stat
 
-from .files import stat_original
+from .files import read_original, short_hash, stat_original, unobserved
 from .project import USER
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection
     from typing import Any
 
     from .project import SubmittedProject
 
 
-def list_modules(folder: str | os.PathLike[str], names: Iterable[str]) -> list[str]:
+def list_modules(folder: str | os.PathLike[str], names: Collection[str]) -> list[str]:
     """Return the Python files and the packages among the entries of a folder."""
-    return sorted(name for name in names if name.endswith(".py") or _is_package(folder, name))
+    packages = {name for name in names if name.isidentifier() and stat_original(f"{folder}/{name}/__init__.py")}
+    return sorted(name for name in names if name.endswith(".py") or name in packages)
 
 
-def _is_package(folder: str | os.PathLike[str], name: str) -> bool:
-    return name.isidentifier() and stat_original(os.path.join(folder, name, "__init__.py")) is not None
+def added_modules(project: SubmittedProject, folder: str, present: set[str]) -> set[str]:
+    """Return the entries of a folder that are new modules of the user. A registry would import a half-written one."""
+    known, added = project.modules.get(folder), set()
+    new = present - {*known, *project.copied_entries(folder)} if known else set()
+    for entry in list_modules(project.path(folder), new):
+        name = os.path.join(folder, entry if entry.endswith(".py") else f"{entry}/__init__.py")
+        if project.author(name, project.stat(name)) == USER:
+            added.add(entry)
+    return added
 
 
-def listing_changes(project: SubmittedProject, folder: str, path: Any) -> tuple[set[str], list[str]]:
-    """Return the modules that the user has added to a folder, and its copied files and folders that are gone.
-
-    Args:
-        project: the submission.
-        folder: the folder's name in it.
-        path: the path by which it is listed.
-    """
-    present: set[str] = set()
-    with contextlib.suppress(OSError):
-        present = set(posix.listdir(os.fspath(path)))
-    added = set()
-    for name in list_modules(path, present - set(project.modules[folder])):
-        file = name if name.endswith(".py") else os.path.join(name, "__init__.py")
-        if project.author(os.path.join(folder, file), stat_original(os.path.join(path, file))) == USER:
-            added.add(name)
-    return added, sorted(project.copied_entries(folder) - present)
+def restore_folder(project: SubmittedProject, name: str | None) -> None:
+    """Create a folder that is gone but seems to exist, so that a run can write into it."""
+    if name and project.copied_entries(name) and any(project.served_files(name)):
+        with contextlib.suppress(OSError), unobserved:
+            os.makedirs(project.path(name))
 
 
-class Entries:
+def restore_files(project: SubmittedProject, name: str | None) -> None:
+    """Put back the files at or below a name that are gone but seem to exist, so that a run can move or remove them."""
+    for file in list(project.served_files(name)) if name else ():
+        path, copy = project.path(file), project.stored_copy(file)
+        if copy and not stat_original(path):
+            restore_folder(project, os.path.dirname(file))
+            with contextlib.suppress(OSError), unobserved, io.FileIO(path, "x") as stream:
+                os.chmod(path, os.stat(copy).st_mode | stat.S_IWUSR)
+                stream.write(read_original(copy))
+
+
+def as_submitted(name: str, about: os.stat_result | None, copy: os.stat_result, time_ns: int) -> os.stat_result:
+    """Return an original's status with the size and the time that it was submitted with."""
+    time_ns = time_ns if time_ns >= 0 else copy.st_mtime_ns
+    is_gone = about is None or not stat.S_ISREG(about.st_mode)
+    status: Any = copy if is_gone else about
+    fields, named = list(status), status.__reduce__()[1][1]
+    if is_gone:  # equal files share a copy
+        fields[stat.ST_MODE], fields[stat.ST_INO] = copy.st_mode | stat.S_IWUSR, int(short_hash(os.fsencode(name)), 16)
+    fields[stat.ST_SIZE], fields[stat.ST_MTIME] = copy.st_size, time_ns // 10**9
+    named.update(st_mtime=time_ns // 10**9 + time_ns % 10**9 * 1e-9, st_mtime_ns=time_ns)
+    return os.stat_result(fields, named)
+
+
+class Entries(itertools.chain, contextlib.AbstractContextManager):  # type: ignore[type-arg]
     """Stands for the iterator of `os.scandir`."""
 
-    def __init__(self, entries: Iterable[Any]) -> None:
-        self._entries = iter(entries)
-
-    def __iter__(self) -> Entries:
-        return self
-
-    def __next__(self) -> Any:
-        return next(self._entries)
-
-    def __enter__(self) -> Entries:  # noqa: PYI034 - Python 3.8 has no Self
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
+    def close(self, *_: object) -> None:
         """End the iteration."""
-        self._entries = iter(())
+        list(self)
+
+    __exit__ = close
 
 
-class RestoredEntry:
-    """Stands for the `os.DirEntry` of a file or a folder that is gone."""
+class SubmittedEntry:
+    """Stands for the `os.DirEntry` of what has changed or is gone. It asks the overlay about `file`."""
 
-    def __init__(self, folder: str | os.PathLike[str], name: str) -> None:
-        self.name, self.path = name, os.path.join(folder, name)
+    __class__ = os.DirEntry  # type: ignore[assignment]
 
-    def __fspath__(self) -> str:
+    def __init__(self, folder: Any, name: Any, file: str) -> None:
+        self.name, self._file = name, file
+        self.path = name if isinstance(folder, int) else os.path.join(folder, name)
+
+    def __fspath__(self) -> Any:
         return self.path
 
-    def stat(self, **_: bool) -> os.stat_result:
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
         """Return the status that the overlay gives it."""
-        return os.stat(self.path)
+        return os.stat(self._file, follow_symlinks=follow_symlinks)
 
     def inode(self) -> int:
-        """Return that of the copy."""
-        return self.stat().st_ino
+        """Return that of its status."""
+        return os.lstat(self._file).st_ino
 
-    def is_dir(self, **_: bool) -> bool:
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
         """Return whether it is a folder."""
-        return stat.S_ISDIR(self.stat().st_mode)
+        return stat.S_ISDIR(self.stat(follow_symlinks=follow_symlinks).st_mode)
 
-    def is_file(self, **_: bool) -> bool:
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
         """Return whether it is a file."""
-        return not self.is_dir()
+        return stat.S_ISREG(self.stat(follow_symlinks=follow_symlinks).st_mode)
 
     def is_symlink(self) -> bool:
+        """Return whether it is a link."""
+        return os.path.islink(self._file)
+
+    def is_junction(self) -> bool:
         """Return False."""
         return False
-
-    is_junction = is_symlink

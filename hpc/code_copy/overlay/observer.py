@@ -8,10 +8,13 @@ import io
 import os
 import stat
 import sys
+import time
 import weakref
 
-from .files import MAX_TEXT_BYTES, hash_original, read_original, short_hash, stamp_of, stat_original, unobserved
-from .programs import describe_program
+from . import files
+from .files import hash_original, locate, read_original, short_hash, stamp_of, stat_original, suffix_of, unobserved
+from .listing import restore_files, restore_folder
+from .programs import describe_program, possible_paths
 from .project import PROGRAM, RUN
 
 TYPE_CHECKING = False
@@ -24,14 +27,16 @@ if TYPE_CHECKING:
 OVERWRITTEN_DIR = "overwritten"
 """Beside the journal."""
 _WRITING_FLAGS = os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_CREAT
+NOT_READING = _WRITING_FLAGS | getattr(os, "O_PATH", 0)
+_SUFFIXES = {ending[1:] for ending in (*files.SOURCE_SUFFIXES, *files.SETTINGS_SUFFIXES) if ending.startswith(".")}
 _MAX_PROGRAMS = 100
 """A process that starts more, such as one for each sample, counts as running a program from then on."""
-_handlers: dict[str, Callable[..., None]] = {}
-"""The active observer's method for each audit event. Python cannot remove an audit hook, so there is only one."""
+_handlers: dict[str, Callable[..., Any]] = {}
+"""The active observer's method for each audit event, and its filter. A hook cannot be removed, so there is only one."""
 
 
 def _dispatch(event: str, arguments: tuple[Any, ...]) -> None:
-    if event in _handlers and not unobserved.depth:
+    if event in _handlers and (event != "open" or _handlers.get("filter", bool)(arguments)) and not unobserved.depth:
         # What is no valid path or command is for the call itself to refuse.
         with unobserved, contextlib.suppress(OSError, TypeError, ValueError, LookupError):
             _handlers[event](*arguments)
@@ -44,8 +49,10 @@ class Observer:
 
     def __init__(self, project: SubmittedProject) -> None:
         self._project, self._journal = project, project.journal
-        self._replaced_handlers: dict[str, Callable[..., None]] = {}
-        self._program_count = 0
+        self._replaced_handlers: dict[str, Callable[..., Any]] = {}
+        self._base_names = {name.rpartition(os.sep)[2] for name in (*project.stamps, *files.PROGRAM_SUFFIXES)}
+        self.has_missing_folders = False  # True once the overlay has shown a folder that is gone
+        self._program_count, self._next_check = 0, 0.0
         self._earlier_children: dict[int, set[bytes]] = {}
         """For each thread whose programs are running, the children that it had before."""
         self._updating: list[tuple[weakref.ref[Any], str, list[int]]] = []
@@ -56,21 +63,25 @@ class Observer:
         if not Observer._has_hook:
             Observer._has_hook = True
             sys.addaudithook(_dispatch)
-        self._journal.add_timed("start")
+        words = {os.path.basename(word.rstrip(os.sep)) for word in possible_paths(" ".join(sys.argv))}
+        self._journal.add_timed("start", words=sorted(words & self._project.code_parts))
         self._replaced_handlers = dict(_handlers)
         _handlers.update({
-            "open": self._on_open,
-            "import": self._on_import,
+            "filter": self._may_matter,
+            "open": self.note_open,
+            "import": lambda _module, extension_file, *_: self._on_library(extension_file),
             "ctypes.dlopen": self._on_library,
             "os.rename": self._on_rename,
-            "os.link": self._on_link,
-            "os.symlink": self._on_link,
-            "os.remove": self._on_remove,
-            "os.truncate": lambda path, _length: self._note_write(path),
-            "shutil.rmtree": lambda path, *_: self._note_write(path, is_folder=True),
-            "os.system": lambda command: self._on_program("sh", [command], None, None),
-            "subprocess.Popen": self._on_program,
-            "os.posix_spawn": self._on_spawn,
+            "os.link": lambda _source, target, _source_fd, dir_fd: self._on_change(locate(target, dir_fd)),
+            "os.symlink": lambda _source, target, dir_fd: self._on_change(locate(target, dir_fd)),
+            "os.mkdir": lambda path, _mode, dir_fd: self._restore_parent(locate(path, dir_fd).rstrip(os.sep)),
+            "os.chdir": lambda path: self._restore_parent(locate(path) + os.sep),
+            "os.remove": lambda path, dir_fd: self._on_change(locate(path, dir_fd)),
+            "os.truncate": lambda path, _length: self._on_change(locate(path)),
+            "shutil.rmtree": lambda path, dir_fd=None: self._on_change(locate(path, dir_fd), is_folder=True),
+            "os.system": lambda command: self._on_program(["sh", "-c", command], None),
+            "subprocess.Popen": lambda _program, arguments, _directory, env: self._on_program(arguments, env),
+            "os.posix_spawn": lambda _program, arguments, env: self._on_program(arguments, env),
             "os.exec": self._on_exec,
         })  # fmt: skip
 
@@ -111,7 +122,7 @@ class Observer:
                 is_touched = False
         if submitted and not is_touched:
             content = submitted
-        elif submitted or is_module or (submitted is None and about.st_size <= MAX_TEXT_BYTES):
+        elif submitted or is_module or (submitted is None and about.st_size <= files.MAX_TEXT_BYTES):
             content = hash_original(path)
         else:
             content = ""  # data and secrets get no hash
@@ -121,47 +132,65 @@ class Observer:
     def follow_update(self, stream: Any, name: str) -> None:
         """Note a write if a file that is open for reading and writing has changed by the time it is closed."""
         reference = weakref.ref(stream, lambda _: self.note_ended_work())
-        self._updating.append((reference, name, stamp_of(stat_original(self._project.path(name)))))
+        self._updating.append((reference, name, stamp_of(self._project.stat(name))))
 
-    def _on_open(self, path: Any, _mode: Any, flags: int) -> None:
-        if isinstance(path, int):
-            return
+    def _may_matter(self, arguments: tuple[Any, ...]) -> bool:
+        """Return False for most files that are opened, without a system call."""
+        path = arguments[0]
+        if type(path) is not str:
+            return not isinstance(path, int)
+        if self._earlier_children and time.monotonic() > self._next_check:
+            return True
+        base = path.rpartition("/")[2]
+        if base not in self._base_names and base.rpartition(".")[2] not in _SUFFIXES:
+            return self.has_missing_folders and bool(arguments[2] & os.O_CREAT)
+        return bool(arguments[2] & (_WRITING_FLAGS | os.O_RDWR)) or not self._project.is_data(path, suffix_of(path))
+
+    def note_open(self, path: Any, _mode: Any, flags: int) -> None:
+        """Note that Python is about to open an original."""
         self.note_ended_work()
-        name = self._project.name_of(path)
-        if name is None or not self._project.is_watched(name):
+        project, name = self._project, self._project.name_of(path)
+        if name is None:
+            return
+        if flags & os.O_CREAT:
+            self._restore_parent(path)
+        elif flags & (os.O_WRONLY | os.O_RDWR):
+            restore_files(project, name)
+        else:
+            project.note_miss(name, suffix_of(name))
+        if not project.is_watched(name):
             return
         if flags & os.O_TRUNC:
             self._keep_newer_version(name)
         if flags & _WRITING_FLAGS:
             self._note_write(path)
-            return
         # Libraries also read the sources of generated modules, for tracebacks. Only loading one counts.
-        if not name.endswith(".py") or self._project.is_inside(name):
+        elif not flags & NOT_READING and (not name.endswith(".py") or project.is_inside(name)):
             self.note_disk_read(name)
-        if flags & os.O_RDWR:
-            self._journal.add("update", file=name)
-
-    def _on_import(self, _module: str, extension_file: str | None, *_: object) -> None:
-        self._on_library(extension_file)
+            if flags & os.O_RDWR:
+                self._journal.add("update", file=name)
 
     def _on_library(self, path: Any) -> None:
         name = self._project.name_of(path)
         if name and self._project.is_inside(name):  # compilers keep theirs in temporary folders
             self.note_disk_read(name, is_module=True)
 
-    def _on_rename(self, source: Any, target: Any, source_folder: int, target_folder: int) -> None:
-        if source_folder < 0 and target_folder < 0:
-            self._keep_newer_version(self._project.name_of(target) or "")
-            for path in (source, target):
-                self._note_write(path, is_folder=os.path.isdir(source))
+    def _on_rename(self, source: Any, target: Any, source_fd: int, target_fd: int) -> None:
+        source, target = locate(source, source_fd), locate(target, target_fd)
+        self._keep_newer_version(self._project.name_of(target) or "")
+        restore_files(self._project, self._project.name_of(source))
+        self._restore_parent(target)
+        for path in (source, target):
+            self._note_write(path, is_folder=os.path.isdir(source))
 
-    def _on_link(self, _source: Any, target: Any, *folders: int) -> None:
-        if folders[-1] < 0:
-            self._note_write(target)
+    def _on_change(self, path: str, *, is_folder: bool = False) -> None:
+        restore_files(self._project, self._project.name_of(path.rstrip(os.sep)))
+        self._restore_parent(path)
+        self._note_write(path, is_folder=is_folder)
 
-    def _on_remove(self, path: Any, folder: int) -> None:
-        if folder < 0:
-            self._note_write(path)
+    def _restore_parent(self, path: Any) -> None:
+        if self.has_missing_folders:
+            restore_folder(self._project, self._project.folder_name(os.path.dirname(os.fsdecode(path))))
 
     def _keep_newer_version(self, name: str) -> None:
         """Save a file that the run is about to replace after reading its copy. It may hold another sweep's results."""
@@ -181,48 +210,36 @@ class Observer:
     def _note_write(self, path: Any, *, is_folder: bool = False, is_certain: bool = False) -> None:
         project = self._project
         name = project.folder_name(os.fsdecode(path)) if is_folder else project.name_of(path)
-        if name and is_folder and project.copied_entries(name):  # other runs would still find these
-            for file in project.copies:
-                if file.startswith(name + os.sep):
-                    self._note_write(project.path(file))
+        for entry in project.copied_entries(name) if name and is_folder else ():  # other runs would still find these
+            self._note_write(project.path(f"{name}/{entry}"), is_folder=f"{name}/{entry}" not in project.copies)
         if name and (is_folder or is_certain or project.is_watched(name)):
             self._journal.add("write", file=name)
             if self._journal.path and not is_folder and project.may_be_shared(name):
                 project.outputs.add("write", file=name, run=project.run, snapshot=project.identifier)
 
-    def _on_spawn(self, program: Any, arguments: Any, env: Any) -> None:
-        self._on_program(program, arguments, None, env)
-
     def _on_exec(self, program: Any, arguments: Any, env: Any) -> None:
         if os.access(program, os.X_OK):  # execvp tries each folder of the PATH
             self.note_exit()
-            self._on_program(program, arguments, None, env)
+            self._on_program(arguments, env)
 
-    def _on_program(self, _program: Any, arguments: Any, _directory: Any, env: Any) -> None:
+    def _on_program(self, arguments: Any, env: Any) -> None:
         if self._program_count >= _MAX_PROGRAMS:
             return
         words = [os.fsdecode(word) for word in arguments]
-        if os.path.basename(words[0]) == "sh" and words[1:2] == ["-c"] and len(words) == 3:
-            words = words[2:]
-        if len(words) == 1 and not set(words[0]) & set(";|&<>$`\n"):
-            words = words[0].split()
-        elif len(words) == 1:
-            words = ["sh", "-c", *words]
+        if words[:2] in (["sh", "-c"], ["/bin/sh", "-c"]) and len(words) == 3 and not set(words[2]) & set(";|&<>$`\n"):
+            words = words[2].split()  # the shell only starts this program
         env = {os.fsdecode(name): os.fsdecode(value) for name, value in (os.environ if env is None else env).items()}
-        fields = describe_program(words, env, self._shell_text(words))
+        scripts = [read_original(word) for word in words if word.endswith((".sh", ".bash")) and stat_original(word)]
+        fields = describe_program(words, env, b"\n".join(scripts).decode(errors="replace"))
         if fields:
             self.note_ended_work()
-            self._earlier_children.setdefault(_thread.get_native_id(), _children() or set())
-            self._journal.add_timed("program", by_python=True, **fields)
-            self._program_count += 1
-
-    def _shell_text(self, words: list[str]) -> str:
-        scripts = (word for word in words if word.endswith((".sh", ".bash")) and stat_original(word))
-        return "\n".join(read_original(script).decode(errors="replace") for script in scripts)
+            self._earlier_children.setdefault(_thread.get_ident(), _children() or set())
+            self._journal.add_timed("program", **fields)
+            self._program_count, self._next_check = self._program_count + 1, 0.0
 
     def note_ended_work(self) -> None:
         """Note the programs that have ended and the files that were closed. Neither has an event of its own."""
-        thread = _thread.get_native_id()
+        thread, self._next_check = _thread.get_ident(), time.monotonic() + 0.1
         if thread in self._earlier_children and self._program_count < _MAX_PROGRAMS:
             children = _children()
             if children is not None and children <= self._earlier_children[thread]:
@@ -234,7 +251,7 @@ class Observer:
             if getattr(reference(), "closed", True):
                 with contextlib.suppress(ValueError):  # another thread has come first
                     self._updating.remove(entry)
-                if stamp_of(stat_original(self._project.path(name))) != stamp:
+                if stamp_of(self._project.stat(name)) != stamp:
                     self._note_write(self._project.path(name))
 
 

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import builtins
+import contextlib
 import functools
 import io
 import os
 import stat
 import sys
-import tokenize
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from importlib.util import spec_from_file_location
+from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
+from types import BuiltinFunctionType
 
-from .files import SETTINGS_SUFFIXES, hash_original, read_original, stat_original, unobserved
-from .listing import Entries, RestoredEntry, listing_changes
-from .observer import Observer
+from .files import hash_original, is_installed, locate, read_original, stat_original, suffix_of, unobserved
+from .listing import Entries, SubmittedEntry, added_modules, as_submitted, restore_folder
+from .observer import NOT_READING, Observer
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,256 +23,268 @@ if TYPE_CHECKING:
 
     from .project import SubmittedProject
 
+    Function = Callable[..., Any]
+
+_HOLDERS = ("builtins", "io", "_io", "os", "posix", "tokenize", "tarfile", "bz2", "glob", "pathlib")
+"""The modules that hold a replaced function, the last two in classes. pickle looks for it in `_io` or `posix`."""
+_GONE = (FileNotFoundError, NotADirectoryError)
+
 
 class Overlay:
-    """Redirects one process's reads. It is also the finder of the modules whose originals are gone."""
+    """Redirects one process's reads. It is also the finder of the modules that it hides from listings."""
 
     def __init__(self, project: SubmittedProject) -> None:
         self.project, self.observer = project, Observer(project)
-        self._replaced: list[tuple[object, str, object]] = []
+        self._get_code = SourceFileLoader.get_code
+        self._replaced: list[tuple[Function, Function]] = []
+        self._hidden: set[str] = set()
+        self._opened: dict[int, tuple[os.stat_result, os.stat_result]] = {}
+        """For a descriptor of a copy, its own status and the one that it shows."""
 
     def install(self) -> None:
         """Redirect this process's reads."""
-        self._replace(SourceFileLoader, "get_code", self._wrap_get_code)
+        wrappers = {io.open_code: functools.partial(self._open_code, io.open_code)}
         if self.project.copies:
-            self._replace(SourceFileLoader, "get_data", self._wrap_get_data)
-            for owner in (builtins, io, tokenize):
-                self._replace(owner, "open", self._wrap_open)
-            self._replace(os, "stat", self._wrap_stat)
-            self._replace(os, "listdir", self._wrap_listdir)
-            self._replace(os, "scandir", self._wrap_scandir)
-        self._replace(io, "open_code", self._wrap_open_code)
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+            answers: dict[Function, Function] = {open: self._open, os.open: self._open_descriptor}
+            answers.update(dict.fromkeys([os.stat, os.lstat, os.fstat], self._stat))
+            others = [getattr(os, name) for name in ("access", "listxattr", "getxattr") if hasattr(os, name)]
+            answers.update(dict.fromkeys(others, self._ask_copy))
+            wrappers.update({original: self._wrap(original, answer) for original, answer in answers.items()})
+            for original in (os.listdir, os.scandir):
+                wrappers[original] = functools.partial(self._list, original)
+        self._replaced = [(old, functools.update_wrapper(_Builtin(new), old)) for old, new in wrappers.items()]
+        _rebind(self._replaced)
+        SourceFileLoader.get_code = self._wrap_get_code(self._get_code)  # type: ignore[method-assign]
+        sys.meta_path.append(self)
         self.observer.install()
 
     def uninstall(self) -> None:
         """Undo :meth:`install`, also for modules that have kept a replaced function."""
         self.observer.uninstall()
         sys.meta_path.remove(self)
-        for owner, name, original in self._replaced:
-            setattr(owner, name, original)
+        SourceFileLoader.get_code = self._get_code  # type: ignore[method-assign]
+        _rebind([(new, old) for old, new in self._replaced])
         self._replaced = []
 
     def copy_of(self, file: Any) -> str | None:
         """Return the copy that stands for a file; None if there is none."""
-        name = self._known_name(file)
+        name = self._copied_name(file)
         return self.project.copy_for(name)[0] if name else None
 
     def note_loaded(self, file: str) -> str | None:
         """Note that Python loads a file as code, and return its copy; None if it has to take the original."""
-        copy = self._read_copy(file)
-        name = self.project.name_of(file) if copy is None and self._is_active() else None
-        if name:
+        name = self.project.name_of(file) if self._is_active() else None
+        copy = self._serve(name, is_read=True) if name else None
+        if name and not copy:
             self.observer.note_disk_read(name, is_module=True)
         return copy
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, _target: object = None) -> ModuleSpec | None:
-        """Find a module as if all copied files were still in their places."""
-        project, last = self.project, name.rpartition(".")[2]
-        if last not in project.path_parts and f"{last}.py" not in project.path_parts:
+        """Find a module that is newer than the submission, if no other has its name. A job's setup may generate it."""
+        last = name.rpartition(".")[2]
+        if last not in self._hidden and f"{last}.py" not in self._hidden:
             return None
-        folders = [os.fspath(folder) for folder in ([*sys.path, project.root] if path is None else path)]
-        for folder in folders:
-            stem = os.path.abspath(os.path.join(folder, last))
-            for file in (os.path.join(stem, "__init__.py"), f"{stem}.py"):
-                # A module that has become a package since would hide its copy.
-                if self.copy_of(file) and (not stat_original(file) or self._is_new_package(stem)):
-                    return spec_from_file_location(name, file)
-            found = PathFinder.find_spec(name, [folder])
-            if found and found.origin:
-                return None
-        for folder in folders:
-            stem = os.path.realpath(os.path.join(folder, last))
-            prefix = os.path.relpath(stem, project.root) + os.sep
-            if not stat_original(stem) and any(file.startswith(prefix) for file in project.copies):
-                namespace = PathFinder.find_spec(name, path) or ModuleSpec(name, None, is_package=True)
-                namespace.submodule_search_locations = [*(namespace.submodule_search_locations or ()), stem]
-                return namespace
-        return None
+        with unobserved:
+            finders = [FileFinder(os.fspath(folder), (SourceFileLoader, [".py"])) for folder in path or sys.path]
+            return next(filter(None, (finder.find_spec(name) for finder in finders)), None)
 
     def redirect_script(self, script: str) -> None:
         """Let a starting Python run the copy of its script, if the original differs."""
-        copy = self.note_loaded(script)
-        if copy and self._differs(script):
+        if self.note_loaded(script) and self._differs(self.project.name_of(script) or "", script):
             sys.path_hooks.insert(0, _ScriptLoader("__main__", os.path.abspath(script)).claim)
 
     def _is_active(self) -> bool:
         return bool(self._replaced) and not unobserved.depth
 
-    def _known_name(self, file: Any) -> str | None:
-        """Return the name of a file or folder that the snapshot may have. Most others are rejected quickly."""
-        if not isinstance(file, (str, os.PathLike)) or os.path.basename(file) not in self.project.path_parts:
-            return None
-        return self.project.name_of(file) if self._is_active() else None
-
-    def _differs(self, file: Any) -> bool:
+    def _differs(self, name: str, path: str) -> bool:
         """Return whether a path of a copied file leads to other content than that of the copy."""
-        name = self.project.name_of(file) or ""
-        is_touched = self.project.is_touched(name, stat_original(file))
-        return is_touched and hash_original(file) != self.project.stamps[name][2]
+        is_touched = self.project.is_touched(name, stat_original(path))
+        return is_touched and hash_original(path) != self.project.stamps[name][2]
 
-    def _is_new_package(self, folder: str) -> bool:
-        start = os.path.join(folder, "__init__.py")
-        return bool(stat_original(start)) and not self.copy_of(start)
+    def _copied_name(self, file: Any, dir_fd: int | None = None) -> str | None:
+        """Return the name of a copied file, or of a folder or a link above some; None for any other path."""
+        project = self.project
+        with contextlib.suppress(OSError, TypeError):  # what is no path is for the call itself to refuse
+            path = "" if isinstance(file, int) or not self._is_active() else locate(file, dir_fd)
+            suffix = suffix_of(path)
+            name = project.name_of(path) if path and not project.is_data(path, suffix) else None
+            if name and name not in project.copies and not suffix:
+                name = project.folder_name(path)
+            if name and (name in project.copies or project.copied_entries(name)):
+                return name
+            project.note_miss(name, suffix)
+        return None
 
-    def _read_copy(self, file: Any) -> str | None:
-        """Return the copy that stands for a file, and note that it is read."""
-        name = self._known_name(file)
-        if not name:
-            return None
+    def _serve(self, name: str, *, is_read: bool = False) -> str | None:
+        """Return the copy that stands for a file. Note a real read, and a choice that may be wrong."""
+        project = self.project
         self.observer.note_ended_work()
-        copy, is_doubtful = self.project.copy_for(name)
-        if copy:
-            self.project.journal.add_once("copy", file=name)
-            if is_doubtful and self._differs(file):
-                self.project.journal.add("doubt", file=name)
+        copy, is_doubtful = project.copy_for(name)
+        if copy and is_read:
+            project.journal.add_once("copy", file=name)
+        if is_doubtful and not project.stat(name):
+            project.journal.add("doubt" if copy else "missed", file=name)
+        elif is_doubtful and copy and is_read and self._differs(name, project.path(name)):
+            project.journal.add("doubt", file=name)
         return copy
 
-    def _replace(self, owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
-        original = getattr(owner, name)
-        self._replaced.append((owner, name, original))
-        wrapper = functools.wraps(original)(wrap(original))
-        wrapper.__module__ = owner.__name__
-        setattr(owner, name, wrapper)
-        for abilities in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):  # shutil asks them
-            if original in abilities:
-                abilities.add(wrapper)
+    def _is_shown(self, name: str) -> bool:
+        """Return whether a file or a folder that is gone must seem to exist."""
+        if name in self.project.copies:
+            return bool(self._serve(name))
+        is_shown = any(self._is_shown(os.path.join(name, entry)) for entry in self.project.copied_entries(name))
+        self.observer.has_missing_folders |= is_shown
+        return is_shown
 
-    def _wrap_get_code(self, original: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap(self, original: Function, answer: Function) -> Function:
+        """Return a function that leaves the copied paths to `answer`. Each sample of a dataset passes through it."""
+        parts, fspath = self.project.code_parts, os.fspath
+
+        def call(*args: Any, **options: Any) -> Any:
+            try:
+                base = fspath(args[0]).rpartition("/")[2]
+            except (IndexError, TypeError):  # a keyword, bytes or a descriptor
+                base = ""
+            if base not in parts:
+                return original(*args, **options)
+            keyword = next(iter(options.keys() & {"file", "path", "fd"}), None)
+            if keyword and not args:
+                args = (options.pop(keyword),)
+            name = self._copied_name(args[0], options.get("dir_fd")) if args else None
+            if name:
+                return answer(original, name, *args, **options)
+            result = original(*args, **options)
+            return self._shown_status(args[0], result) if isinstance(result, os.stat_result) else result
+
+        return call
+
+    def _wrap_get_code(self, original: Function) -> Any:
+        @functools.wraps(original)
         def get_code(loader: SourceFileLoader, fullname: str) -> Any:
-            copy = self.note_loaded(loader.path)
-            if copy is None:
-                return original(loader, fullname)
-            return loader.source_to_code(read_original(copy), loader.path)  # a .pyc belongs to the original
+            copy = self.note_loaded(loader.path)  # a .pyc belongs to the original
+            return loader.source_to_code(read_original(copy), loader.path) if copy else original(loader, fullname)
 
         return get_code
 
-    def _wrap_get_data(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        def get_data(loader: SourceFileLoader, path: str) -> Any:
-            # py_compile reads a module in this way, and would cache the copy under the original's time.
-            copy = None if os.fspath(path).endswith(".py") else self._read_copy(path)
-            return read_original(copy) if copy else original(loader, path)
+    def _open_code(self, original: Function, path: str) -> Any:
+        if isinstance(path, str) and not path.endswith((".pyc", ".pth", ".zip")):
+            self.note_loaded(path)
+        return original(path)  # it calls `open`
 
-        return get_data
-
-    def _wrap_open_code(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        def open_code(path: str) -> Any:
-            is_source = isinstance(path, str) and not path.endswith((".pyc", ".pth", ".zip"))
-            return original((self.note_loaded(path) if is_source else None) or path)
-
-        return _Builtin(open_code)
-
-    def _wrap_open(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        def open_file(*args: Any, **kwargs: Any) -> Any:
-            if not args and "file" in kwargs:
-                args = (kwargs.pop("file"),)
-            name = self._known_name(args[0]) if args else None
-            if name is None or name not in self.project.copies:
-                return original(*args, **kwargs)
-            mode = args[1] if len(args) > 1 else kwargs.get("mode", "r")
-            copy = None if set(mode) & set("wax+") else self._read_copy(args[0])
-            if copy is None:
-                stream = original(*args, **kwargs)
-                if "+" in mode:
-                    self.observer.follow_update(stream, name)
-                return stream
-            kwargs.pop("opener", None)  # that of pathlib before Python 3.10 opens its own path, whatever it is given
-            stream = original(copy, *args[1:], **kwargs)
-            binary = getattr(stream, "buffer", stream)
-            getattr(binary, "raw", binary).name = os.fspath(args[0])  # loaders find included files by it
+    def _open(self, original: Function, name: str, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+        if set(mode) & set("wax+") or not self._serve(name):
+            stream = original(file, mode, *args, **options)
+            if "+" in mode and name in self.project.copies:
+                self.observer.follow_update(stream, name)
             return stream
+        descriptor = (options.pop("opener", None) or os.open)(os.fspath(file), os.O_RDONLY | os.O_CLOEXEC)
+        stream = original(descriptor, mode, *args, **options)
+        binary = getattr(stream, "buffer", stream)
+        getattr(binary, "raw", binary).name = os.fspath(file)  # loaders find included files by it
+        return stream
 
-        return _Builtin(open_file)
+    def _open_descriptor(self, original: Function, name: str, path: Any, flags: int, *args: Any, **options: Any) -> Any:
+        shown = None
+        with contextlib.suppress(OSError):
+            if not flags & (NOT_READING | os.O_RDWR):
+                shown = os.stat(path, dir_fd=options.get("dir_fd"), follow_symlinks=not flags & os.O_NOFOLLOW)
+        restore_folder(self.project, name)
+        copy = self._serve(name, is_read=True) if shown and stat.S_ISREG(shown.st_mode) else None
+        with unobserved:  # the audit event lacks `dir_fd`
+            if not copy:
+                self.observer.note_open(self.project.path(name), None, flags)
+            descriptor = original(copy or path, flags, *args, **options)
+            if shown:
+                self._opened[descriptor] = (os.fstat(descriptor), shown)
+        return descriptor
 
-    def _wrap_stat(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        def stat_file(path: Any, **options: Any) -> Any:
-            name = self._known_name(path) if options.get("dir_fd") is None else None
-            if not name:
-                return original(path, **options)
-            project = self.project
-            try:
-                about = original(path, **options)
-            except FileNotFoundError:
-                if not project.is_restored(name):
-                    self._note_missed(name)
-                    raise
-                if name not in project.copies:
-                    return original(project.root)  # a folder
-                about = None
-            if name not in project.copies or (about and stat.S_ISLNK(about.st_mode)):
-                return about
-            copy = project.copy_for(name)[0] if project.is_touched(name, about) else None
-            return _as_submitted(about, original(copy), project.stamps[name][1]) if copy else about
+    def _shown_status(self, fd: Any, about: os.stat_result) -> os.stat_result:
+        own, shown = self._opened.get(fd, (None, about)) if isinstance(fd, int) else (None, about)
+        return shown if own and os.path.samestat(own, about) and self._is_active() else about
 
-        return _Builtin(stat_file)
-
-    def _note_missed(self, name: str) -> None:
-        """Note settings that the user has removed, or a folder of them."""
-        project = self.project
-        if project.journal.events("program"):  # it may have removed them, and the run's end compares them anyway
-            return
-        for file in project.copies:
-            if f"{file}/".startswith(f"{name}/") and file.endswith(SETTINGS_SUFFIXES) and project.copy_for(file)[0]:
-                project.journal.add("missed", file=file)
-
-    def _list(self, original: Callable[..., Any], path: Any) -> tuple[Any, set[str], list[str]]:
-        """Return a folder's listing, and the names to leave out of it and to add to it."""
-        is_named = self._is_active() and (path is None or isinstance(path, (str, os.PathLike))) and path != ""
-        folder = self.project.folder_name(os.fsdecode(path or os.curdir)) if is_named else None
-        if folder is None or folder not in self.project.modules:
-            return original(path), set(), []
+    def _stat(self, original: Function, name: str, *args: Any, **options: Any) -> Any:
+        project, about = self.project, None
         try:
-            listing = original(path)
-        except FileNotFoundError:
-            if not self.project.is_restored(folder):
+            about = original(*args, **options)
+        except _GONE:
+            if not self._is_shown(name):
                 raise
-            listing = []
-        hidden, gone = listing_changes(self.project, folder, path or os.curdir)
-        restored = [name for name in gone if self.project.is_restored(os.path.join(folder, name))]
-        for name in set(gone) - set(restored):
-            self._note_missed(os.path.join(folder, name))
-        return listing, hidden, restored
+        if name in project.copies:
+            is_changed = about is None or (project.is_touched(name, about) and not stat.S_ISLNK(about.st_mode))
+            copy = self._serve(name) if is_changed else None
+            return as_submitted(name, about, original(copy), project.stamps[name][1]) if copy else about
+        if about is None and not any(file.endswith(".py") for file in project.served_files(name)):
+            restore_folder(project, name)  # it may be one of outputs, and `torch.save` writes without any event
+        return about or project.stat(name) or as_submitted(name, None, original(project.root), -1)
 
-    def _wrap_listdir(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        def listdir(path: Any = None) -> list[Any]:
-            listing, hidden, restored = self._list(original, path)
-            return [name for name in listing if name not in hidden] + restored
+    def _ask_copy(self, original: Function, name: str, path: Any, *args: Any, **options: Any) -> Any:
+        if not self.project.stat(name) and self._is_shown(name):
+            path = self.project.stored_copy(name) or self.project.root
+        return original(path, *args, **options)
 
-        return _Builtin(listdir)
+    def _list(self, original: Function, path: Any = None) -> Any:
+        project, folder, is_scan = self.project, None, original.__name__ == "scandir"
+        with contextlib.suppress(OSError, TypeError):
+            text = locate(os.curdir if path is None else path) if self._is_active() else ""
+            folder = project.folder_name(text) if text and not project.is_data(text, "/") else None
+        if folder is None or not project.copied_entries(folder):
+            project.note_miss(folder, "/")
+            return original(path)
+        try:
+            entries = {os.fsdecode(entry.name if is_scan else entry): entry for entry in original(path)}
+        except _GONE:
+            if not self._is_shown(folder):
+                raise
+            entries = {}
+        for added in added_modules(project, folder, set(entries)):
+            self._hidden.add(added)
+            del entries[added]
+        given: Any = path if isinstance(path, int) else os.fspath(os.curdir if path is None else path)
+        for base in sorted(project.copied_entries(folder)):
+            name, typed = os.path.join(folder, base), os.fsencode(base) if isinstance(given, bytes) else base
+            may_differ = is_scan and name in project.copies and project.is_touched(name, project.stat(name))
+            if (base not in entries or may_differ) and self._is_shown(name):
+                entries[base] = SubmittedEntry(given, typed, project.path(name)) if is_scan else typed
+        return Entries(entries.values()) if is_scan else list(entries.values())
 
-    def _wrap_scandir(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        def scandir(path: Any = None) -> Any:
-            listing, hidden, restored = self._list(original, path)
-            if not hidden and not restored:
-                return listing
-            entries = [entry for entry in listing if entry.name not in hidden]
-            return Entries([*entries, *(RestoredEntry(path or os.curdir, name) for name in restored)])
 
-        return _Builtin(scandir)
-
-
-def _as_submitted(about: os.stat_result | None, copy: os.stat_result, time_ns: int) -> os.stat_result:
-    """Return an original's status with the size and the time that it was submitted with."""
-    time_ns = time_ns if time_ns >= 0 else copy.st_mtime_ns
-    fields = list(about or copy)
-    if about is None:
-        fields[stat.ST_MODE] = copy.st_mode | stat.S_IWUSR
-    fields[stat.ST_SIZE], fields[stat.ST_MTIME] = copy.st_size, time_ns // 10**9
-    named = {name: getattr(about or copy, name) for name in dir(copy) if name.startswith("st_")}
-    for name in ("mode", "ino", "dev", "nlink", "uid", "gid", "size"):
-        del named[f"st_{name}"]
-    named.update(st_mtime=time_ns // 10**9 + time_ns % 10**9 * 1e-9, st_mtime_ns=time_ns)
-    return os.stat_result(fields, named)
+def _rebind(pairs: list[tuple[Function, Function]]) -> None:
+    """Replace the first function of each pair by the second, and let imports list the project's folders again."""
+    replacements = {id(old): new for old, new in pairs}
+    for module in filter(None, map(sys.modules.get, _HOLDERS)):
+        classes = [value for value in vars(module).values() if isinstance(value, type)]
+        for owner in (module, *classes) if module.__name__ in ("glob", "pathlib") else (module,):
+            for key, value in list(vars(owner).items()):
+                function = value.__func__ if isinstance(value, staticmethod) else value
+                if id(function) in replacements:
+                    setattr(owner, key, replacements[id(function)])
+    for folder in list(sys.path_importer_cache):
+        if not is_installed(folder):
+            del sys.path_importer_cache[folder]
 
 
 class _Builtin(functools.partial):  # type: ignore[type-arg]
-    """A function that, like a built-in one, is pickled by name, and becomes no method when a class stores it."""
+    """Passes for the built-in function that it wraps: for pickle, `inspect`, `os.supports_fd`, and in a class."""
+
+    __class__ = BuiltinFunctionType  # type: ignore[assignment]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("__wrapped__"), name)
 
     def __get__(self, instance: object, owner: object = None) -> _Builtin:
         return self
 
     def __reduce__(self) -> Any:
-        return vars(self)["__name__"]
+        return self.__name__
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self.__wrapped__ == other)
+
+    def __hash__(self) -> int:
+        return hash(self.__wrapped__)
+
+    def __repr__(self) -> str:
+        return repr(self.__wrapped__)
 
 
 class _ScriptLoader(SourceFileLoader):

@@ -12,7 +12,7 @@ from .files import unobserved
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from typing import Any
 
 OVERLAY_VARIABLE = "STRUCTLEARN_CODE_OVERLAY"
@@ -28,9 +28,6 @@ _PROBES = frozenset({
 """Programs that libraries start to describe the machine or the run, or to decode data. They read no code."""
 _LAUNCHERS = frozenset({"env", "nice", "time", "uv", "poetry", "pixi", "srun", "mpiexec", "mpirun"})
 _COMPILERS = frozenset({"cc", "c++", "gcc", "g++", "clang", "clang++", "nvcc", "hipcc", "ptxas", "ninja"})
-_PYTHON = r"(python|pypy)[\d.]*"
-_SHELL_TARGET = r"> *([^\s;|&)]+)|\b(?:cp|mv|ln|tee|(?:sed|yq|perl)(?= [^\n]*-\w*i))(?: [^\n;|&>]*)? ([^\s;|&)>]+)"
-_SHELL_REMOVAL = r"\brm ([^\n;|&)>]+)"
 
 
 def describe_program(words: Sequence[str], env: Mapping[str, str], text: str = "") -> dict[str, Any] | None:
@@ -42,9 +39,8 @@ def describe_program(words: Sequence[str], env: Mapping[str, str], text: str = "
         text: the shell scripts that it runs.
 
     Returns:
-        `words` has the possible paths in the command and the scripts, and `targets` those that a shell would write.
-        `removes` has those after `rm`. `lost` says that no Python in or below this program gets the overlay, and
-        `compiles` that it reads no settings.
+        `words` has the possible paths in the command and the scripts. `lost` says that no Python in or below this
+        program gets the overlay, and `compiles` that it reads no settings.
     """
     program = os.path.basename(words[0])
     if program in _PROBES:
@@ -54,27 +50,18 @@ def describe_program(words: Sequence[str], env: Mapping[str, str], text: str = "
     lost = _loses_overlay(words, env)
     if is_python and not lost:
         return None
-    text = re.sub(r"(?m)(^|\s)#.*", "", f"{' '.join(words)}\n{text}")
-    return {
-        "words": possible_paths(text),
-        "targets": sorted(set(_shell_targets(text, _SHELL_TARGET))),
-        "removes": sorted({word for line in _shell_targets(text, _SHELL_REMOVAL) for word in line.split()}),
-        "lost": lost and program not in _COMPILERS,
-        "compiles": program in _COMPILERS,
-    }
+    paths = possible_paths(re.sub(r"(?m)(^|\s)#.*", "", f"{' '.join(words)}\n{text}"))
+    return {"words": paths, "lost": lost and program not in _COMPILERS, "compiles": program in _COMPILERS}
 
 
 def possible_paths(text: str) -> list[str]:
-    """Return the words of a command or a shell script, and the files of the modules after ``-m``."""
-    paths = re.findall(r"""[^\s"'`;|&<>()\[\],\\=]+""", text)
-    for module in re.findall(r"\s-m\s+([\w.]+)", text):
-        paths += [f"{module.replace('.', '/')}{ending}" for ending in (".py", "/__main__.py")]
-    return list(dict.fromkeys(paths))
+    """Return the words of a command or a shell script, whatever it does with them."""
+    return re.findall(r"""[^\s"'`;|&<>()\[\],\\=]+""", text)
 
 
 def is_python_name(program: str) -> bool:
     """Return whether a program is named like a Python interpreter."""
-    return bool(re.fullmatch(_PYTHON, os.path.basename(program)))
+    return bool(re.fullmatch(r"(python|pypy)[\d.]*", os.path.basename(program)))
 
 
 def _is_python(program: str, env: Mapping[str, str]) -> bool:
@@ -95,14 +82,3 @@ def _loses_overlay(words: Sequence[str], env: Mapping[str, str]) -> bool:
         return False
     has_structlearn = words[0] == sys.executable and "_structlearn_aliases" in sys.modules
     return not (has_structlearn and STARTUP_VARIABLE in env)
-
-
-def _shell_targets(text: str, pattern: str) -> Iterator[str]:
-    """Yield the files that a shell redirects into, copies onto, edits in place or removes, as a pattern finds them.
-
-    The kernel does not say who has changed a file. This settles that for a file that has changed while the shell ran.
-    """
-    unquoted = re.sub(r"""(["'])(.*?)\1""", lambda match: re.sub(r"[;|&>]", "_", match[2]), text.replace("\\\n", " "))
-    variables = {"PWD": ".", **dict(re.findall(r"\b(\w+)=([^\s;]+)", unquoted))}
-    for match in re.finditer(pattern, unquoted):
-        yield re.sub(r"\$\{?(\w+)\}?", lambda name: variables.get(name[1], name[0]), match[1] or match[2])

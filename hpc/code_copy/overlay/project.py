@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import functools
 import os
-import re
-from fnmatch import fnmatchcase
 
 from .files import (
     PROGRAM_SUFFIXES,
@@ -18,18 +15,21 @@ from .files import (
     read_snapshot,
     stamp_of,
     stat_original,
+    unobserved,
 )
 from .journal import Journal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
     from typing import Any
 
 OUTPUTS_FILE = "outputs.jsonl"
 """Beside the snapshots: a journal of the files that runs have written, so that later runs read these as they are."""
 RUN, PROGRAM, USER = "run", "program", "user"
 """Who has changed a file: a run of the sweep; either the user or a program that the run has started; the user."""
+_MAX_MISSES = 100
+"""After so many reads of files that have one suffix and no copy, a process takes the others for data."""
 
 
 class SubmittedProject:
@@ -54,24 +54,29 @@ class SubmittedProject:
         self.run = os.path.basename(os.path.dirname(os.path.dirname(journal_file)))
         self._has_stamps = bool(snapshot.get("stamps"))
         self._links = {self.path(link): self.path(target) for link, target in snapshot.get("links", {}).items()}
+        self._real_folders: dict[str, str] = {}
         self._folder_names: dict[str, str | None] = {}
-        self._entries: dict[str, set[str]] = {}
+        self._misses: dict[str, int] = {}
         self._submitted_at = stamp_of(stat_original(snapshot_file))[1]
         self._sweep = os.path.realpath(os.path.dirname(os.path.dirname(self._store))) + os.sep
-
-    @functools.cached_property
-    def path_parts(self) -> set[str]:
-        """The base names of all known files and of their folders."""
-        return set(os.sep.join([self.root, *self.stamps]).split(os.sep))
-
-    @functools.cached_property
-    def _folders(self) -> set[str]:
-        return {name.rpartition(os.sep)[0] for name in self.stamps}
+        self._folders = {name.rpartition(os.sep)[0] for name in self.stamps}
+        code = [name for name, stamp in self.stamps.items() if stamp[2]]
+        self.code_parts = set(os.sep.join([self.root, os.curdir, os.pardir, *self._links, *code]).split(os.sep))
+        """The base names in all paths that may lead to a file with a hash. Other paths need no system call."""
+        self._entries: dict[str, set[str]] = {}
+        for name in self.copies:
+            parts = name.split(os.sep)
+            for depth in range(parts.count(os.pardir), len(parts)):
+                self._entries.setdefault(os.sep.join(parts[:depth]), set()).add(parts[depth])
 
     def path(self, name: str) -> str:
         """Return the absolute path of an original."""
         path = f"{self.root}{os.sep}{name}"
         return os.path.normpath(path) if name.startswith(os.curdir) else path
+
+    def stat(self, name: str) -> os.stat_result | None:
+        """Return what the disk says of an original; None if it is missing."""
+        return stat_original(self.path(name))
 
     def name_of(self, file: Any) -> str | None:
         """Return the name of a path; None if it is installed, or belongs to the sweep's folder."""
@@ -86,28 +91,42 @@ class SubmittedProject:
         try:
             folder = folder if folder.startswith(os.sep) else os.path.join(os.getcwd(), folder)
             if folder not in self._folder_names:
-                self._folder_names[folder] = self._resolve_folder(folder)
-        except (OSError, ValueError):  # no working directory, or no path
+                with unobserved:
+                    self._folder_names[folder] = self._resolve_folder(folder)
+        except (OSError, ValueError, RecursionError):  # no working directory, or no path
             return None
         return self._folder_names[folder]
 
     def _resolve_folder(self, folder: str) -> str | None:
-        real = os.path.realpath(folder)
-        if self._links:
-            real = os.sep
-            for part in folder.split(os.sep):
-                step = os.path.join(real, part)
-                real = self._links.get(step) or os.path.realpath(step)
+        real = self._follow_links(folder)
         name = "" if real == self.root else os.path.relpath(real, self.root)
-        if name in self._folders:
-            return name
-        return None if is_installed(real) or (real + os.sep).startswith(self._sweep) else name
+        if real != folder and self.copied_entries(name):
+            self.code_parts.update(folder.split(os.sep))
+        is_elsewhere = is_installed(real) or (real + os.sep).startswith(self._sweep)
+        return None if is_elsewhere and name not in self._folders else name
+
+    def _follow_links(self, folder: str) -> str:
+        """Like `os.path.realpath`, with one system call for a new folder in a known one."""
+        parent, base = os.path.split(folder)
+        if parent != folder and folder not in self._real_folders:
+            step = os.path.normpath(os.path.join(self._follow_links(parent), base))
+            self._real_folders[folder] = self._links.get(step, os.path.realpath(step) if os.path.islink(step) else step)
+        return self._real_folders.get(folder, os.sep)
+
+    def note_miss(self, name: str | None, suffix: str) -> None:
+        """Count a look at a file or a folder, unless it is installed, a module, or has a hash."""
+        is_data = bool(name) and suffix != "py" and not self.stamps.get(name or "", [0, 0, ""])[2]
+        self._misses[suffix] = self._misses.get(suffix, 0) + int(is_data)
+        if self._misses[suffix] == _MAX_MISSES:
+            self.journal.add_once("data", suffix=suffix)
+
+    def is_data(self, path: str, suffix: str) -> bool:
+        """Return whether a path is one of many without a copy, by its last two names alone."""
+        return self._misses.get(suffix, 0) >= _MAX_MISSES and not self.code_parts.issuperset(path.split("/")[-2:])
 
     def is_watched(self, name: str) -> bool:
         """Return whether it matters who writes and reads a file."""
-        if name in self.stamps:
-            return True
-        if name.endswith(".py"):
+        if name in self.stamps or name.endswith(".py"):
             return True
         if name.endswith(YAML_SUFFIXES) or (name.endswith(PROGRAM_SUFFIXES) and self.is_inside(name)):
             return not is_hidden(name)
@@ -136,14 +155,6 @@ class SubmittedProject:
 
     def copied_entries(self, folder: str) -> set[str]:
         """Return the entries of a folder that are copied files, or hold some."""
-        if not self._entries:
-            entries: dict[str, set[str]] = {}
-            for name in self.copies:
-                parts = name.split(os.sep)
-                for depth, part in enumerate(parts):
-                    if part != os.pardir:
-                        entries.setdefault(os.sep.join(parts[:depth]), set()).add(part)
-            self._entries = entries
         return self._entries.get(folder, set())
 
     def is_touched(self, name: str, about: os.stat_result | None) -> bool:
@@ -153,111 +164,64 @@ class SubmittedProject:
         return about is not None and about.st_ctime_ns > self._submitted_at
 
     def copy_for(self, name: str) -> tuple[str | None, bool]:
-        """Return the copy that stands for a file, or None; and whether the run may have written the original."""
+        """Return the copy that stands for a file, or None; and whether that may be the wrong choice."""
         copy = self.stored_copy(name)
-        if copy is None:
-            return None, False
-        about = stat_original(self.path(name))
-        if not self.is_touched(name, about):
+        about = self.stat(name) if copy else None
+        if copy is None or not self.is_touched(name, about):
             return copy, False
-        author = self.author(name, about)
-        if author == RUN or self._is_updated(name):
+        author, is_source = self.author(name, about), name.endswith(SOURCE_SUFFIXES)
+        if author == RUN or name in self.journal.files("update"):
             return None, False
-        if author == PROGRAM:
-            # Tools often write JSON or text, and seldom sources. The run warns in either case.
-            if not name.endswith(SOURCE_SUFFIXES) or self._may_be_target(name) or self._has_waited_since(about):
-                return None, False
-            return copy, True
-        # Compiled code, such as that of a tokenizer, writes files in this process without any event.
-        return copy, not name.endswith(SOURCE_SUFFIXES) and self._is_changed_in_attempt(about)
-
-    def is_restored(self, name: str) -> bool:
-        """Return whether a file, a package or a group of settings that is gone must seem to exist."""
-        if name not in self.copies:
-            package = os.path.join(name, "__init__.py")
-            return self.is_restored(package) if package in self.copies else self._is_restored_group(name)
-        # A program may have removed a YAML file, as an output of an earlier run.
-        is_code = name.endswith(".py") or (name.endswith(YAML_SUFFIXES) and not self.journal.events("program"))
-        return is_code and self.copy_for(name)[0] is not None
-
-    def author(self, name: str, about: os.stat_result | None, *, by_arguments: bool = True) -> str:
-        """Return who has made a file's last change.
-
-        With `by_arguments`, a file that Python has given to a running program is its output, unless it is a source.
-        """
-        if any(f"{name}/".startswith(f"{written}/") for written in self.journal.files("write")):
-            return RUN
-        if self._is_output_of_other_run(name, about):
-            return RUN
+        if about is None and name.endswith(".py"):
+            return copy, False
         if about is None:
-            return RUN if self._is_removed_by_shell(name) else USER
-        author = USER
-        for program, waits_for_python in self.journal.programs_at(about.st_ctime_ns):
-            if name in map(self._name_from_root, program["targets"]):
-                return RUN
-            if not waits_for_python:
-                is_argument = program.get("by_python") and name in map(self._name_from_root, program["words"])
-                if by_arguments and is_argument and not name.endswith(SOURCE_SUFFIXES):
-                    return RUN
-                author = PROGRAM
-        return author
+            is_flag = self.stamps[name][0] == 0 and not is_source  # a run may be waiting for it to go
+            is_gone = is_flag or (author == PROGRAM and self.is_given_to_program(name, about))
+            return None if is_gone else copy, author == PROGRAM or not is_source
+        if author == PROGRAM:
+            # Tools often write JSON or text, and seldom a source that they were not given, unless Python waits for it.
+            has_ended = any(end["time"] >= about.st_ctime_ns for end in self.journal.events("waited"))
+            return None if not is_source or has_ended or self.is_given_to_program(name, about) else copy, True
+        # The end of a pipe writes while a Python runs, and so does compiled code, such as that of a tokenizer.
+        may_be_piped = bool(self.journal.programs_at(about.st_ctime_ns)) and self.is_given_to_program(name, about)
+        is_recent = any(about.st_ctime_ns > begin["time"] for begin in self.journal.events("begin"))
+        return copy, may_be_piped or (is_recent and not is_source)
 
-    def _is_restored_group(self, folder: str) -> bool:
-        """Return whether a folder of YAML files lies in another one, as Hydra's groups do.
+    def served_files(self, name: str) -> Iterator[str]:
+        """Yield the files at or below a name for which a copy stands."""
+        if self.copy_for(name)[0]:
+            yield name
+        for entry in self.copied_entries(name):
+            yield from self.served_files(os.path.join(name, entry))
 
-        Any other folder may be one of outputs, which a run creates only if it does not seem to exist.
-        """
-        parent = os.path.dirname(folder)
-        if not parent or not self._yaml_files(parent) or not any(map(self.is_restored, self._yaml_files(folder))):
-            return False
-        return bool(stat_original(self.path(parent))) or self.is_restored(parent)
+    def author(self, name: str, about: os.stat_result | None) -> str:
+        """Return who has made a file's last change. The time of a removal is not known."""
+        is_written = any(f"{name}/".startswith(f"{written}/") for written in self.journal.files("write"))
+        if is_written or self._is_output_of_other_run(name, about):
+            return RUN
+        is_working = any(self.journal.programs_at(about.st_ctime_ns) if about else self.journal.events("program"))
+        return PROGRAM if is_working or self.is_left_by_program(name, about) else USER
 
-    def _yaml_files(self, folder: str) -> list[str]:
-        return [os.path.join(folder, name) for name in self.copied_entries(folder) if name.endswith(YAML_SUFFIXES)]
+    def is_left_by_program(self, name: str, about: os.stat_result | None) -> bool:
+        """Return whether a file is as an earlier run has left it, whose program may have changed it."""
+        return any(entry["file"] == name and entry["stamp"] == stamp_of(about) for entry in self.outputs.events("left"))
 
-    def _is_removed_by_shell(self, name: str) -> bool:
-        for program in self.journal.events("program"):
-            for word in program["removes"]:
-                pattern = self._name_from_root(word.rstrip(os.sep))
-                if pattern and (fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}/*")):
-                    return not name.endswith(".py")  # the pattern may be meant for another directory
-        return False
-
-    def _name_from_root(self, word: str) -> str | None:
-        return self.name_of(os.path.join(self.root, word))
+    def is_given_to_program(self, name: str, about: os.stat_result | None) -> bool:
+        """Return whether other programs' words name a file, or a folder of a missing one, and not just for a Python."""
+        programs = self.journal.events("program")
+        words = [os.path.basename(word.rstrip("/*")) for program in programs for word in program["words"]]
+        of_pythons = {word for python in self.journal.events("start") for word in python.get("words", ())}
+        parts = [os.path.basename(name)] if about else name.split(os.sep)
+        is_script = name.endswith(".py") and parts[-1] in of_pythons
+        return not is_script and any(words.count(part) > int(part in of_pythons) for part in parts)
 
     def _is_output_of_other_run(self, name: str, about: os.stat_result | None) -> bool:
         entries = [entry for entry in self.outputs.events("write", "written", "name") if entry["file"] == name]
-        if not entries:
-            return False
         for entry in {entry.get("run"): entry for entry in entries}.values():
             if entry["event"] == "write" and entry["snapshot"] == self.identifier:
                 return True  # that run is still going, or was killed
-        last = entries[-1]
-        if last["event"] == "name":
-            return not self._has_stamps
-        return bool(last.get("stamp") == stamp_of(about))
-
-    def _is_updated(self, name: str) -> bool:
-        return name in self.journal.files("update")
-
-    def _may_be_target(self, name: str) -> bool:
-        """Return whether a shell may write a file by way of a variable, or by naming only its folder."""
-        folder, base = os.path.split(name)
-        for program in self.journal.events("program"):
-            targets = {os.path.basename(target.rstrip(os.sep)) for target in program["targets"]}
-            is_mentioned = base in map(os.path.basename, program["words"])
-            has_open_target = any(re.fullmatch(r"\$\{?\w+\}?", target) for target in targets)
-            if base in targets or (is_mentioned and (has_open_target or (os.path.basename(folder) or ".") in targets)):
-                return True
-        return False
-
-    def _has_waited_since(self, about: os.stat_result | None) -> bool:
-        """Return whether a program of a Python has ended since a change, as a generator of modules would."""
-        return about is not None and any(end["time"] >= about.st_ctime_ns for end in self.journal.events("waited"))
-
-    def _is_changed_in_attempt(self, about: os.stat_result | None) -> bool:
-        return about is not None and any(about.st_ctime_ns > begin["time"] for begin in self.journal.events("begin"))
+        last = entries[-1] if entries else {}
+        return not self._has_stamps if last.get("event") == "name" else last.get("stamp") == stamp_of(about)
 
 
 def _without_stamps(snapshot: dict[str, Any]) -> dict[str, list[Any]]:

@@ -62,7 +62,7 @@ class Project:
     def start(self):
         """Start the command, and give it lines of input after the block. Then the process has `printed`."""
         self._count += 1
-        run_dir = Path("runs", f"{self._count:012x}")
+        run_dir = self.store.path.parents[1] / f"{self._count:012x}"
         (run_dir / "logs").mkdir(parents=True)
         self.store.assign(self.identifier, [run_dir.name])
         for name, value in prepare_attempt(run_dir).items():

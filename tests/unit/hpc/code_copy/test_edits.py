@@ -1,5 +1,6 @@
 """After an edit, a run trains what was submitted, or names the file. OLD_PYTHON gives the scripts another Python."""
 
+import json
 import os
 import subprocess
 import sys
@@ -10,6 +11,8 @@ import pytest
 
 from structlearn.hpc.code_copy import comparison
 from structlearn.hpc.code_copy.checksums import file_checksum
+from structlearn.hpc.code_copy.run_code import update_run_code
+from structlearn.hpc.run_folder import CODE_READS_LOG
 
 WAIT = "print(flush=True); input()\n"
 MODEL = {"model.py": "V = 1\n", "train.py": "import model\nprint(model.V)\n"}
@@ -210,13 +213,21 @@ def test_a_registry_finds_the_submitted_modules(project, listing):
     assert (run.printed, run.files, run.warnings) == ("{'net': 1}", expected, "")
 
 
-def test_settings_that_are_added_to_a_listed_folder_or_removed_from_it_are_named(project):
-    train = "import glob\nprint([open(file).read() for file in sorted(glob.glob('tasks/*'))])"
+def test_a_listed_folder_keeps_its_removed_settings_and_added_ones_are_named(project):
+    train = "import glob\nprint(*[open(file).read() for file in sorted(glob.glob('tasks/*'))])"
     project.write({"train.py": train, "tasks/a.json": "1", "tasks/b.json": "2"})
     project.submit("python train.py")
     project.write({"tasks/a.json": None, "tasks/c.json": "3"})
-    warnings = project.run().warnings
-    assert ["a.json" in warnings, "b.json" in warnings, "c.json" in warnings] == [True, False, True]
+    run = project.run()
+    assert (run.printed, [f"{name}.json" in run.warnings for name in "abc"]) == ("1 2 3", [False, False, True])
+
+
+@pytest.mark.parametrize(("name", "text", "exists"), [("a.txt", "1", True), ("hold.txt", "", False)])
+def test_a_file_that_vanishes_during_a_run_is_named_and_an_empty_one_is_gone(project, name, text, exists):
+    project.write({"train.py": f"import os\n{WAIT}print(os.path.exists({name!r}))", name: text})
+    project.submit("python train.py", include=[name])
+    run = project.run(meanwhile={name: None})
+    assert (run.printed, name in run.warnings) == (str(exists), True)
 
 
 @pytest.mark.parametrize("command", ["python train.py", "sh build.sh"])
@@ -259,13 +270,11 @@ def test_no_cache_gets_old_code_under_the_new_time(project):
         ("python train.py", "open('new', 'w').write('1'); os.replace('new', 'stats.json')"),
         ("python train.py", "os.write(os.open('stats.json', os.O_WRONLY), b'1')"),
         ("python train.py", "with open('stats.json', 'r+') as file: file.write('1')"),
-        ("python train.py", "os.system('echo 1 > stats.json')"),
-        ("python train.py", "subprocess.run(['dd', 'status=none', 'of=stats.json'], input=b'1')"),
+        ("python train.py", "os.write(os.open('stats.json', os.O_WRONLY, dir_fd=os.open('.', 0)), b'1')"),
         ("python train.py", 'subprocess.run([sys.executable, \'-c\', \'open("stats.json", "w").write("1")\'])'),
-        ("sh -c 'echo 1 > stats.json; python train.py'", ""),
         ("sh -c 'python -c print\\(1\\) > \"$0\"; python train.py' stats.json", ""),
     ],
-    ids=["open", "rename", "descriptor", "update", "system", "tool", "child", "shell", "redirected"],
+    ids=["open", "rename", "descriptor", "update", "dir_fd", "child", "redirected"],
 )
 def test_a_run_reads_what_it_or_its_child_has_just_written(project, command, write):
     train = f"import os, subprocess, sys\n{write}\nprint(open('stats.json').read())"
@@ -276,11 +285,52 @@ def test_a_run_reads_what_it_or_its_child_has_just_written(project, command, wri
         assert (run.printed, run.warnings, run.files) == ("1", "", checksums("train.py"))
 
 
+@pytest.mark.parametrize(
+    ("command", "write"),
+    [
+        ("python train.py stats.json", "os.system('echo 1 > ' + sys.argv[1])"),
+        ("python train.py", "subprocess.run(['dd', 'status=none', 'of=stats.json'], input=b'1')"),
+        ("sh -c 'echo 1 > stats.json; python train.py'", ""),
+        ("sh -c '[ -e ../made ] || echo 1 > stats.json; : > ../made; python train.py'", ""),
+    ],
+    ids=["system", "tool", "shell", "once"],
+)
+def test_what_another_program_writes_is_read_as_it_is_and_named_until_it_is_excluded(project, command, write):
+    train = f"import os, subprocess, sys\n{write}\nprint(open('stats.json').read())"
+    project.write({"train.py": train, "stats.json": "9"})
+    project.submit(command)
+    for _ in range(2):
+        run = project.run()
+        assert (run.printed, "stats.json" in run.warnings, "code.exclude" in run.warnings) == ("1", True, True)
+    project.submit(command, exclude=["stats.json"])
+    run = project.run()
+    assert (run.printed, run.warnings, run.files) == ("1", "", checksums("train.py"))
+
+
 def test_a_module_that_a_shell_generates_is_imported_as_it_is(project):
     project.write(MODEL | {"run.sh": "echo 'V = 2' > model.py\npython train.py"})
-    project.submit("sh run.sh")
+    for exclude in ([], ["model.py"]):
+        project.submit("sh run.sh", exclude=exclude)
+        run = project.run()
+        assert (run.printed, bool(run.warnings), "code.exclude" in run.warnings) == ("2", not exclude, not exclude)
+
+
+def test_a_module_that_the_setup_of_a_job_generates_is_imported(project):
+    project.write({"train.py": "import pkg.made\nprint(pkg.made.V)", "pkg/__init__.py": ""})
+    project.submit("python train.py")
+    project.write({"pkg/made.py": "V = 2"})
     run = project.run()
-    assert (run.printed, run.warnings) == ("2", "")
+    assert (run.printed, "made.py" in run.warnings) == ("2", True)
+
+
+@pytest.mark.parametrize("python", ["python train.py a.yaml", "python -m train", "python train.py; python train.py"])
+def test_what_is_edited_while_a_shell_prepares_keeps_its_copy_and_is_named(project, python):
+    files = {"train.py": "import model\nprint(model.V, *open('a.yaml'))", "model.py": "V = 1", "a.yaml": "1"}
+    project.write(files | {"run.sh": f"echo; read line\n{python}"})
+    project.submit("sh run.sh")
+    run = project.run(meanwhile=dict.fromkeys(files, "V = 99"))
+    assert set(run.printed.split()) == {"1"}
+    assert all(word in run.warnings for word in (*files, "code.exclude"))
 
 
 def test_a_module_that_a_child_generates_is_imported_as_it_is(project):
@@ -329,7 +379,7 @@ def test_opening_settings_for_an_update_does_not_end_their_protection(project):
 
 
 def test_a_file_that_is_read_past_the_overlay_is_named(project):
-    project.write({"train.py": "import os\nprint(os.read(os.open('base.yaml', os.O_RDONLY), 9))", "base.yaml": "1"})
+    project.write({"train.py": "import io\nprint(io.FileIO('base.yaml').read())", "base.yaml": "1"})
     project.submit("python train.py")
     project.write({"base.yaml": "9"})
     run = project.run()
@@ -347,7 +397,7 @@ def test_renamed_files_still_have_their_source_and_still_exist(project):
     assert project.run().printed == "V = 1 True ['a.yaml']"
 
 
-def test_a_renamed_group_of_settings_still_exists_but_no_folder_of_outputs(project):
+def test_a_renamed_group_of_settings_still_exists_and_outputs_can_be_written(project):
     train = "import os\nprint(os.path.isdir('conf/db'), os.listdir('conf/db'))\nos.makedirs('out/run/new')"
     settings = ["conf/main.yaml", "conf/db/a.yaml", "sweep.yaml", "out/all.yaml", "out/run/hparams.yaml"]
     project.write(dict.fromkeys(settings, "") | {"train.py": train})
@@ -481,10 +531,45 @@ def test_make_runs_the_submitted_python_and_names_an_edited_makefile(project):
     assert "Makefile" in project.run().warnings
 
 
-def test_a_regenerated_file_of_the_command_is_read_as_it_is(project):
-    train = "import os, sys\nos.system('echo 2 > ' + sys.argv[2])\nprint(*open(sys.argv[2]))"
-    project.write({"train.py": train, "folds.json": "1"})
-    project.submit("python train.py --split folds.json")
-    for _ in range(2):
-        run = project.run()
-        assert (run.printed, run.warnings) == ("2", "")
+def test_a_run_that_version_0_4_has_begun_is_concluded_from_its_journal(project):
+    project.write(MODEL | {"run.sh": "python train.py", "stats.json": "1"})
+    expected = checksums(*MODEL, "run.sh")
+    project.submit("sh run.sh")
+    project.write(NEW_MODEL | {"stats.json": "22"})
+    about = Path("stats.json").stat()
+    written = {"event": "written", "file": "stats.json", "run": "a", "stamp": [about.st_size, about.st_mtime_ns]}
+    (project.store.path / "outputs.jsonl").write_text(json.dumps(written) + "\n")
+    with project.start() as process:
+        pass
+    journal = process.run_dir / CODE_READS_LOG
+    events = [json.loads(line) for line in journal.read_text().splitlines()]
+    for event in events:
+        if event["event"] == "program":
+            event.update(targets=["stats.json"], removes=[])
+        else:
+            event.pop("words", None)
+    journal.write_text("".join(json.dumps(event) + "\n" for event in events))
+    code = update_run_code(process.run_dir, has_ended=True)
+    assert (code.files, code.messages) == (expected, [])
+
+
+def test_an_edit_of_data_is_named_although_its_reads_are_no_longer_noted(project):
+    train = "import sys\nfor name in ['a.csv'] * 200 + ['b.csv']: open(name).close()"
+    project.write({"train.py": train, "a.csv": "1", "b.csv": "1"})
+    project.submit("python train.py")
+    assert project.run().warnings == ""
+    project.write({"b.csv": "22"})
+    assert "b.csv" in project.run().warnings
+
+
+def test_a_spawned_worker_does_not_count_as_a_read_of_the_edited_script(project):
+    train = "import multiprocessing\nif __name__ == '__main__':\n"
+    train += (
+        "    worker = multiprocessing.get_context('spawn').Process(target=int)\n    worker.start()\n    worker.join(60)"
+    )
+    project.write({"train.py": train})
+    expected = checksums("train.py")
+    project.submit("python train.py")
+    project.write({"train.py": "1 / 0"})
+    run = project.run()
+    assert (run.files, run.warnings) == (expected, "")

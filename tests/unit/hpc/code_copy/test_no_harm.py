@@ -1,13 +1,22 @@
 """The copy changes nothing for a project's outputs, its data and its shell scripts."""
 
+import copy
+import inspect
+import io
 import os
+import pickle
+import re
+import shutil
 import socket
 import subprocess
+import sys
+from collections import Counter
 from pathlib import Path
 
+import cloudpickle
 import pytest
 
-from structlearn.hpc.code_copy.overlay import overlaid
+from structlearn.hpc.code_copy.overlay import overlaid, overlay_variables
 from structlearn.hpc.comm import pmi_relay
 from structlearn.hpc.comm.deadlines import Watchdog
 from structlearn.hpc.files.host_markers import marking_host
@@ -43,7 +52,8 @@ def test_outputs_that_a_run_has_removed_stay_gone(project, command, remove):
     project.submit(command)
     for _ in range(2):
         run = project.run()
-        assert (run.printed, run.warnings) == ("False gone", "")
+        is_shell = command.startswith("sh")  # then the user may as well have removed them
+        assert (run.printed, bool(run.warnings), "code.exclude" in run.warnings) == ("False gone", is_shell, is_shell)
 
 
 @pytest.mark.parametrize(
@@ -108,3 +118,70 @@ def test_annotations_beside_a_script_are_no_code(project):
     project.submit("python train.py")
     run = project.run()
     assert (run.files.keys(), run.warnings) == ({"train.py"}, "")
+
+
+def test_a_log_that_a_pipe_writes_gives_no_warning(project):
+    project.write({"run.sh": "python train.py | tee log.txt", "log.txt": "old"})
+    project.write({"train.py": f"print(1, flush=True)\n{WAIT}"})
+    project.submit("sh run.sh", include=["log.txt"])
+    assert [project.run(meanwhile={}).warnings for _ in range(2)] == ["", ""]
+
+
+def describe_functions():
+    dill = pytest.importorskip("dill")
+    functions = [open, io.open, io.open_code, os.open, os.stat, os.lstat, os.fstat, os.access, os.listdir, os.scandir]
+    abilities = (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks, os.supports_effective_ids)
+    return [
+        (
+            [module.dumps(function) for module in (pickle, dill, cloudpickle)],
+            (pickle.loads(pickle.dumps(function)) is function, copy.deepcopy(function) is function, function is open),
+            (hash(function), repr(function), [function in ability for ability in abilities]),
+            (function.__module__, function.__qualname__, function.__doc__, function.__self__),
+            (inspect.isbuiltin(function), inspect.isfunction(function), inspect.signature(function)),
+            type("Holder", (), {"function": function})().function is function,
+        )
+        for function in functions
+    ]
+
+
+def test_the_replaced_functions_pickle_hash_bind_and_introspect_as_the_originals(project):
+    project.write({"train.py": ""})
+    project.submit("python train.py")
+    expected, original = describe_functions(), open
+    with overlaid(str(project.store.snapshot_file(project.identifier))):
+        assert open is not original
+        assert describe_functions() == expected
+    assert open is original
+
+
+@pytest.mark.needs("strace")
+def test_data_costs_no_further_system_call(project):
+    train = """
+import os, pathlib
+def read(samples):
+    for sample in samples:
+        for name in ("x.jpg", "config.json", "label.yaml"):
+            os.stat(f"data/{sample}/{name}")
+            open(f"data/{sample}/{name}", "rb").close()
+            pathlib.Path(f"linked/{sample}/{name}").read_bytes()
+        os.listdir(f"data/{sample}")
+read(range(100))
+os.access("begin", 0)
+read(range(100, 110))
+os.access("end", 0)
+"""
+    project.write({"train.py": train, "config.json": ""})
+    Path("data").mkdir()
+    Path("linked").symlink_to("data")
+    project.submit("python train.py")
+    project.write(
+        {f"data/{index}/{name}": "1" for index in range(110) for name in ("x.jpg", "config.json", "label.yaml")}
+    )
+    counts = []
+    for variables in ({}, overlay_variables({}, str(project.store.snapshot_file(project.identifier)), "runs/journal")):
+        words = [shutil.which("strace"), "-e", "trace=%file,%desc", "-o", "../calls", sys.executable, "train.py"]
+        subprocess.run(words, env=variables, check=True, timeout=300)
+        calls = Path("../calls").read_text().partition('"begin"')[2].partition('"end"')[0]
+        counts.append(Counter(re.findall(r"(?m)^(?!mmap)\w+", calls)))
+    assert counts[0]["openat"] == 10 * 7
+    assert counts[1] == counts[0]

@@ -1,5 +1,6 @@
 """What a submission copies."""
 
+import os
 import shutil
 from pathlib import Path
 
@@ -134,3 +135,26 @@ def test_a_repository_of_the_home_folder_is_not_the_project(project, monkeypatch
     project.git("init", "-q")
     monkeypatch.setenv("HOME", str(Path.cwd()))
     assert copied(root="conf") == {"keys.yaml"}
+
+
+@pytest.mark.needs("git")
+def test_a_repository_that_merely_lies_above_gives_no_commit_and_no_files(project):
+    project.commit()
+    project.write({"new/run.py": ""})
+    for root, names, is_held in (("new", ["."], False), ("new", ["../train.py"], True), ("conf", ["."], True)):
+        code = CurrentCode(names, Path(root).resolve(), copy=True)
+        assert (bool(code.snapshot.commit), "../run.sh" in code.contents) == (is_held, is_held)
+
+
+@pytest.mark.needs("git")
+def test_a_refusal_of_git_is_passed_on_and_nothing_ignored_is_copied(project, monkeypatch, capsys):
+    project.commit()
+    project.write({"local.yaml": "", "conf/mine.yaml": "", ".git/info/exclude": "mine.yaml"})
+    expected = copied()
+    monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")  # git's own switch for a colleague's clone
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+    code = CurrentCode(["."], Path.cwd(), copy=True)
+    assert (set(code.contents), code.snapshot.commit) == (expected, "")
+    assert "prompt.txt" in expected
+    assert capsys.readouterr().err.count("safe.directory") == 1

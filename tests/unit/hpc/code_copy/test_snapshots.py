@@ -13,7 +13,7 @@ from structlearn.hpc.code_copy.checksums import code_checksum
 from structlearn.hpc.code_copy.current_code import CurrentCode
 from structlearn.hpc.code_copy.git import git_state
 from structlearn.hpc.code_copy.names import names_in_text, names_in_values, names_in_words
-from structlearn.hpc.code_copy.overlay import describe_program, overlay_variables
+from structlearn.hpc.code_copy.overlay import overlay_variables
 from structlearn.hpc.code_copy.snapshot import CodeStore
 
 PROGRAM = """
@@ -138,9 +138,15 @@ def test_the_names_of_options_do_not_matter():
     assert names_in_values(values) == ("c:", "n.yaml")
 
 
-@pytest.mark.parametrize("line", ["sed -i 's|a|b|' conf/x.yaml", "cp a.yaml x.yaml && go", "echo | tee x.yaml"])
-def test_what_a_shell_writes_is_recognized(line):
-    assert [Path(target).name for target in describe_program(["sh"], {}, line)["targets"]] == ["x.yaml"]
+@pytest.mark.parametrize(
+    "line", ["sed -i 's|1|2|' conf/x.yaml", "cp a.yaml conf/x.yaml && true", "echo 2 | tee conf/x.yaml > /dev/null"]
+)
+def test_what_a_shell_writes_is_read_as_it_is_and_named(project, line):
+    project.write({"run.sh": f"{line}\npython train.py conf/x.yaml", "train.py": "print(*open('conf/x.yaml'))"})
+    project.write({"conf/x.yaml": "1", "a.yaml": "2"})
+    project.submit("sh run.sh")
+    run = project.run()
+    assert (run.printed, "x.yaml" in run.warnings, "code.exclude" in run.warnings) == ("2", True, True)
 
 
 @pytest.mark.parametrize(
