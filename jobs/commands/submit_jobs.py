@@ -15,6 +15,7 @@ from structlearn.jobs.clusters.slurm import array_sizes
 from structlearn.jobs.clusters.slurm_cli import QueueFullError
 from structlearn.jobs.sweep.file.resources import Resources, group_by_resources
 from structlearn.jobs.sweep.state.backlog import Backlog
+from structlearn.jobs.sweep.state.disk_room import reserve_room
 from structlearn.jobs.sweep.state.provenance import collect_provenance
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
@@ -48,8 +49,10 @@ def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], clus
     """Submit runs for the user; return the job names. The caller must hold the sweep's lock.
 
     Raises:
-        RunError: the cluster rejects some. If its queue is full, they wait in the backlog.
+        RunError: the disk is full, or the cluster rejects some. If its queue is full, they wait in the backlog.
     """
+    if runs:
+        reserve_room(folder)
     submitted: list[str] = []
     left = dict(runs)
     try:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.run_folder import SCORES_FILE
+from structlearn.hpc.run_folder import SCORES_FILE, has_finished, is_resumable
 from structlearn.hpc.runtime.console import format_count
 from structlearn.jobs.sweep.file.run_kind import Run, Training
 from structlearn.jobs.sweep.file.training_runs import parse_metrics, write_metric
@@ -51,6 +51,9 @@ def describe_missing_metrics(
             missing[case] = _find_missing(run.training)
         metrics = missing[case]
         if not metrics:
+            continue
+        is_trial, run_dir = run.variant is not None and run.variant.stage == "tuning", folder.run_dir(run.id)
+        if is_trial and has_finished(run_dir) and not is_resumable(run_dir):  # it has no model to evaluate
             continue
         has_scores = run.id not in reselected and (folder.run_dir(run.id) / SCORES_FILE).exists()
         if not (has_scores and all(each in evaluated for each in metrics)):

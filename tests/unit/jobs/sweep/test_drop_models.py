@@ -11,6 +11,7 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.clean import clean_sweep
 from structlearn.jobs.commands.evaluate import _select_runs_with_models
 from structlearn.jobs.commands.status import print_status
+from structlearn.jobs.ranks.job_controller import JobController
 from structlearn.jobs.scripts.launch_file import LAUNCH_FILE
 from structlearn.jobs.sweep.planning.drop_models import drop_trial_models
 from structlearn.jobs.sweep.state.attempts import CANCELLED, WITH_SWEEP, append_mark
@@ -57,7 +58,7 @@ def lab(tmp_path, monkeypatch):
 def test_only_the_key_lets_trials_drop_their_models_and_nothing_trains_again(lab, tuning, left):
     lab.send(tuning=tuning)
     lab.finish()
-    drop_trial_models(lab.folder)
+    assert JobController(lab.run_dirs("tuning")[:1], lambda _: ["false"], "job0")() == 0
     assert lab.models() == (left, 2)
     assert sum((run_dir / "samples.npz").exists() for run_dir in lab.run_dirs("tuning")) == left
     lab.send(tuning=tuning)
@@ -66,13 +67,14 @@ def test_only_the_key_lets_trials_drop_their_models_and_nothing_trains_again(lab
 
 
 def test_a_trial_that_is_another_row_keeps_its_model(lab, capsys):
-    fixed = {"optimizer.lr": 1}
-    lab.send(tuning=DROP, others={"Fixed": fixed}, seeds=[1_000_000])
+    fixed = {"optimizer.lr": 1, "seed": 1_000_000}
+    lab.send(tuning=DROP, others={"Fixed": fixed}, seeds=None)
     lab.finish()
     drop_trial_models(lab.folder)
     lab.clean(capsys, "stage=tuning")
-    shared = [run for run in lab.folder.runs().values() if "Fixed" in run.names]
-    assert [is_resumable(lab.folder.run_dir(run.id)) for run in shared] == [True]
+    (shared,) = [run for run in lab.folder.runs().values() if "Fixed" in run.names]
+    assert shared.names == ["SGD", "Fixed"]
+    assert is_resumable(lab.folder.run_dir(shared.id))
 
 
 def test_cancelled_and_obsolete_trials_drop_theirs_but_not_those_that_will_resume(lab):
