@@ -74,11 +74,12 @@ def build_tuning_table(study: TunedMethods, cost: str = "") -> ScoreTable:
 
 
 def hours_by_run(records: Records) -> dict[str, float]:
-    """Return the training time of each run that has recorded it."""
+    """Return the training time of each run that has recorded it, or whose study remembers it."""
     seconds = records.runs.set_index("run")["seconds"]
     if "seconds" in records.steps:  # a script may log no epochs
         seconds = pd.concat([seconds, records.steps.groupby("run")["seconds"].max()], axis=1).max(axis=1)
-    return {str(run): value / 3600 for run, value in seconds.dropna().items()}
+    known = records.study.trial_seconds | seconds.dropna().to_dict()
+    return {str(run): value / 3600 for run, value in known.items()}
 
 
 def _trials_start_from_models(study: TunedMethods) -> bool:
@@ -95,7 +96,9 @@ def _sum_over_trials(study: TunedMethods, cost: str) -> tuple[pd.DataFrame, list
     sums = pd.DataFrame({cost: 0.0}, index=range(len(study.methods)))
     for position, method in enumerate(study.methods):
         if method.cell:
-            sums.loc[position, cost] = sum(cost_of[run] for run in method.cell.trial_runs if run in begun)
+            counted = begun.intersection(method.cell.trial_runs)
+            counted.update(run for trial in method.cell.ended_trials for run in trial.runs if run not in cost_of)
+            sums.loc[position, cost] = sum(cost_of.get(run, np.nan) for run in sorted(counted))
     if _trials_start_from_models(study):
         sums[total_column(cost)] = sums[cost] + _first_training_costs(study, cost_of)
     notes = note_doubts([doubt_estimate(estimate, trials) for estimate in find_estimates(study.loaded, trials, cost)])
@@ -208,7 +211,7 @@ def _describe_shared_trials(study: TunedMethods, hours: dict[str, float]) -> lis
     trials = [tuple(paths.get(run, run) for run in trial.runs) for cell in study.cells for trial in cell.ended_trials]
     if len(set(trials)) == len(trials):
         return []
-    total = sum({paths.get(run): hours.get(run, 0.0) for cell in study.cells for run in cell.trial_runs}.values())
+    total = sum({paths.get(run, run): hours.get(run, 0.0) for cell in study.cells for run in cell.trial_runs}.values())
     return [f"Some rows share their trials; in all, {len(set(trials))} trials took {format_hours(total)} hours."]
 
 
@@ -228,6 +231,9 @@ def _describe_uncounted(study: TunedMethods, hours: dict[str, float]) -> list[st
     if trials["world_size"].max() > 1:
         sentences.append("The hours of tuning are not multiplied by the ranks.")
     done = {run for cell in study.cells for trial in cell.trials if trial.state == "done" for run in trial.runs}
+    ended = {run for cell in study.cells for trial in cell.ended_trials for run in trial.runs}
+    if gone := len(ended.difference(runs["run"])):
+        sentences.append(f"Runs of trials whose records are gone, and whose scores the study has kept: {gone}.")
     untimed = [run for run in done if run not in hours]
     if untimed:
         sentences.append(f"Runs of trials whose time is in no record: {len(untimed)}.")

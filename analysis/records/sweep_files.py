@@ -170,7 +170,8 @@ class ListedRow:
 class Study:
     """The tuned cells and published values of the loaded sweeps, the replaced runs, and the unreadable files.
 
-    `missing_rows` has the rows of each run of `Records.missing` that a sweep lists.
+    `missing_rows` has the rows of each run of `Records.missing` that a sweep lists. `trial_seconds` has the
+    training time of the trials' runs as their sweeps remember it, also if their records are gone.
     """
 
     cells: list[TunedCell] = field(default_factory=list)
@@ -178,6 +179,7 @@ class Study:
     replaced: list[str] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
     missing_rows: dict[str, list[ListedRow]] = field(default_factory=dict)
+    trial_seconds: dict[str, float] = field(default_factory=dict)
 
     def extended_cells(self, cell: TunedCell) -> list[TunedCell]:
         """Return the cells of the variant that a cell extends, and of those that this one extends in turn."""
@@ -215,7 +217,11 @@ def parse_study(
         for name, content in files.items():
             try:
                 if name == TUNING_FILE:
-                    study.cells.extend([_show_cell(cell, prefix, copies) for cell in TuningFile.parse(content).cells])
+                    tuning = TuningFile.parse(content)
+                    study.cells.extend([_show_cell(cell, prefix, copies) for cell in tuning.cells])
+                    for score in tuning.scores:
+                        if score.seconds is not None:
+                            study.trial_seconds[prefix + score.run] = float(score.seconds)
                 else:
                     study.published.extend([_parse_published(row, prefix) for row in json.loads(content)["rows"]])
             except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # the records may be whole

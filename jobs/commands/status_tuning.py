@@ -54,11 +54,8 @@ def _cell_progress(cell: Mapping[str, Any]) -> str:
     trials, winner = format_count(cell["trials"], "trial"), cell["winner"]
     if cell["waits_for"]:
         return f"waits for {' and '.join(cell['waits_for'])}"
-    if not cell["tuned"] and cell["lost_sources"]:
-        return "waits for its models"
     if not cell["tuned"]:
-        values = make_labels([cell["inherited"]], complete=False)[0] if cell["inherited"] else ""
-        return "is due" if not cell["decided"] else f"takes over {values}" if values else "has its models to start from"
+        return _untuned_progress(cell)
     if not cell["decided"]:
         cancelled = cell["ended"] - cell["done"]
         progress = f"{cell['done']:,} of {trials} done" + (f", {cancelled:,} cancelled" if cancelled else "")
@@ -69,6 +66,16 @@ def _cell_progress(cell: Mapping[str, Any]) -> str:
         return f"no winner among {trials}"
     values = make_labels([winner["values"]], complete=False)[0]
     return f"{values} is the best of {trials}, with {cell['objective']} {format_metric(winner['score'])}"
+
+
+def _untuned_progress(cell: Mapping[str, Any]) -> str:
+    if cell["lost_sources"]:
+        return f"waits for the models of {cell['starts_from']}"
+    if not cell["decided"]:
+        return "is due"
+    if cell["inherited"]:
+        return f"takes over {make_labels([cell['inherited']], complete=False)[0]}"
+    return f"starts from the models of {cell['starts_from']}" if cell["starts_from"] else "takes over no value"
 
 
 def _cell_problems(cell: Mapping[str, Any], folder: str) -> list[str]:

@@ -190,8 +190,11 @@ class Revision:
             search.save()
         # This moves the folders of outdated runs away, so it comes before the new ones are written.
         self._code.apply()
-        built = {run.id: run for run in self.expanded.runs}
+        built, missing = {run.id: run for run in self.expanded.runs}, {run.id for run in self.missing}
+        missing = {run.id for run in self.missing}
         unfinished = [state for state in self.states if state.kind != "done" and not state.purged]
+        # Another halving rule may need what a trial has lost.
+        unfinished += [replace(state, kind="lost") for state in self.states if state.purged and state.id in missing]
         with ThreadPoolExecutor(_NUM_THREADS) as pool:
             for _ in pool.map(lambda state: self._prepare_run_folder(built.get(state.id), state), unfinished):
                 pass

@@ -14,7 +14,7 @@ from structlearn.arguments.score_names import mode_by_name
 from structlearn.arguments.selected_epoch import Rule, implied_answer, select_rows, training_rule
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
-from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, RECORD_LOST, read_status
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.expansion import ExpandedSweep
 from structlearn.jobs.sweep.file.halving_rule import Halving
@@ -40,6 +40,11 @@ class Progress(NamedTuple):
     run_dir: Path
     rule: Rule | None = None
     attributes: Mapping[str, Any] = {}
+
+    @property
+    def lacks_record(self) -> bool:
+        """Whether its record is missing or damaged. A search then keeps what it has read from that."""
+        return self.status.get("error") == RECORD_LOST or not (self.run_dir / RECORD_FILE).is_file()
 
 
 ReadRun = Callable[[str], Progress]

@@ -35,7 +35,10 @@ class HalvingProposal(SearchProposal):
         if earlier := HalvingState.read(self.file.folder):
             draft.competitors += [run for run, trial in earlier.trials.items() if not trial.aside]
             states = earlier.adjust_states(list(draft.states.values()), live=draft.has_jobs)
-            draft.states = {state.id: state for state in states}
+            for state in states:
+                # The score of a lost record under another rule is unknown.
+                if not (state.purged and state.kind == "done" and state.id in draft.trainings.reselected):
+                    draft.states[state.id] = state
 
     def claim(self, draft: Draft, idle: Sequence[str], restarted: Collection[str]) -> list[str]:
         """Return the runs that are due at a rung. Those that start over lose their scores."""

@@ -59,6 +59,11 @@ class Trial:
         """Whether no other run waits for it."""
         return self.state in {"failed", "cancelled", "interrupted"}
 
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether it is done or at a rung, has its scores, and has no job."""
+        return bool(self.scores) and not (self.until or self.out or self.unread)
+
     def score(self, level: int) -> Score:
         """Return the score at rung number `level`. A final score holds for all later rungs, a divergence for all."""
         return self.scores[-1] and self.scores[min(level, len(self.scores) - 1)]

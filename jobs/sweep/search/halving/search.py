@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.state import HalvingState, resources_key
 from structlearn.jobs.sweep.search.halving.summary import summarize_halving
@@ -21,7 +22,11 @@ class HalvingSearch(Search):
 
     def _due_rungs(self) -> dict[str, int]:
         if self._due is None:
-            self._due = self._state.decide().due
+            # A promoted run whose folder is gone waits for `submit`, which alone can write its configuration.
+            trials, due = self._state.trials, self._state.decide().due
+            at_rest = (run for run in due if trials[run].is_at_rest)
+            gone = {run for run in at_rest if not (self._state.folder.run_dir(run) / CONFIG_FILE).exists()}
+            self._due = {run: rung for run, rung in due.items() if run not in gone}
         return self._due
 
     def _refresh(self, runs: Collection[str]) -> None:

@@ -15,13 +15,13 @@ from structlearn.arguments.selected_epoch import Rule
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import RECORD_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.run_kind import Run
 from structlearn.jobs.sweep.search.halving.promotion import HalvingDecision, Trial, apply_halving_rule
 from structlearn.jobs.sweep.search.results import read_epoch_scores, read_progress
-from structlearn.jobs.sweep.state.restarts import PAUSED_RECORD_LOST, is_paused_without_record
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -102,6 +102,8 @@ class HalvingState:
     def refresh_trial(self, trial: Trial) -> None:
         """Update a trial from its run folder. Its job releases it if it is at its rung, done, failed or cancelled."""
         run = read_progress(self.folder.run_dir(trial.id), self.new_rules.get(trial.id))
+        if trial.is_at_rest and run.lacks_record and run.state not in {"failed", "cancelled"}:
+            return
         trial.state, status = run.state, run.status
         done, paused = trial.done, paused_epoch(status)
         if done or trial.out or paused >= trial.until:
@@ -139,16 +141,20 @@ class HalvingState:
     def adjust_states(self, states: Sequence[RunStatus], *, live: bool) -> list[RunStatus]:
         """Return the run states adjusted for halving. `live` is whether any job of the sweep is pending or running.
 
-        A promoted run that the next free job will take is pending, and has no job.
+        A promoted run that the next free job will take is pending, and has no job. A run that has lost its record
+        counts with its scores. Only the best one that is done is lost, because that is the sweep's result.
         """
-        due, live = self.refresh_and_decide(states).due, live and not self.folder.is_halted
+        (rungs, due), live = self.refresh_and_decide(states), live and not self.folder.is_halted
+        best = {trial.id for setting in rungs[-1].ranked[:1] for trial in setting}
 
         def refined(state: RunStatus) -> RunStatus:
             trial = self.trials.get(state.id)
-            if trial is None or trial.until or trial.out or trial.done or not trial.scores or state.kind == "running":
+            if trial is None or trial.until or trial.out or not trial.scores or state.kind == "running":
                 return state
-            if state.id not in due and is_paused_without_record(self.folder.run_dir(state.id)):
-                return replace(state, kind="lost", error=PAUSED_RECORD_LOST)
+            if trial.done:
+                return state if state.kind == "done" or state.id in best else state.as_purged()
+            if state.id not in due and not (self.folder.run_dir(state.id) / RECORD_FILE).exists():
+                return state.as_purged("paused") if trial.is_at_rest else replace(state, kind="lost")
             if state.id not in due:
                 return replace(state, kind="paused", error="")
             return replace(state, kind="pending" if live else "stopped", job="")
@@ -171,7 +177,9 @@ class HalvingState:
                 trial.until = 0
         for run in self.trials.keys() & wanted:
             trial = self.trials[run]
-            if trial.out:
+            if trial.done:  # it has lost its record, and keeps its place at the rungs while it trains again
+                trial.until = trial.epochs or trial.epoch
+            if trial.out or trial.done:
                 trial.state = "open"
             if trial.unread:  # it trains again if it has lost its record, and else its job reads the scores
                 trial.epoch, trial.scores, trial.unread = 0, [], False

@@ -68,6 +68,7 @@ class TpeProposal(SearchProposal):
             print_notice(f"the search ignores what does not fit this file: {format_count(dropped, 'earlier setting')}")
         draft.expanded = replace(expanded, runs=())
         draft.want(expanded.runs, kept_names=())
+        draft.states = {state.id: state for state in self._state.mark_purged(draft.states.values())}
         draft.is_contest, draft.is_growing = True, bool(self._state.remaining)
 
     def claim(self, draft: Draft, idle: Sequence[str], restarted: Collection[str]) -> list[str]:
@@ -166,6 +167,8 @@ def _plan_search(search: SearchState, trainings: Trainings) -> tuple[ExpandedSwe
     parts = list(_carry_over(search, before, trainings))
     dropped = sum(bool(old.runs) and not new.runs for old, new in zip(before, search.settings, strict=True))
     parts += _adopt_random_settings(search, trainings)
+    if earlier:
+        search.keep_lost_results(earlier, trainings.reselected)
     search.refresh_results({}, trainings.rules)
     halving = HalvingState.read(search.folder) if search.halved else None
     promoted = halving.decide().due if halving else {}

@@ -14,12 +14,12 @@ from structlearn.jobs.sweep.search.halving.search import HalvingSearch
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.halving.summary import shared_label
 from structlearn.jobs.sweep.search.interface import Outstanding, Room
+from structlearn.jobs.sweep.search.results import read_progress
 from structlearn.jobs.sweep.search.tpe.drawing import advance_search, open_runs, runs_needing_workers
 from structlearn.jobs.sweep.search.tpe.sampler import check_optuna_installed
 from structlearn.jobs.sweep.search.tpe.state import SearchState
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.selection_rule import script_answer
-from structlearn.jobs.sweep.trial_ranking import best_trial
 
 _UNSCORED: Final = ("failed", "diverged", "unread")
 
@@ -34,7 +34,13 @@ class TpeSearch(HalvingSearch):
     def advance(self, ended: str, stopping: Callable[[], bool]) -> None:
         """Read new results, and draw the next settings."""
         super().advance(ended, stopping)
+        if ended and read_progress(self._search.folder.run_dir(ended)).state == "done":
+            self._search.results.pop(ended, None)  # the best run trains again if it loses its record
         advance_search(self._search, self._halving, ended, stopping)
+
+    def is_due(self, run: str) -> bool:
+        """Return whether a run has yet to train, and has not only lost its files."""
+        return super().is_due(run) and run not in self._search.remembered
 
     def take_waiting(self, resources: Resources | None, own_rung: int | None) -> str | None:
         """Return a run that halving has promoted, or else the first drawn one that has had no job."""
@@ -78,7 +84,7 @@ class TpeSearch(HalvingSearch):
 
     def adjust_states(self, states: list[RunStatus], *, live: bool) -> list[RunStatus]:
         """Return the states in which drawn runs are pending if a job will take them."""
-        states = super().adjust_states(states, live=live)
+        states = self._search.mark_purged(super().adjust_states(states, live=live))
         if not live or self._search.folder.is_halted:
             return states
         drawn = {run for setting in self._search.settings for run in setting.runs}
@@ -98,15 +104,11 @@ def _summarize_search(search: SearchState, states: Sequence[RunStatus]) -> dict[
     """Return the progress of a search, and its best setting that is done, as plain values."""
     labels = {state.id: state.label.removeprefix(state.variant) for state in states}  # a draw counts for all variants
     done = {state.id for state in states if state.kind == "done"}
-    results = [(search.result_of(setting), setting.runs) for setting in search.settings if setting.runs]
-    scores = {
-        tuple(runs): result.score for result, runs in results if result.state == "done" and result.score is not None
-    }
     best = None
-    if scores:
-        runs = best_trial(scores, sorted(scores).index)
+    if found := search.find_best():
+        runs, score = found
         label = shared_label([labels.get(run, "") for run in runs])
-        best = {"label": label, "runs": list(runs), "score": search.objective.signed(scores[runs])}
+        best = {"label": label, "runs": list(runs), "score": search.objective.signed(score)}
         if search.script:
             best["answer"] = script_answer(search.folder.run_dir(runs[0]), search.objective.name)
     unscored = [run for run, result in search.results.items() if run in done and result.state in _UNSCORED]

@@ -4,7 +4,7 @@ It is modified under the sweep's lock, and replaced atomically. Results are cach
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final
 
@@ -18,9 +18,12 @@ from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.interface import Room
 from structlearn.jobs.sweep.search.results import Objective, Result, mean_result, read_progress
 from structlearn.jobs.sweep.search.tpe.sampler import History
+from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.trial_ranking import best_trial
 
+_SCORED: Final = ("done", "diverged", "paused")
 _ENDED_FILE: Final = "search-ended.json"
 """The state of a search whose folder has since been given to a sweep with another sampler."""
 
@@ -149,9 +152,45 @@ class SearchState:
             known, trial = self.results.get(run, Result()), trials.get(run)
             at_same_rung = trial and trial.epoch == known.epoch and not (trial.done or trial.out)
             if known.state != "done" and not (known.state == "paused" and at_same_rung):
-                self.results[run] = self.objective.read_result(
-                    read_progress(self.folder.run_dir(run), new_rules.get(run))
-                )
+                progress = read_progress(self.folder.run_dir(run), new_rules.get(run))
+                has_moved = trial and not trial.is_at_rest
+                if known.state not in _SCORED or has_moved or not progress.lacks_record:
+                    self.results[run] = self.objective.read_result(progress)
+
+    def keep_lost_results(self, earlier: "SearchState", reselected: Collection[str]) -> None:
+        """Take the results that cannot be read again from an earlier search, if they are by the same rule."""
+        if (earlier.objective.name, earlier.halved) != (self.objective.name, self.halved):
+            return
+        for run, result in earlier.results.items():
+            is_valid = result.state in _SCORED and run not in reselected
+            if is_valid and read_progress(self.folder.run_dir(run)).lacks_record:
+                self.results[run] = result
+                self.objective.mode = self.objective.mode or earlier.objective.mode
+
+    def find_best(self) -> tuple[tuple[str, ...], float] | None:
+        """Return the runs and the signed score of the best setting that is done."""
+        results = [(self.result_of(setting), tuple(setting.runs)) for setting in self.settings if setting.runs]
+        scores = {runs: each.score for each, runs in results if each.state == "done" and each.score is not None}
+        if not scores:
+            return None
+        runs = best_trial(scores, sorted(scores).index)
+        return runs, scores[runs]
+
+    @property
+    def remembered(self) -> set[str]:
+        """The finished runs that need no files any more: all but the best setting's. Halving knows its own."""
+        if self.halved:
+            return set()
+        best, _ = self.find_best() or ((), 0)
+        return {run for run, result in self.results.items() if result.state in {"done", "diverged"}}.difference(best)
+
+    def mark_purged(self, states: Iterable[RunStatus]) -> list[RunStatus]:
+        """Return the states in which the remembered runs are done, whatever their folders say."""
+        remembered = self.remembered
+        return [
+            state.as_purged() if state.id in remembered and state.kind not in {"done", "running"} else state
+            for state in states
+        ]
 
     def result_of(self, setting: DrawnSetting) -> Result:
         """Return the mean result of a setting's runs."""

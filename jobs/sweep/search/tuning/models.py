@@ -166,7 +166,7 @@ def _read_checksum(run_dir: Path, last_epoch: int) -> str:
         return ""
     try:
         files = json.loads((checkpoint / run_folder.MANIFEST_FILE).read_bytes())["manifest"]["files"]
-        tensors = {f"{name}/{path}": entry for name in files for path, entry in files[name]["tensors"].items()}
+        tensors = {f"{name}/{path}": each for name in files for path, each in files[name].get("tensors", {}).items()}
         # The record has times, which differ even if the weights are the same.
         return hash_identity({path: entry["crc32"] for path, entry in tensors.items() if "/record/" not in path})
     except (FileNotFoundError, ValueError, LookupError, TypeError):

@@ -132,7 +132,7 @@ def test_a_purged_trial_of_a_deleted_variant_does_not_train_again():
         purge(world, method="b", x=3, is_trial=True)
         events.copy_project(world, NO_CHOICE)
         world.command("retry", FOLDER)
-    assert finished(world, method="a", is_trial=True)
+    assert not finished(world, method="a", is_trial=True)
     assert not finished(world, method="b", x=3)
 
 
