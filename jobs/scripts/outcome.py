@@ -9,10 +9,11 @@ import json
 import shutil
 import signal
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import LOGS_DIR
@@ -39,16 +40,16 @@ class RankExit:
         seconds: how long it has run.
     """
 
-    rank: int
-    code: int
-    time: float
-    interrupted: bool
-    lines: list[str]
-    seconds: float = 0.0
+    rank: Annotated[int, "rank"]
+    code: Annotated[int, "code"]
+    time: Annotated[float, "time"]
+    interrupted: Annotated[bool, "interrupted"]
+    lines: Annotated[list[str], "lines"]
+    seconds: Annotated[float, "seconds"] = 0.0
 
     def write(self, run_dir: Path) -> None:
         """Write the file of this rank. Raises OSError."""
-        write_atomically(run_dir / _EXITS_DIR / f"{self.rank}.json", json.dumps(asdict(self)), durable=False)
+        write_atomically(run_dir / _EXITS_DIR / f"{self.rank}.json", json.dumps(to_json(self)), durable=False)
 
 
 def clear_exits(run_dir: Path) -> None:
@@ -62,7 +63,7 @@ def read_exits(run_dir: Path) -> list[RankExit]:
     found = []
     for path in (run_dir / _EXITS_DIR).glob("[0-9]*.json"):
         with contextlib.suppress(OSError, ValueError):
-            found.append(RankExit(**json.loads(path.read_bytes())))
+            found.append(from_json(RankExit, json.loads(path.read_bytes())))
     return sorted(found, key=lambda each: each.time)
 
 

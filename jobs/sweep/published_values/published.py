@@ -52,11 +52,12 @@ import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from structlearn.arguments.spellings import ALIASES, ValueAlias, value_aliases
+from structlearn.arguments.stored_json import to_json
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.sections.metrics import recorded_name
@@ -94,12 +95,12 @@ _IMPLIED_WORDS: Final = [word for alias in ALIASES if isinstance(alias, ValueAli
 class PublishedRow:
     """A row of `sweep/published.json`."""
 
-    variant: str
-    point: dict[str, Any]
-    scores: dict[str, float]
-    spreads: dict[str, float]
-    source: str
-    decimals: dict[str, list[int]] = field(default_factory=dict, compare=False)
+    variant: Annotated[str, "variant"]
+    point: Annotated[dict[str, Any], "point"]
+    scores: Annotated[dict[str, float], "scores"]
+    spreads: Annotated[dict[str, float], "spreads"]
+    source: Annotated[str, "source"]
+    decimals: Annotated[dict[str, list[int]], "decimals"] = field(default_factory=dict, compare=False)
 
 
 def read_published(path: Path, runs: Sequence[Run]) -> tuple[list[PublishedRow], list[str]]:
@@ -128,7 +129,7 @@ def save_published(folder: Path, rows: Sequence[PublishedRow]) -> None:
     try:
         if rows:
             file.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(file, json.dumps({"rows": [asdict(row) for row in rows]}) + "\n")
+            write_atomically(file, json.dumps({"rows": [to_json(row) for row in rows]}) + "\n")
         else:
             file.unlink(missing_ok=True)
     except OSError as error:

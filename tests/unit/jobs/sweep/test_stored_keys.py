@@ -11,7 +11,9 @@ from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.arguments.tuning_file import StoredCell, Trial, TuningFile
 from structlearn.arguments.tuning_messages import Edge
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
+from structlearn.jobs.scripts.outcome import RankExit
 from structlearn.jobs.sweep.file.run_kind import Training, Variant
+from structlearn.jobs.sweep.published_values.published import PublishedRow
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.halving.state import Trial as HalvingTrial
 from structlearn.jobs.sweep.search.results import Objective
@@ -37,6 +39,8 @@ KEYS = {
     ),
     DrawnSetting: ("values runs"),
     Objective: ("name mode"),
+    PublishedRow: ("variant point scores spreads source decimals"),
+    RankExit: ("rank code time interrupted lines seconds"),
 }
 TUNING_KEYS = {
     "file": ("cells files untuned created climb_version"),
