@@ -73,9 +73,8 @@ def is_hidden(name: str) -> bool:
 
 
 def suffix_of(path: str) -> str:
-    """Return what follows a path's last dot; empty if that is no suffix."""
-    suffix = path.rpartition(".")[2]
-    return suffix if suffix.isalnum() else ""
+    """Return what follows the last dot of a base name; all of it if it has none."""
+    return path.rpartition(os.sep)[2].rpartition(".")[2]
 
 
 def canonical_path(file: str | os.PathLike[str]) -> str:

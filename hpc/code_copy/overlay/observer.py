@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 OVERWRITTEN_DIR = "overwritten"
 """Beside the journal."""
 _WRITING_FLAGS = os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_CREAT
+_CHANGING_FLAGS = _WRITING_FLAGS | os.O_RDWR
 NOT_READING = _WRITING_FLAGS | getattr(os, "O_PATH", 0)
 _SUFFIXES = {ending[1:] for ending in (*files.SOURCE_SUFFIXES, *files.SETTINGS_SUFFIXES) if ending.startswith(".")}
 _MAX_PROGRAMS = 100
@@ -144,7 +145,7 @@ class Observer:
         base = path.rpartition("/")[2]
         if base not in self._base_names and base.rpartition(".")[2] not in _SUFFIXES:
             return self.has_missing_folders and bool(arguments[2] & os.O_CREAT)
-        return bool(arguments[2] & (_WRITING_FLAGS | os.O_RDWR)) or not self._project.is_data(path, suffix_of(path))
+        return arguments[2] & _CHANGING_FLAGS != 0 or not self._project.is_data(path)
 
     def note_open(self, path: Any, _mode: Any, flags: int) -> None:
         """Note that Python is about to open an original."""

@@ -106,13 +106,12 @@ class Overlay:
         project = self.project
         with contextlib.suppress(OSError, TypeError):  # what is no path is for the call itself to refuse
             path = "" if isinstance(file, int) or not self._is_active() else locate(file, dir_fd)
-            suffix = suffix_of(path)
-            name = project.name_of(path) if path and not project.is_data(path, suffix) else None
-            if name and name not in project.copies and not suffix:
+            name = project.name_of(path) if path and not project.is_data(path) else None
+            if name and name not in project.copies and "." not in os.path.basename(name).strip("."):
                 name = project.folder_name(path)
             if name and (name in project.copies or project.copied_entries(name)):
                 return name
-            project.note_miss(name, suffix)
+            project.note_miss(name, suffix_of(path))
         return None
 
     def _serve(self, name: str, *, is_read: bool = False) -> str | None:
@@ -138,14 +137,15 @@ class Overlay:
 
     def _wrap(self, original: Function, answer: Function) -> Function:
         """Return a function that leaves the copied paths to `answer`. Each sample of a dataset passes through it."""
-        parts, fspath = self.project.code_parts, os.fspath
+        parts, is_data, fspath = self.project.code_parts, self.project.is_data, os.fspath
 
         def call(*args: Any, **options: Any) -> Any:
             try:
-                base = fspath(args[0]).rpartition("/")[2]
+                path = fspath(args[0])
+                is_plain = path.rpartition("/")[2] not in parts or is_data(path)
             except (IndexError, TypeError):  # a keyword, bytes or a descriptor
-                base = ""
-            if base not in parts:
+                is_plain = False
+            if is_plain:
                 return original(*args, **options)
             keyword = next(iter(options.keys() & {"file", "path", "fd"}), None)
             if keyword and not args:

@@ -28,7 +28,7 @@ OUTPUTS_FILE = "outputs.jsonl"
 """Beside the snapshots: a journal of the files that runs have written, so that later runs read these as they are."""
 RUN, PROGRAM, USER = "run", "program", "user"
 """Who has changed a file: a run of the sweep; either the user or a program that the run has started; the user."""
-_MAX_MISSES = 100
+_MAX_MISSES = 50
 """After so many reads of files that have one suffix and no copy, a process takes the others for data."""
 
 
@@ -120,9 +120,11 @@ class SubmittedProject:
         if self._misses[suffix] == _MAX_MISSES:
             self.journal.add_once("data", suffix=suffix)
 
-    def is_data(self, path: str, suffix: str) -> bool:
+    def is_data(self, path: str, suffix: str = "") -> bool:
         """Return whether a path is one of many without a copy, by its last two names alone."""
-        return self._misses.get(suffix, 0) >= _MAX_MISSES and not self.code_parts.issuperset(path.split("/")[-2:])
+        folder, _, base = path.rpartition("/")
+        is_many = self._misses.get(suffix or base.rpartition(".")[2], 0) >= _MAX_MISSES
+        return is_many and (folder.rpartition("/")[2] not in self.code_parts or base not in self.code_parts)
 
     def is_watched(self, name: str) -> bool:
         """Return whether it matters who writes and reads a file."""

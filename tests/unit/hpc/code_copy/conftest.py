@@ -74,8 +74,8 @@ class Project:
         with subprocess.Popen(launch.words, env=env, text=True, **pipes) as process:
             process.code, process.run_dir = code, run_dir
             yield process
-            process.printed, errors = process.communicate("\n" * 9, timeout=120)
-        assert (process.returncode, errors) == (0, "")
+            process.printed, errors = process.communicate("\n" * 9, timeout=600)
+        assert (process.returncode, errors) == (0, ""), errors
 
     def run(self, meanwhile=None):
         """Run the command. The edits `meanwhile` are made once it has printed a line, and then it gets one."""

@@ -165,9 +165,9 @@ def read(samples):
             open(f"data/{sample}/{name}", "rb").close()
             pathlib.Path(f"linked/{sample}/{name}").read_bytes()
         os.listdir(f"data/{sample}")
-read(range(100))
+read(range(50))
 os.access("begin", 0)
-read(range(100, 110))
+read(range(50, 60))
 os.access("end", 0)
 """
     project.write({"train.py": train, "config.json": ""})
@@ -175,7 +175,7 @@ os.access("end", 0)
     Path("linked").symlink_to("data")
     project.submit("python train.py")
     project.write(
-        {f"data/{index}/{name}": "1" for index in range(110) for name in ("x.jpg", "config.json", "label.yaml")}
+        {f"data/{index}/{name}": "1" for index in range(60) for name in ("x.jpg", "config.json", "label.yaml")}
     )
     counts = []
     for variables in ({}, overlay_variables({}, str(project.store.snapshot_file(project.identifier)), "runs/journal")):

@@ -1,6 +1,7 @@
 """After edits, renames and deletions, every way of asking shows the project as it was submitted."""
 
-# ruff: noqa: PTH, FURB177 - the functions of os are what is tested
+# The functions of os are what is tested.
+# ruff: noqa: FURB177, PTH116, PTH118, PTH123, PTH202, PTH207, PTH208
 
 import inspect
 import json
