@@ -219,9 +219,9 @@ def _survives_reset(optimizer: Optimizer) -> bool:
 def _distance_after_first_step(kind: Any, device: torch.device, *, zeroes: bool) -> float:
     """Return how far three further steps move a matrix, with a constant gradient that leads away from zero."""
     first = torch.eye(4, dtype=torch.float64, device=device) + 0.5  # float32 would round tiny steps away
-    weight = first.clone().requires_grad_()
+    weight, gradient = first.clone().requires_grad_(), -first.flip(0)  # some ignore the direction of the weights
     optimizer = kind([weight])
-    weight.grad = -first
+    weight.grad = gradient.clone()
     optimizer.step()
     start = weight.detach().clone()
     if zeroes:
@@ -229,6 +229,6 @@ def _distance_after_first_step(kind: Any, device: torch.device, *, zeroes: bool)
             if isinstance(value, Tensor):
                 value.detach().zero_()
     for _ in range(3):
-        weight.grad = -first
+        weight.grad = gradient.clone()
         optimizer.step()
     return float((weight.detach() - start).abs().sum())
