@@ -47,7 +47,7 @@ class Overlay:
         if self.project.copies:
             answers: dict[Function, Function] = {open: self._open, os.open: self._open_descriptor}
             answers.update(dict.fromkeys([os.stat, os.lstat, os.fstat], self._stat))
-            others = [getattr(os, name) for name in ("access", "listxattr", "getxattr") if hasattr(os, name)]
+            others = [vars(os)[name] for name in ("access", "readlink", "listxattr", "getxattr") if name in vars(os)]
             answers.update(dict.fromkeys(others, self._ask_copy))
             wrappers.update({original: self._wrap(original, answer) for original, answer in answers.items()})
             for original in (os.listdir, os.scandir):
