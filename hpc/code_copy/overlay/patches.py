@@ -43,7 +43,7 @@ class Overlay:
 
     def install(self) -> None:
         """Redirect this process's reads."""
-        wrappers = {io.open_code: functools.partial(self._open_code, io.open_code)}
+        wrappers: dict[Function, Function] = {io.open_code: functools.partial(self._open_code, io.open_code)}
         if self.project.copies:
             answers: dict[Function, Function] = {open: self._open, os.open: self._open_descriptor}
             answers.update(dict.fromkeys([os.stat, os.lstat, os.fstat], self._stat))
@@ -179,8 +179,9 @@ class Overlay:
             return stream
         descriptor = (options.pop("opener", None) or os.open)(os.fspath(file), os.O_RDONLY | os.O_CLOEXEC)
         stream = original(descriptor, mode, *args, **options)
-        binary = getattr(stream, "buffer", stream)
-        getattr(binary, "raw", binary).name = os.fspath(file)  # loaders find included files by it
+        binary: Any = getattr(stream, "buffer", stream)
+        raw: Any = getattr(binary, "raw", binary)
+        raw.name = os.fspath(file)  # loaders find included files by it
         return stream
 
     def _open_descriptor(self, original: Function, name: str, path: Any, flags: int, *args: Any, **options: Any) -> Any:

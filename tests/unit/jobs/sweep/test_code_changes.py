@@ -347,9 +347,9 @@ def test_a_shell_script_runs_as_submitted_and_warns_of_what_it_reads_itself(whil
     assert submit({"command": "bash run.sh"}) == 0
     assert Path("seen").read_text().split() == ["1", "fresh", "new"]
     (state,) = states()
-    assert ["base.yaml" in warning for warning in state.warnings] == [True]
+    assert [("made.yaml" in text, "base.yaml" in text) for text in state.warnings] == [(True, False), (False, True)]
     files = RunCode.read(Path("runs", state.id)).files
-    assert [file for file in files if files[file] == [file_checksum(Path(file))]] == ["base.yaml"]
+    assert {file for file in files if files[file] == [file_checksum(Path(file))]} == {"made.yaml", "base.yaml"}
 
 
 def test_a_module_is_found_in_folders_that_are_no_packages(tmp_path):
