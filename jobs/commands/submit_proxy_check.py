@@ -11,7 +11,7 @@ from structlearn.hpc.config.data_files.dataset_metadata import read_dataset_meta
 from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.exchange import count_workers
-from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS
+from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, StepSchedule, goes_by_step
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.combinations import Combination
 from structlearn.jobs.sweep.file.expansion import build_run
@@ -51,7 +51,8 @@ def review_proxy(file: Submitted, warnings: Sequence[str]) -> list[str]:
     for cell in _cells_with_proxy(file):
         name = variant_name(cell.trial)
         tuned = list(file.source.searches[name].tune)
-        for text, is_error in (*_exchange_findings(cell, tuned), *_batch_findings(cell), *_length_findings(cell)):
+        findings = [*_exchange_findings(cell, tuned), *_milestone_findings(cell, tuned)]
+        for text, is_error in (*findings, *_batch_findings(cell), *_length_findings(cell)):
             finding = _Finding(text, is_error and not _has_begun(file, cell, tuned))
             variants.setdefault(finding, []).append(name)
         if cell.final.resources.ranks > 1:
@@ -108,6 +109,35 @@ def _exchange_findings(cell: _Cell, tuned: Sequence[str]) -> Iterator[_Finding]:
         yield _Finding(text, is_error=True)
     elif any(single_rank_warnings(cell.trial.config, 1)):
         yield _Finding(f"its trials have one rank, so they tune without the winners' exchange; {advice}")
+
+
+def _milestone_findings(cell: _Cell, tuned: Sequence[str]) -> Iterator[_Finding]:
+    """Yield a finding if a step schedule is tuned, but never lowers the trials' rate. Its warm-up acts anyway."""
+    keys = [key for key in tuned if key.split(".")[:2] in (["schedule", "factor"], ["schedule", "milestones"])]
+    # A template has only stand-ins for the values that results decide.
+    open_keys = set(cell.combination.tuned if cell.combination.is_template else ())
+    open_keys -= {"schedule.factor", *(f"schedule.{key}" for key in WARMUP_KEYS)}
+    is_shortened = keys and not _ends_before_milestones(cell.final)
+    if is_shortened and all(map(_ends_before_milestones, cell.trials)):
+        yield _Finding(
+            f"its trials end before the first of schedule.milestones, so they cannot choose {keys[0]}; make the proxy "
+            f"longer, or give it earlier milestones",
+            is_error=not any(key.partition(".")[0] in _LENGTH_KEYS for key in open_keys),
+        )
+
+
+def _ends_before_milestones(run: SweepRun) -> bool:
+    """Return whether a run has a step schedule that is known never to lower its rate."""
+    config, schedule = run.config, run.config.schedule
+    if not isinstance(schedule, StepSchedule):
+        return False
+    length: float | None = config.epochs
+    if goes_by_step(schedule, budget_in_steps=config.steps is not None):
+        length = _count_steps(run)
+    elif config.steps is not None:
+        per_epoch = _steps_per_epoch(run)
+        length = config.steps / per_epoch if per_epoch else None
+    return length is not None and all(milestone >= length for milestone in schedule.milestones)
 
 
 def _batch_findings(cell: _Cell) -> Iterator[_Finding]:

@@ -11,6 +11,8 @@ LOCAL = {"exchange": {"name": "local_sgd"}}
 PERIOD = LOCAL | {"optimizer.lr": 0.1, "tune": {"exchange.tau": [2, 8]}}
 RANKS = ("--resources.ranks", "4")
 ONE_RANK = {"resources.ranks": 1, "accumulate": 4}
+STEP = {"schedule": {"name": "step", "milestones": [3, 6]}, "optimizer.lr": 0.1}
+FACTOR = STEP | {"tune": {"schedule.factor": [0.1, 0.5]}}
 TEN_STEPS = {"epochs": 1, "data.train_size": 100}
 
 
@@ -33,6 +35,10 @@ def send(lab, variant, proxy, words, **more):
         ({"tune": ["optimizer.lr"]}, {"epochs": 1}, ("--schedule.warmup_steps", "500"), "warmup_steps"),
         (RATE, {"steps": 10}, ("--schedule.warmup_steps", "11"), "warmup_steps"),
         (RATE, TEN_STEPS, ("--schedule.name", "wsd", "--schedule.decay_steps", "11"), "decay_steps"),
+        (FACTOR, {"epochs": 3}, (), "schedule.factor"),
+        (FACTOR, {"steps": 3}, (), "schedule.factor"),
+        (STEP | {"tune": ["schedule.factor"]}, {"epochs": 3}, (), "schedule.factor"),
+        (STEP | {"tune": {"schedule.milestones": [[3], [5]]}}, {"epochs": 3}, (), "schedule.milestones"),
     ],
 )
 def test_a_proxy_whose_trials_would_fail_or_tie_is_refused_by_name(lab, variant, proxy, words, key):
@@ -53,6 +59,8 @@ def test_the_proxy_is_not_blamed_for_a_mistake_of_the_file(lab):
     [
         (RATE, {"resources.ranks": 1}, RANKS, ["of 10, and the winners of 40"]),
         (RATE, ONE_RANK, RANKS, []),
+        (FACTOR, {"epochs": 4}, (), []),
+        (STEP | RATE, {"epochs": 3}, (), []),
         (RATE | LOCAL, ONE_RANK, RANKS, ["exchange"]),
         (PERIOD, {"resources.ranks": 2, "data.batch_size": 20}, RANKS, []),
         (RATE, TEN_STEPS, ("--schedule.warmup_steps", "10"), ["warm-up"]),
