@@ -124,7 +124,9 @@ class _Hider:
             space=self.value(cell.space),
             proxy=self.value(cell.proxy),
             inherited=self.value(cell.inherited),
-            edge_facts=[replace(edge, text=self.text(edge.describe())) for edge in cell.edge_facts],
+            edge_facts=[
+                replace(edge, text=self.text(edge.describe()), error=self.text(edge.error)) for edge in cell.edge_facts
+            ],
             trials=trials,
             winner=winner,
         )

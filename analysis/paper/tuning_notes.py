@@ -58,6 +58,7 @@ def describe_tuning(loaded: Records, cells: Sequence[TunedCell], names: SettingL
             for cell, seeds in _find_diverged_seeds(loaded, cells)
         ],
         "Trials that diverged": _count_trials(cells, "diverged"),
+        "Trials whose values the code refused": _count_trials([cell for cell in cells if cell.decided], "failed"),
         "Trials that were cancelled": _count_trials(cells, "cancelled"),
     }
     notes += [Note.caveat(_list_cells(text, labels), "") for text, labels in losses.items() if labels]

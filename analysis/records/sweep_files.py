@@ -262,7 +262,8 @@ def _show_cell(cell: StoredCell, prefix: str, copies: Mapping[tuple[str, str], s
         decided=bool(cell.decided),
         final=list(map(name, cell.final)),
         edge_facts=[
-            replace(edge, name=one_line(edge.name), text=one_line(edge.describe())) for edge in cell.edge_facts
+            replace(edge, name=one_line(edge.name), text=one_line(edge.describe()), error=one_line(edge.error))
+            for edge in cell.edge_facts
         ],
         proxy=dict(cell.proxy),
         extends=one_line(cell.extends),

@@ -34,7 +34,8 @@ While it runs:
 
 At the end it gains the keys of [the summary](#summary), except `run_dir` and `steps`. After a failure it keeps its last
 values, with a new `state` and `heartbeat`, and gains `error` and `exit_code`. So does a run that stopped because it
-lost a rank. A killed process writes nothing: `running` with an old `heartbeat` means that the run is gone.
+lost a rank. `raised` is then true if its own code has raised the error, or if its script has exited by itself.
+A killed process writes nothing: `running` with an old `heartbeat` means that the run is gone.
 `structlearn status` shows `starting` if a process holds the folder but has not trained yet.
 
 `logs/rank-0000.json` has `rank`, `pid`, `host`, `heartbeat`, `doing` and the progress of each rank. While one of

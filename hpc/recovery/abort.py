@@ -83,7 +83,9 @@ def abort_all_ranks(
         elif no_memory and holding:
             message += f" (details in {_save_traceback(original, run_dir, rank)})"
         if holding and not _keeps_status(error, run_dir) and not (left and _error_reported_since(run_dir, began)):
-            write_final_status(run_dir, "stopped" if code == EXIT_STOPPED else "failed", f"{prefix}{message}", code)
+            state = "stopped" if code == EXIT_STOPPED else "failed"
+            raised = not left and (no_memory is not None or _is_raised_by_code(original, comm))
+            write_final_status(run_dir, state, f"{prefix}{message}", code, raised=raised)
     except OSError as trouble:  # a full disk, perhaps
         if explain_disk_error(original.__cause__ or original, config.run_dir) is None:  # or the message says so
             message += f"\n(and {run_dir} could not be written to: {trouble})"
@@ -149,6 +151,15 @@ def _code_and_message(error: BaseException, comm: Communicator) -> tuple[int, st
 def _is_device_error(error: BaseException) -> bool:
     """Return whether an error concerns this rank's device or memory, rather than the run."""
     return type(error).__name__ in {"OutOfMemoryError", "AcceleratorError"} or isinstance(error, MemoryError)
+
+
+def _is_raised_by_code(error: BaseException, comm: Communicator) -> bool:
+    """Return whether an error comes from the code that trains: not from files, packages, devices or other ranks."""
+    while isinstance(error, RunError) and error.__cause__ is not None:
+        error = error.__cause__
+    if isinstance(error, RunError | OSError | ImportError | KeyboardInterrupt):
+        return False
+    return not (_is_device_error(error) or comm.is_rank_failure(error))
 
 
 def _describe_other_ranks(

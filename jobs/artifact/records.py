@@ -109,6 +109,10 @@ class _TextEditor:
         tuning = TuningFile.parse(text)
         tuning.files = list(map(self._edit_stored_file, tuning.files))
         tuning.cells = [replace(cell, error="", sweep_file="") for cell in tuning.cells]
+        tuning.scores = [score for score in tuning.scores if not score.error]
+        for cell in tuning.cells:
+            cell.trials = [replace(trial, refusal="") for trial in cell.trials]
+            cell.edge_facts = [replace(edge, error="") for edge in cell.edge_facts]
         values = tuning.to_json()
         return values | {"cells": self._anonymizer.values(values["cells"])}
 

@@ -8,7 +8,6 @@ import subprocess
 import sys
 import threading
 import time
-from dataclasses import replace
 from pathlib import Path
 from typing import IO
 
@@ -20,7 +19,7 @@ from structlearn.hpc.runtime.console import SafeOutput, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.clusters.launchers import launcher_of
-from structlearn.jobs.ranks.job_controller import classify_attempt, limit_requeues, newest_checkpoint_name
+from structlearn.jobs.ranks.job_controller import conclude_attempt, limit_requeues, newest_checkpoint_name
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.file.resources import Resources
@@ -43,10 +42,8 @@ def run_once(run_dir: Path, resources: Resources, job: str, rung: int) -> int:
         code, error_line = start(run_dir, resources, rung)
         attempt = Attempt(job, began, time.time(), code, "", "", newest_checkpoint_name(run_dir), code_version())
         stop_if_disk_is_full(run_dir, attempt, error_line)
-        how, reason = classify_attempt(
-            run_dir, began, code, stop_requested=code == EXIT_STOPPED, last_output=error_line
-        )
-        attempt = limit_requeues(run_dir, replace(attempt, how=how, reason=reason), lambda: False)
+        attempt = conclude_attempt(run_dir, attempt, stop_requested=code == EXIT_STOPPED, last_output=error_line)
+        attempt = limit_requeues(run_dir, attempt, lambda: False)
         append_attempt(run_dir, attempt)
         drop_trial_models(SweepFolder(run_dir.parent))
         if attempt.how != "stopped" or not attempt.cause:

@@ -113,7 +113,8 @@ def crash_output(states: Sequence[RunStatus]) -> Text:
 
 def sweep_advice(path: Path, states: Sequence[RunStatus]) -> str:
     """Return the commands that restart failed, stopped, lost and new runs."""
-    wanted = [state for state in states if not (state.obsolete or (state.given_up and state.kind == "failed"))]
+    wanted = [state for state in states if not (state.obsolete or state.refused)]
+    wanted = [state for state in wanted if not (state.given_up and state.kind == "failed")]
     found, name = count_states(wanted), shlex.quote(str(path))
     lines = []
     if "failed" in found:

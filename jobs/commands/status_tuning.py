@@ -56,12 +56,15 @@ def _cell_progress(cell: Mapping[str, Any]) -> str:
         return f"waits for {' and '.join(cell['waits_for'])}"
     if not cell["tuned"]:
         return _untuned_progress(cell)
+    refused = len(cell["refused"])
     if not cell["decided"]:
-        cancelled = cell["ended"] - cell["done"]
-        progress = f"{cell['done']:,} of {trials} done" + (f", {cancelled:,} cancelled" if cancelled else "")
+        counts = {"cancelled": cell["ended"] - cell["done"] - refused, "refused": refused}
+        progress = f"{cell['done']:,} of {trials} done"
+        progress += "".join(f", {count:,} {how}" for how, count in counts.items() if count)
         return f"round {cell['round']}; {progress}" if cell["round"] else progress
-    if cell["cancelled"]:
-        trials = f"{format_count(cell['trials'] - cell['cancelled'], 'trial')} ({cell['cancelled']:,} more cancelled)"
+    counts = {"cancelled": cell["cancelled"], "refused": refused}
+    if left_out := ", ".join(f"{count:,} more {how}" for how, count in counts.items() if count):
+        trials = f"{format_count(cell['trials'] - sum(counts.values()), 'trial')} ({left_out})"
     if not winner:
         return f"no winner among {trials}"
     values = make_labels([winner["values"]], complete=False)[0]
@@ -85,7 +88,7 @@ def _cell_problems(cell: Mapping[str, Any], folder: str) -> list[str]:
     if cell["decided"]:
         score = cell["objective"] or "validation score"
         return [
-            f"each trial has diverged, was cancelled or has no {score}; submit other values, or another monitor",
+            f"each trial has diverged, failed, was cancelled or has no {score}; submit other values or another monitor",
             *cell["edges"],
         ]
     if cell["failed"]:

@@ -258,8 +258,7 @@ class JobController:
             return None
         if not silent and _broke_off(run_dir) and (lost := self._lost_nodes(run_dir)) and not is_locked(run_dir):
             write_final_status(run_dir, "stopped" if is_resumable(run_dir) else "failed", lost, code or FAILED)
-        how, reason = classify_attempt(run_dir, began, code, stop_requested=stop_requested, last_output=last_output)
-        return replace(attempt, ended=time.time(), how=how, reason=reason)
+        return conclude_attempt(run_dir, attempt, stop_requested=stop_requested, last_output=last_output)
 
 
 class RunProcess:
@@ -328,6 +327,16 @@ class RunProcess:
             self._child.wait(timeout=KILL_DELAY_S)
         except subprocess.TimeoutExpired:
             self._child.send_signal(signal.SIGKILL)
+
+
+def conclude_attempt(run_dir: Path, attempt: Attempt, *, stop_requested: bool, last_output: str) -> Attempt:
+    """Return an attempt that has just ended, with how and why it has."""
+    how, reason = classify_attempt(
+        run_dir, attempt.began, attempt.code, stop_requested=stop_requested, last_output=last_output
+    )
+    status = read_status(run_dir)
+    raised = how == "failed" and status.get("heartbeat", 0) >= attempt.began and bool(status.get("raised"))
+    return replace(attempt, ended=time.time(), how=how, reason=reason, raised=raised)
 
 
 def classify_attempt(

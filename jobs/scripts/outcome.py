@@ -25,6 +25,8 @@ ENDED_BY_REQUEST: Final = "request"
 """``ended_by`` of a script that has asked to be requeued, by exit code 75 or ``job.exit()``."""
 _OUT_OF_MEMORY_ADVICE: Final = "if it ran out of memory (dmesg or sacct shows that), raise resources.mem_gb"
 _MAX_QUOTED: Final = 200
+_FIRST_SHELL_CODE: Final = 126
+"""From this exit code on, a shell reports that its command could not start, or that a signal has ended it."""
 
 
 @dataclass(frozen=True)
@@ -87,14 +89,14 @@ class Outcome:
 PAUSED: Final = Outcome("stopped", 0, ENDED_BY_RUNG)
 
 
-def failure(code: int, summary: str, detail: str = "", lines: Sequence[str] = ()) -> Outcome:
+def failure(code: int, summary: str, detail: str = "", lines: Sequence[str] = (), *, raised: bool = False) -> Outcome:
     """Return the outcome of a failed attempt.
 
     Jobs compare `reason` to notice that a run always fails alike. It has no output of the script, which may differ
     each time.
     """
     error = f"{summary}: {detail[:_MAX_QUOTED]}" if detail else summary
-    entries = {"error": error, "reason": summary, "exit_code": code, "last_lines": list(lines)}
+    entries = {"error": error, "reason": summary, "exit_code": code, "raised": raised, "last_lines": list(lines)}
     return Outcome("failed", code, failure=entries)
 
 
@@ -135,8 +137,7 @@ def has_exited_in_order(exits: Sequence[RankExit], log: ScriptLog) -> bool:
 def _crash(first: RankExit, processes: int) -> Outcome:
     who = f"rank {first.rank} of the script" if processes > 1 else "the script"
     if first.code > 0:
-        return failure(
-            first.code, f"{who} exited with code {first.code}", "".join(first.lines[-1:]).strip(), first.lines
-        )
+        summary, last_line = f"{who} exited with code {first.code}", "".join(first.lines[-1:]).strip()
+        return failure(first.code, summary, last_line, first.lines, raised=first.code < _FIRST_SHELL_CODE)
     detail = _OUT_OF_MEMORY_ADVICE if -first.code == signal.SIGKILL else signal.strsignal(-first.code) or ""
     return failure(128 - first.code, f"{who} was ended by signal {-first.code}", detail, first.lines)

@@ -33,6 +33,7 @@ class RunScore:
         at_chance: whether it is no better than chance.
         seconds: its training time; null if that is not known.
         code_checksum: the checksum of the user's code that has trained it.
+        error: if it has not finished, the error with which its code has refused a climb's value, under any rule.
     """
 
     run: Annotated[str, "run"]
@@ -44,6 +45,7 @@ class RunScore:
     at_chance: Annotated[bool, "at_chance"] = False
     seconds: Annotated[float | None, "seconds"] = None
     code_checksum: Annotated[str, "code_checksum"] = ""
+    error: Annotated[str, "error"] = ""
 
 
 @dataclass
@@ -79,6 +81,7 @@ class Trial:
         round: the round of the climb that has chosen it, from 1; 0 if the file lists or draws it.
         loss: the mean validation loss of its finished runs; null unless each has a finite one.
         at_chance: whether it is finished, and none of its runs is better than chance.
+        refusal: the error of a failed trial whose code refuses the values that the climb has chosen; else empty.
     """
 
     values: Annotated[dict[str, Any], "values"]
@@ -89,12 +92,13 @@ class Trial:
     round: Annotated[int, "round"] = 0
     loss: Annotated[float | None, "loss"] = None
     at_chance: Annotated[bool, "at_chance"] = False
+    refusal: Annotated[str, "refusal"] = ""
 
     def sum_up(self, runs: Sequence[RunScore]) -> None:
         """Take the state and the means of its runs, which have all finished."""
         self.score, self.loss = _mean([run.score for run in runs]), _mean([run.loss for run in runs])
         self.state = "diverged" if self.score is None else "done"
-        self.at_chance = all(run.at_chance for run in runs)
+        self.at_chance, self.refusal = all(run.at_chance for run in runs), ""
 
     @property
     def is_finished(self) -> bool:
@@ -104,7 +108,7 @@ class Trial:
     @property
     def holds_cell(self) -> bool:
         """Whether no winner may be chosen without it."""
-        return self.state in {"open", "failed"}
+        return self.state in {"open", "failed"} and not self.refusal
 
 
 def _mean(values: Sequence[float | None]) -> float | None:

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 EdgeKind = Literal[
     "limit", "chance", "only_draw", "list", "cancelled", "draws", "range", "near_range", "bound", "reach", "fraction",
-    "invalid", "value",
+    "invalid", "refused", "value",
 ]  # fmt: skip
 
 
@@ -16,13 +16,15 @@ class Edge:
     Attributes:
         kind: for a whole climb, `limit` (it has used all its trials) or `chance` (none has learned). For a listed
             value, `list` or `cancelled`. For a drawn one, `only_draw`, `draws`, `range` or `near_range`. For one of a
-            climb, `bound`, `reach`, `fraction` or `invalid`. `value` stands for any of these in a file of version 0.4.
+            climb, `bound`, `reach`, `fraction`, `invalid` or `refused`. `value` stands for any of these in a file of
+            version 0.4.
         name: the dotted key of the winner's value; empty for a whole climb.
         value: that value, if it is a number.
         is_low: whether the edge is on the side of the smaller values.
         numbers: the values that lie beyond the edge, or the ends of a wider range. For `limit`: the limit, how many
             listed settings have reached it, and how many there are.
         text: the sentence, if it does not follow from the other fields.
+        error: for `refused`, the error of the trial beyond the edge.
     """
 
     kind: Annotated[EdgeKind, "kind"]
@@ -31,6 +33,7 @@ class Edge:
     is_low: Annotated[bool, "is_low"] = False
     numbers: Annotated[list[float], "numbers"] = field(default_factory=list)
     text: Annotated[str, "text"] = ""
+    error: Annotated[str, "error"] = ""
 
     def describe(self) -> str:
         """Return the sentence, with what to do."""
@@ -50,6 +53,7 @@ class Edge:
         option, further, furthest = ("min", "smaller", "smallest") if self.is_low else ("max", "larger", "largest")
         numbers, tried = [f"{number:g}" for number in self.numbers], f"as the {furthest} value that was tried"
         listed_numbers = ", ".join(numbers)
+        error = f" ({self.error})" if self.error else ""
         reasons = {
             "list": f"{tried}; add {' and '.join(numbers)}",
             "cancelled": f"{tried}; the trial of {listed_numbers} was cancelled",
@@ -60,6 +64,7 @@ class Edge:
             "reach": f"as far as the search can go; give a {further} start to search further",
             "fraction": f"as far as the search can go; {describe_fraction_scale(self.name)}",
             "invalid": f"as the next {further} value, {listed_numbers}, is invalid or excluded",
+            "refused": f"as the trial of {listed_numbers} fails{error}; once that is fixed, retry --failed tries again",
         }
         return f"{self.name}={self.value:g} is at the edge, {reasons[self.kind]}"
 

@@ -8,6 +8,17 @@ a whole round at a time. So it depends neither on the order in which runs end, n
 
 from structlearn.jobs.sweep.climb.axis import Axis, make_axis
 from structlearn.jobs.sweep.climb.planning import CLIMBERS, Climb, ClimbTrial, plan_climb, trial_limit
-from structlearn.jobs.sweep.climb.rounds import Outcome, Score
+from structlearn.jobs.sweep.climb.rounds import Outcome, Refusal, Score
 
-__all__ = ["CLIMBERS", "Axis", "Climb", "ClimbTrial", "Outcome", "Score", "make_axis", "plan_climb", "trial_limit"]
+__all__ = [
+    "CLIMBERS",
+    "Axis",
+    "Climb",
+    "ClimbTrial",
+    "Outcome",
+    "Refusal",
+    "Score",
+    "make_axis",
+    "plan_climb",
+    "trial_limit",
+]

@@ -6,7 +6,16 @@ from typing import Any, Final, NamedTuple
 
 from structlearn.arguments.tuning_messages import Edge
 from structlearn.jobs.sweep.climb.axis import STEP, Axis
-from structlearn.jobs.sweep.climb.rounds import Outcome, Point, RoundOpenError, Rounds, Score, TrialLimitError, Tried
+from structlearn.jobs.sweep.climb.rounds import (
+    Outcome,
+    Point,
+    Refusal,
+    RoundOpenError,
+    Rounds,
+    Score,
+    TrialLimitError,
+    Tried,
+)
 from structlearn.jobs.sweep.climb.strategy import SIDES, Climber
 from structlearn.jobs.sweep.trial_ranking import best_trial
 
@@ -103,12 +112,18 @@ def _find_bounds(rounds: Rounds, winner: Point) -> Iterator[Edge]:
     for index, axis in enumerate(rounds.axes):
         value = axis.value_at(winner[index])
         for side in SIDES:
-            if any(side * (axis.value_at(trial.point[index]) - value) > 0 for trial in _in_line(rounds, winner, index)):
+            in_line = [(axis.value_at(trial.point[index]), trial.outcome) for trial in _in_line(rounds, winner, index)]
+            beyond = [(other, outcome) for other, outcome in in_line if side * (other - value) > 0]
+            refused = {other: outcome.error for other, outcome in beyond if isinstance(outcome, Refusal)}
+            if not all(isinstance(outcome, Refusal) for _, outcome in beyond):
                 continue
             position, is_low = axis.clamp(winner[index] + side * STEP), side < 0
             if axis.scale == "integer" and value == 1 and is_low:
                 continue
-            if value == (axis.low if is_low else axis.high):
+            if refused:
+                nearest = max(refused) if is_low else min(refused)
+                yield Edge("refused", axis.key, value, is_low, [nearest], error=refused[nearest])
+            elif value == (axis.low if is_low else axis.high):
                 yield Edge("bound", axis.key, value, is_low)
             elif axis.value_at(position) == value:
                 yield Edge("fraction" if axis.scale == "fraction" else "reach", axis.key, value, is_low)

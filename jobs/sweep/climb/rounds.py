@@ -22,8 +22,14 @@ class Score(NamedTuple):
     at_chance: bool = False
 
 
-Outcome = Score | State
-"""The score of a trial that is done, or else its state: `open`, `cancelled` or `diverged`."""
+class Refusal(NamedTuple):
+    """The result of a trial whose values have turned out to be invalid, because its code fails with this `error`."""
+
+    error: str
+
+
+Outcome = Score | Refusal | State
+"""The score of a trial that is done, its refusal, or else its state: `open`, `cancelled` or `diverged`."""
 Point = tuple[int, ...]
 """A position on each axis."""
 
@@ -85,7 +91,7 @@ class Rounds:
         numbers = self._numbers(point)
         if numbers not in self._validity:
             self._validity[numbers] = self._is_valid(self.values(point))
-        return self._validity[numbers]
+        return self._validity[numbers] and not isinstance(self.outcome(point), Refusal)
 
     def outcome(self, point: Point) -> Outcome | None:
         """Return the result at a point; None if it has no trial."""
@@ -122,7 +128,7 @@ class Rounds:
 
 def _clean(outcome: Outcome) -> Outcome:
     """Return an outcome without NaN, which has no order."""
-    if isinstance(outcome, str):
+    if not isinstance(outcome, Score):
         return outcome
     if not math.isfinite(outcome.value):
         return "diverged"

@@ -51,6 +51,7 @@ class Attempt:
         host: the machine that the job started on, which reveals failures specific to one machine.
         step: the last training step that the run reported; None if unknown.
         cause: why a script stopped, if that counts toward its `max_requeues`: "request" or "time limit".
+        raised: whether it failed because its own code raised an error, or because its script exited by itself.
     """
 
     job: Annotated[str, "job"]
@@ -64,6 +65,7 @@ class Attempt:
     host: Annotated[str, "host"] = ""
     step: Annotated[int | None, "step"] = None
     cause: Annotated[str, "cause"] = ""
+    raised: Annotated[bool, "raised"] = False
 
 
 def append_attempt(run_dir: Path, attempt: Attempt) -> None:
@@ -115,6 +117,11 @@ def needs_manual_retry(attempts: list[Attempt]) -> bool:
     """Return whether no job will restart a run until the user requests it."""
     once = any(each.how == "failed" and _DEBUG_JOB_NAME.fullmatch(each.job) for each in attempts[-1:])
     return once or is_cancelled(attempts) or has_given_up(attempts)
+
+
+def count_own_errors(attempts: list[Attempt]) -> int:
+    """Return how many attempts have `raised` an error; 0 unless the last one has."""
+    return sum(attempt.raised for attempt in attempts) if attempts and attempts[-1].raised else 0
 
 
 def allow_restart(run_dir: Path) -> None:

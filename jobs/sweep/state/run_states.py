@@ -88,6 +88,7 @@ class RunStatus:
         obsolete: whether the submitted file no longer needs it. Such a run is shown only if it has a job or a result.
         given_up: whether it is an unfinished trial that the user has cancelled by its id, so its cell continues.
         purged: whether it is a trial that has lost its record, and counts with the score that its search remembers.
+        refused: whether it is a failed trial whose value its climb takes as a bound, so its cell continues.
     """
 
     id: str
@@ -125,6 +126,7 @@ class RunStatus:
     obsolete: bool = False
     given_up: bool = False
     purged: bool = False
+    refused: bool = False
 
     @property
     def is_active(self) -> bool:
@@ -134,7 +136,7 @@ class RunStatus:
     @property
     def is_needed(self) -> bool:
         """Whether the sweep is incomplete until this run has trained."""
-        return not (self.obsolete or self.given_up or self.purged)
+        return not (self.obsolete or self.given_up or self.purged or self.refused)
 
     def as_purged(self, kind: StateKind = "done") -> "RunStatus":
         """Return the state of a trial that has lost its record, and need not train again."""

@@ -9,13 +9,16 @@ from typing import Any, Final
 
 from structlearn.arguments.tuning_file import CellDefinition, RunScore, StoredCell, Trial
 from structlearn.jobs.scripts.launch_file import is_script_run
-from structlearn.jobs.sweep.climb import Outcome, Score
+from structlearn.jobs.sweep.climb import Outcome, Refusal, Score
 from structlearn.jobs.sweep.search.results import Objective, Progress, ReadRun
+from structlearn.jobs.sweep.state.attempts import count_own_errors, read_attempts
 from structlearn.jobs.sweep.trial_ranking import State, best_trial
 
 _BY_PRECEDENCE: Final[tuple[State, ...]] = ("cancelled", "open", "failed")
 """An unfinished trial has the first of these states that one of its runs has. Any other state counts as open."""
 _TIE_TOLERANCE: Final = 1e-12
+ERRORS_PER_REFUSAL: Final = 2
+"""How often a run's own code must have failed. A single error may be an accident."""
 
 
 class Cell(StoredCell):
@@ -45,6 +48,10 @@ class Cell(StoredCell):
     def is_complete(self) -> bool:
         """Whether it is decided, and has a winner if it is tuned."""
         return self.decided and (self.winner is not None or not self.space)
+
+    def can_lend(self, *, earlier_winner: bool) -> bool:
+        """Return whether others can build on it: it is complete, or it still shows an `earlier_winner`."""
+        return self.is_complete or (earlier_winner and self.winner is not None and bool(self.final))
 
     @property
     def chosen_values(self) -> dict[str, Any]:
@@ -77,7 +84,17 @@ class Cell(StoredCell):
 
     def recall(self, run: str, scores: Mapping[str, RunScore]) -> RunScore | None:
         """Return the remembered score of a run, if it was read under this cell's rule."""
-        return scores[run] if run in scores and scores[run].rule == self.rule else None
+        known = scores.get(run)
+        return known if known and (known.rule == self.rule or known.error) else None
+
+    def is_invented(self, trial: Trial) -> bool:
+        """Return whether a trial has a value that the climb has chosen, and not the user."""
+        return any(trial.values.get(key) != start for key, start in self.starts.items())
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether a trial has finished. Until then, an error may be that of all values."""
+        return any(trial.is_finished for trial in self.trials)
 
     def read_run(self, run: str, progress: Progress, scores: dict[str, RunScore]) -> RunScore | State:
         """Return the score of a trial's run and remember it in `scores`; or else return the run's state."""
@@ -85,7 +102,7 @@ class Cell(StoredCell):
         objective = Objective(self.objective, self.mode)
         result = objective.read_result(progress)
         lacks_answer = "logged" in status and not is_script_run(progress.run_dir)  # that is in its launch file
-        if result.state in {"done", "diverged"} and not (known and lacks_answer):
+        if result.state in {"done", "diverged"} and not (known and not known.error and lacks_answer):
             score = loss = None if result.score is None else objective.signed(result.score)
             if score is not None and (objective.name, objective.mode) != ("valid_loss", "min"):
                 loss = Objective("valid_loss", "min").read_result(progress).score
@@ -102,15 +119,32 @@ class Cell(StoredCell):
     def read_trial(self, trial: Trial, read: ReadRun, scores: dict[str, RunScore]) -> None:
         """Update a trial from its runs, or from the `scores` of those whose files are gone."""
         before = copy(trial)
-        results = [self.read_run(run, read(run), scores) for run in trial.runs]
-        finished = [result for result in results if isinstance(result, RunScore)]
-        if len(finished) == len(results):
-            trial.sum_up(finished)
+        results, is_invented = list[RunScore | State](), self.is_invented(trial)
+        for run in trial.runs:
+            progress = read(run)
+            if is_invented and progress.state == "failed" and not self.recall(run, scores):
+                self._remember_refusal(run, progress, scores)
+            results.append(self.read_run(run, progress, scores))
+        ended = [result for result in results if isinstance(result, RunScore)]
+        error = next((result.error for result in ended if result.error), "")
+        if len(ended) == len(results) and not error:
+            trial.sum_up(ended)
         else:
-            trial.state = next(state for state in _BY_PRECEDENCE if state in results)
+            trial.state = next((state for state in _BY_PRECEDENCE if state in results), "failed")
             trial.score, trial.loss, trial.at_chance = None, None, False
+            # The run may be shared with a cell in which its values are the user's own.
+            trial.refusal = error if is_invented and len(ended) == len(results) else ""
         if trial != before:
             self.decided = False
+
+    def _remember_refusal(self, run: str, progress: Progress, scores: dict[str, RunScore]) -> None:
+        """Remember the error of a failed run, if its own code has raised it repeatedly."""
+        attempts = read_attempts(progress.run_dir)
+        if count_own_errors(attempts) >= ERRORS_PER_REFUSAL:
+            error = str(progress.status.get("error") or attempts[-1].reason).partition("\n")[0]
+            error = error.replace(f"{progress.run_dir.parent}/", "")  # tables show it
+            code = progress.status.get("code_checksum", "")
+            scores[run] = RunScore(run, self.rule, "", "", None, None, code_checksum=code, error=error)
 
     def best_trial(self) -> int | None:
         """Return the position of the best trial; None if none has a score."""
@@ -125,6 +159,8 @@ class Cell(StoredCell):
         """Return what a climb learns from a trial."""
         if trial.holds_cell:
             return "open"
+        if trial.refusal:
+            return Refusal(trial.refusal)
         if trial.score is None:
             return "cancelled" if trial.state == "cancelled" else "diverged"
         return Score(self._signed(trial.score), self._tie_break(trial), trial.at_chance)

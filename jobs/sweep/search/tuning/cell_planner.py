@@ -1,7 +1,7 @@
 """Derive a cell's runs from its sweep file and the results on disk. ``submit`` and the jobs use the same code."""
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from structlearn.arguments.tuning_file import Trial
@@ -32,12 +32,14 @@ class Surroundings:
         find: returns a run of the file in its folder.
         read: reads a run that has been found. One that is about to train is open, whatever its folder says.
         place: returns resources as the cluster gets them.
+        earlier: in a submission, the stored cells by their keys. A job advances those themselves.
     """
 
     listed: Mapping[str, PlannedRun]
     find: Callable[[Run, SweepSource], Run]
     read: ReadRun
     place: Callable[[Resources], Resources]
+    earlier: Mapping[str, Cell] = field(default_factory=dict)
 
 
 class CellPlanner:
@@ -63,19 +65,47 @@ class CellPlanner:
             winner = cell.best_trial()
         if any(trial.holds_cell for trial in cell.trials):
             cell.decided = False
-            return trial_runs
+            return [*trial_runs, *self._keep_earlier_winner(cell, links)]
         return [*trial_runs, *self._decide(cell, winner, links, ends)]
 
-    def final_runs(self, cell: Cell, winner: int) -> list[Run]:
-        """Return the runs that a listed trial gets if it wins. Raises ConfigError."""
-        finals = self._build_listed_finals(cell, cell.trials[winner])
+    def show_winner(self, cell: Cell, winner: int, earlier_finals: Collection[str], links: Links) -> list[Run]:
+        """Let an undecided cell keep the final runs that a trial has had, and return them. Raises ConfigError."""
+        finals = self._build_finals(cell, winner, links)
+        finals = {seed: run for seed, run in finals.items() if run.id in earlier_finals}
+        cell.winner, cell.final = winner, [run.id for run in finals.values()]
+        _index_finals(cell, finals)
         return [run for seed, run in finals.items() if cell.only_seeds is None or seed in cell.only_seeds]
+
+    def _keep_earlier_winner(self, cell: Cell, links: Links) -> list[Run]:
+        """Give a replayed cell its stored winner, if the file still gives the same runs for that; return these."""
+        stored = self._around.earlier.get(cell.key)
+        if cell.combination is None or stored is None or stored.winner is None:
+            return []
+        won, keys = stored.trials[stored.winner], [stored_text(trial.values) for trial in cell.trials]
+        is_reached = stored_text(won.values) in keys
+        if not is_reached and stored_text(stored.space) != stored_text(cell.space):
+            return []
+        values = self._as_typed(cell, won.values)
+        runs = self._build_trial(cell, values, links) if self._is_valid(cell, values, links) else []
+        if [run.id for run in runs] != won.runs:
+            cell.sources = {run: origin for run, origin in cell.sources.items() if run in cell.runs}
+            return []
+        if not is_reached:
+            cell.trials.append(replace(won, combination=cell.combination))
+            cell.read_trial(cell.trials[-1], self._around.read, self._study.scores)
+            keys.append(stored_text(won.values))
+        finals = self.show_winner(cell, keys.index(stored_text(won.values)), stored.final, links)
+        return finals if is_reached else [*runs, *finals]
 
     def link(self, cell: Cell) -> Links | None:
         """Give a cell its `inherited` values and its `models`. It starts again unless its runs come from these."""
         if cell.combination is None:
             return Links()
-        links = self._finder.resolve(cell, self._study, lambda each: self._find(cell, each), self._around.read)
+        stored = self._around.earlier.get(cell.key, cell)
+        has_runs = bool(stored.runs) and stored.definition == cell.definition
+        links = self._finder.resolve(
+            cell, self._study, lambda each: self._find(cell, each), self._around.read, has_runs=has_runs
+        )
         models = {model.run: model.code_checksum for model in links.models.values()} if links else {}
         is_same = links is not None and stored_text(links.inherited) == stored_text(cell.inherited)
         has_models = all(run in models and cell.models.get(run) in {None, models[run]} for run in cell.sources.values())
@@ -94,10 +124,8 @@ class CellPlanner:
         kept = cell.final if winner == cell.winner else []
         runs = [run for seed, run in finals.items() if cell.only_seeds is None or seed in cell.only_seeds]
         cell.final = list(dict.fromkeys([*(run.id for run in runs), *kept]))
-        cell.final_by_seed = {str(seed): run.id for seed, run in finals.items() if run.id in cell.final}
-        cell.setting = setting_of(next(iter(finals.values()))) if finals else ""
+        _index_finals(cell, finals)
         cell.winner, cell.decided, cell.error, cell.edge_facts = winner, True, "", edges
-        cell.sources = {run: origin for run, origin in cell.sources.items() if run in cell.runs}
         return runs
 
     def _build_finals(self, cell: Cell, winner: int | None, links: Links) -> dict[int | None, Run]:
@@ -165,6 +193,8 @@ class CellPlanner:
             cell.trials[-1].round = number if axes else 0
         if not cell.trials:
             raise ConfigError(f"sweep.variants.{cell.variant}: tune: sweep.exclude leaves it no trial; remove a rule")
+        if earlier_winner and not climb.is_ended and earlier_winner not in cell.trials:
+            cell.trials.append(earlier_winner)  # it stays in the tables, although the replay has yet to reach it
         cell.winner = next((index for index, trial in enumerate(cell.trials) if trial is earlier_winner), None)
         cell.final = [] if cell.winner is None else cell.final
         runs = [run for trial in cell.trials for run in built.get(stored_text(trial.values), ())]
@@ -260,6 +290,13 @@ class CellPlanner:
     @staticmethod
     def _key(cell: Cell, values: Mapping[str, Any]) -> str:
         return stored_text({name: values.get(name) for name in cell.space})
+
+
+def _index_finals(cell: Cell, finals: Mapping[int | None, Run]) -> None:
+    """Note what other cells need to know of a cell's final runs, and forget the sources of runs that it has not."""
+    cell.final_by_seed = {str(seed): run.id for seed, run in finals.items() if run.id in cell.final}
+    cell.setting = setting_of(next(iter(finals.values()))) if finals else ""
+    cell.sources = {run: origin for run, origin in cell.sources.items() if run in cell.runs}
 
 
 def axis_of(cell: Cell, key: str) -> Axis:

@@ -102,15 +102,18 @@ class LinkFinder:
         elif cell.starts_from:
             self._find_cell(cell, cell.starts_from, cells)
 
-    def resolve(self, cell: Cell, study: Study, build: Callable[[Combination], Run], read: ReadRun) -> Links | None:
+    def resolve(
+        self, cell: Cell, study: Study, build: Callable[[Combination], Run], read: ReadRun, *, has_runs: bool
+    ) -> Links | None:
         """Return what a cell takes from others; None while one has no winner. Raises ConfigError.
 
-        It sets the cell's `waits_for`. The models of these runs cannot be used yet.
+        It sets the cell's `waits_for`. The models of these runs cannot be used yet. A cell that `has_runs` already
+        keeps following the earlier winner of one that is undecided again.
         """
         links, cell.waits_for = Links(), []
         if cell.extends:
             parent = self._find_cell(cell, cell.extends, study.cells)
-            if not parent.is_complete:
+            if not parent.can_lend(earlier_winner=has_runs):
                 return None
             for key in self._source.searches[cell.variant].inherited:
                 if parent.chosen_values.get(key) is not None:
@@ -122,7 +125,7 @@ class LinkFinder:
             setting, by_seed = setting_of(next(iter(runs.values()))), {seed: run.id for seed, run in runs.items()}
         else:
             origin = self._find_cell(cell, cell.starts_from, study.cells)
-            if not origin.is_complete:
+            if not origin.can_lend(earlier_winner=has_runs):
                 return None
             setting, by_seed = origin.setting, origin.final_by_seed
         for seed, run in by_seed.items():

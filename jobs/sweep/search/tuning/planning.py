@@ -26,6 +26,7 @@ from structlearn.jobs.sweep.search.tuning.file_cells import (
     sample_run,
     stand_in_runs,
 )
+from structlearn.jobs.sweep.search.tuning.links import Links
 from structlearn.jobs.sweep.search.tuning.models import SourceModels, list_starts
 from structlearn.jobs.sweep.search.tuning.prerequisites import add_prerequisites
 from structlearn.jobs.sweep.search.tuning.state import Study
@@ -36,7 +37,7 @@ class TuningProposal(SearchProposal):
     """The submitted cells follow from the file and the results alone.
 
     A stored cell has the inputs of its decision. If they are the same now, it stays, and its runs are not built. Of any
-    other, listed trials take only a winner to show until they are decided.
+    other, a cell takes only a winner to show until it is decided.
     """
 
     def __init__(self, file: Submitted) -> None:
@@ -156,7 +157,9 @@ class TuningProposal(SearchProposal):
                 return progress._replace(state="open")
             if run not in draft.listed or left_out.issuperset(draft.listed[run].names):
                 return progress
-            if run in draft.outdated or (run in study.scores and study.scores[run].code_checksum in old_code):
+            known = study.scores.get(run)
+            # A refusal may have come before the run has noted its code.
+            if run in draft.outdated or (known and old_code and (known.code_checksum in old_code or known.error)):
                 study.scores.pop(run, None)
             return progress._replace(state="open") if run in draft.restarting or run in draft.outdated else progress
 
@@ -165,11 +168,13 @@ class TuningProposal(SearchProposal):
     def _advance_cells(self, draft: Draft, earlier: Study, read: ReadRun) -> list[Run]:
         """Give the submitted cells their results and what follows from them, and return the runs that follow."""
         file, source, study, derived = self.file, self.file.source, self._study, list[Run]()
-        planner = CellPlanner(study, source, Surroundings(draft.listed, draft.trainings.find, read, file.site.place))
+        before = {cell.key: cell for cell in earlier.cells}
+        staying = {} if draft.retrains_outdated else before
+        around = Surroundings(draft.listed, draft.trainings.find, read, file.site.place, staying)
+        planner = CellPlanner(study, source, around)
         order = order_variants(
             {name: source.searches.get(name, VariantSearch()) for name in source.file.sweep.variants}
         )
-        before = {cell.key: cell for cell in earlier.cells}
         same_files = {index for index, stored in enumerate(earlier.files) if stored.hash == draft.file}
         all_finals = _finals_by_winner(earlier.cells)
         for cell in sorted(self._cells, key=lambda cell: order.index(cell.variant)):
@@ -186,9 +191,7 @@ class TuningProposal(SearchProposal):
             for index, trial in enumerate(cell.trials):
                 cell.read_trial(trial, read, study.scores)
                 if finals := earlier_finals.get(trial.runs[0]):
-                    of_file = planner.final_runs(replace(cell, only_seeds=None), index)
-                    cell.winner, cell.final = index, [run.id for run in of_file if run.id in finals]
-                    shown = [run for run in planner.final_runs(cell, index) if run.id in cell.final]
+                    shown = planner.show_winner(cell, index, finals, Links())
             derived += planner.advance(cell) if cell.is_due else shown
             if file.is_partial and (stored is None or stored.final != cell.final):
                 for other in study.dependents(cell):  # `retry`, or the job that decides this cell, lets them follow
@@ -206,6 +209,7 @@ class TuningProposal(SearchProposal):
         # No run can be built from a source that trains again. Until that has ended, the cell keeps those that it has.
         if not kept.waits_for:
             unscored = [entry for entry in entries if not kept.recall(entry.id, scores)]
+            unscored += [entry for entry in entries if entry.id in scores and scores[entry.id].error]  # for its retry
             is_finished = kept.is_complete and all(read(entry.id).state == "done" for entry in unscored)
             if not (has_same_file and is_finished and all(_follows_file(each, draft, read) for each in entries)):
                 return False

@@ -11,12 +11,13 @@ from structlearn.hpc.run_folder import process_state
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.search.interface import Outstanding, Room, Search
 from structlearn.jobs.sweep.search.results import Progress, read_progress
-from structlearn.jobs.sweep.search.tuning.cell import Cell
+from structlearn.jobs.sweep.search.tuning.cell import ERRORS_PER_REFUSAL, Cell
 from structlearn.jobs.sweep.search.tuning.links import redirect_model
 from structlearn.jobs.sweep.search.tuning.models import SourceModels, list_starts
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.search.tuning.summary import summarize_study
 from structlearn.jobs.sweep.search.tuning.winners import decide_cells
+from structlearn.jobs.sweep.state.attempts import allow_restart, count_own_errors, read_attempts
 from structlearn.jobs.sweep.state.backlog import Backlog
 from structlearn.jobs.sweep.state.run_states import SUBMITTABLE_STATES, RunStatus
 
@@ -82,10 +83,24 @@ class TuningSearch(Search):
                     self._read_trial(cell, trial)
                 if trial.state == "open":
                     break
+            self._repeat_single_errors(cell)
         self._decide(cells)
         wanted = dict(list_starts(cells))
         self._backlog.add(run for run in (*waited, *models.restarted) if run in wanted and self._may_start(run))
         self._hold_runs(models, [*cells, *(other for cell in cells for other in self._study.dependents(cell))])
+
+    def _repeat_single_errors(self, cell: Cell) -> None:
+        """Restart the runs that may have refused a climb's value, but that their jobs have started only once."""
+        folder = self._study.folder
+        if folder.is_halted or not cell.has_trained:
+            return
+        for trial in cell.trials:
+            if trial.state == "failed" and trial.holds_cell and cell.is_invented(trial):
+                for run in trial.runs:
+                    if 0 < count_own_errors(read_attempts(folder.run_dir(run))) < ERRORS_PER_REFUSAL:
+                        allow_restart(folder.run_dir(run))
+                        self._backlog.add([run])
+                self._read_trial(cell, trial)
 
     def _follow_models(self, cells: Sequence[Cell]) -> SourceModels:
         """Let the runs of cells start over whose sources have trained again."""
@@ -145,6 +160,9 @@ class TuningSearch(Search):
         """
         study, retried = self._study, set(runs)
         cells = [cell for cell in study.cells if not cell.is_frozen]
+        for run in retried & study.scores.keys():
+            if study.scores[run].error:
+                del study.scores[run]
         stale = self._follow_models(cells).restarted
         for cell in cells:
             for trial in cell.trials:

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Final
 
 from structlearn.arguments.tuning_file import RunScore, SourceModel, TuningFile
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -12,6 +13,8 @@ from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+
+_BOUND_NOTE: Final = "the climb has chosen this value, and goes on without it; retry --failed tries it again"
 
 
 @dataclass
@@ -81,12 +84,29 @@ class Study:
 
     def find_purged(self, states: Mapping[str, RunStatus]) -> dict[str, RunStatus]:
         """Return new states for the remembered runs that are not done according to their folders."""
-        purged = {}
+        purged, bounds = {}, self._find_bounds()
         for run in self.remembered & states.keys():
-            if states[run].kind not in {"done", "running"}:
+            if states[run].kind in {"done", "running"}:
+                continue
+            if run in self.scores and (error := self.scores[run].error):
+                failed = replace(states[run], kind="failed", error=error, cancelled=False, refused=run in bounds)
+                purged[run] = replace(failed, notes=(*failed.notes, _BOUND_NOTE)) if failed.refused else failed
+            else:
                 code = self.scores[run].code_checksum if run in self.scores else ""
                 purged[run] = replace(states[run].as_purged(), code_checksum=code or states[run].code_checksum)
         return purged
+
+    def _find_bounds(self) -> set[str]:
+        """Return the runs of the refused trials that no cell waits for."""
+        bounds, awaited = set[str](), set[str]()
+        for cell in self.cells:
+            has_trained = cell.has_trained
+            for trial in cell.trials:
+                if trial.refusal and has_trained:
+                    bounds.update(trial.runs)
+                elif trial.holds_cell:
+                    awaited.update(trial.runs)
+        return bounds - awaited
 
     @property
     def undecided(self) -> list[Cell]:

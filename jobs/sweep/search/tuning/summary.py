@@ -21,10 +21,12 @@ def summarize_study(study: Study, states: Sequence[RunStatus]) -> dict[str, Any]
 
 
 def _summarize_cell(cell: Cell, study: Study, states: Mapping[str, RunStatus]) -> dict[str, Any]:
-    done, cancelled, failed = 0, 0, []
+    done, cancelled, failed, refused = 0, 0, [], []
     for trial in cell.trials:
         runs = [states[run] for run in trial.runs if run in states]
-        if any(run.cancelled for run in runs):
+        if trial.refusal and any(run.refused for run in runs):
+            refused.append({"values": trial.values, "runs": trial.runs, "error": trial.refusal})
+        elif any(run.cancelled for run in runs):
             cancelled += 1
         elif all(run.kind == "done" for run in runs):
             done += 1
@@ -40,10 +42,11 @@ def _summarize_cell(cell: Cell, study: Study, states: Mapping[str, RunStatus]) -
         "point": cell.point,
         "objective": cell.objective,
         "trials": len(cell.trials),
-        "ended": done + cancelled,
+        "ended": done + cancelled + len(refused),
         "done": done,
         "cancelled": sum(trial.state == "cancelled" for trial in cell.trials),
         "failed": failed,
+        "refused": refused,
         "decided": cell.decided,
         "winner": winner and {"values": winner.values, "score": winner.score, "runs": cell.final},
         "edges": cell.edges,

@@ -146,6 +146,23 @@ def test_only_the_lost_trial_trains_again_for_another_answer(lab, lost):
     assert (lab.cell("SGD").decided, lab.repeated()) == (True, {run})
 
 
+@pytest.mark.parametrize("dense", [CLIMB, LIST], ids=["climb", "list"])
+def test_a_winner_and_its_dependents_stay_while_lost_trials_train_for_another_answer(lab, dense):
+    sweep = {"variants": {"dense": dense, "other": {"extends": "dense", "epochs": 2}, "later": TUNED_LATER}, "seeds": 1}
+    lab.send("--answer", "best", **sweep)
+    lab.finish()
+    rows, trials = lab.runs(), lab.cell("dense").trial_runs
+    lost = [trials[0], trials[-1], *lab.cell("later").trial_runs[:1]]
+    lab.lose(lost, "")
+    lab.send("--answer", "last", **sweep)
+    assert not lab.cell("dense").decided
+    while lab.jobs:
+        assert lab.runs() == rows
+        lab.step()
+    lab.check_models()
+    assert (lab.runs(), lab.repeated()) == (rows, set(lost))
+
+
 def test_a_study_of_version_0_4_keeps_its_means_and_a_winner_that_has_tied(lab):
     lab.accuracy = lambda config: 0.5 + config["seed"] % 2 / 4
     lab.send(tuning={"seeds": 2})
