@@ -102,7 +102,8 @@ class CellPlanner:
         if cell.combination is None:
             return Links()
         stored = self._around.earlier.get(cell.key, cell)
-        has_runs = bool(stored.runs) and stored.definition == cell.definition
+        # Another monitor changes the definition, but the runs stay.
+        has_runs = bool(stored.runs) and (stored.definition == cell.definition or stored.rule != cell.rule)
         links = self._finder.resolve(
             cell, self._study, lambda each: self._find(cell, each), self._around.read, has_runs=has_runs
         )

@@ -163,6 +163,21 @@ def test_a_winner_and_its_dependents_stay_while_lost_trials_train_for_another_an
     assert (lab.runs(), lab.repeated()) == (rows, set(lost))
 
 
+def test_a_lost_winner_and_its_heir_stay_while_it_trains_for_another_monitor(lab):
+    climb = {"tune": {"optimizer.lr": {"start": 0.025, "max": 0.1}}}
+    sweep = {"variants": {"A": climb, "B": {"extends": "A", "epochs": 2}}, "seeds": 1}
+    lab.send(**sweep)
+    lab.finish()
+    rows, cell = lab.runs(), lab.cell("A")
+    lab.lose([*cell.trials[0].runs, *cell.trials[cell.winner].runs], "")
+    lab.send("--monitor", "valid_loss", **sweep)
+    assert lab.jobs
+    while lab.jobs:
+        assert lab.runs() == rows
+        lab.step()
+    assert (lab.runs(), lab.cell("A").decided) == (rows, True)
+
+
 def test_a_study_of_version_0_4_keeps_its_means_and_a_winner_that_has_tied(lab):
     lab.accuracy = lambda config: 0.5 + config["seed"] % 2 / 4
     lab.send(tuning={"seeds": 2})
