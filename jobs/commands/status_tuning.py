@@ -29,7 +29,7 @@ def render_study(about: Mapping[str, Any], path: Path, *, has_jobs: bool, everyt
     if about["replaced"]:
         text.append(f"; replaced by a new winner: {format_count(about['replaced'], 'run')}")
     folder = shlex.quote(str(path))
-    rows = [(cell, [*_describe_sources(cell), *_cell_problems(cell, folder)]) for cell in about["cells"]]
+    rows = [(cell, [*_describe_changes(cell), *_cell_problems(cell, folder)]) for cell in about["cells"]]
     if len(rows) > MAX_CELLS and not everything:
         rows = sorted(rows, key=lambda row: (not row[1], row[0]["decided"]))[:MAX_CELLS]
     for cell, problems in rows:
@@ -98,9 +98,11 @@ def _cell_problems(cell: Mapping[str, Any], folder: str) -> list[str]:
     return []
 
 
-def _describe_sources(cell: Mapping[str, Any]) -> list[str]:
-    """Return what has happened to the models from which the cell starts."""
+def _describe_changes(cell: Mapping[str, Any]) -> list[str]:
+    """Return what has happened to the cell's settings, and to the models from which it starts."""
     sentences = []
+    if cell["has_unsubmitted_edit"]:
+        sentences.append("it keeps its earlier settings, as --only has left it out; submit the whole file to update it")
     if runs := ", ".join(cell["lost_sources"]):
         sentences.append(f"it starts from runs that have to train again ({runs}); if their weights change, it follows")
     if runs := ", ".join(cell["retrained_sources"]):

@@ -143,6 +143,7 @@ class CellDefinition:
         extends: the variant from whose winner it takes values; empty if there is none.
         starts_from: the variant from whose models its runs start; empty if there is none.
         is_frozen: whether its variant is deleted, so that it only keeps its row.
+        has_unsubmitted_edit: whether its file now says something else of it, which `submit --only` has left out.
     """
 
     variant: Annotated[str, "variant"]
@@ -168,6 +169,7 @@ class CellDefinition:
     extends: Annotated[str, "extends"] = ""
     starts_from: Annotated[str, "starts_from"] = ""
     is_frozen: Annotated[bool, "is_frozen"] = False
+    has_unsubmitted_edit: Annotated[bool, "has_unsubmitted_edit"] = False
 
 
 @dataclass

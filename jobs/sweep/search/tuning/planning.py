@@ -101,8 +101,11 @@ class TuningProposal(SearchProposal):
         study = self._study = replace(earlier, cells=list(self._cells), files=[file.stored], created={})
         models = self._models = SourceModels(study)
         going_on, deleted = self._sort_earlier_cells(earlier, renamed=draft.want([], sweep.variants))
+        in_file = {cell.key: cell.definition for cell in self._other_cells}
         for cell in going_on:
             _keep_cell(cell, earlier, study)
+            if cell.definition and cell.key in in_file:
+                study.cells[-1].has_unsubmitted_edit = cell.definition != in_file[cell.key]
         derived = self._advance_cells(draft, earlier, self._make_reader(draft, models))
         renamed = draft.want(derived, {*sweep.variants, *(cell.variant for cell in going_on)})
 

@@ -54,6 +54,7 @@ def _summarize_cell(cell: Cell, study: Study, states: Mapping[str, RunStatus]) -
         "tuned": list(cell.space),
         "round": max((trial.round for trial in cell.trials), default=0),
         "inherited": cell.inherited,
+        "has_unsubmitted_edit": cell.has_unsubmitted_edit,
         "starts_from": cell.starts_from,
         "seeds": len(cell.final),
         "diverged": _find_diverged(cell.final, states),

@@ -262,6 +262,24 @@ def test_only_also_submits_the_added_runs_that_the_selected_variant_starts_from(
     assert set(lab.starts.values()) == {1}
 
 
+def test_status_says_which_variants_only_has_left_with_their_earlier_settings(lab, capsys):
+    def send_and_list(epochs, *only):
+        tune = {"optimizer.lr": [0.01, 0.1]}
+        others = {"B": {"extends": "A", "optimizer.momentum": 0.5}, "C": {"tune": tune}}
+        lab.send(variants={"A": {"epochs": epochs, "tune": tune}, **others}, only=only, seeds=1)
+        lab.finish()
+        found = lab.status(capsys, as_json=True)["tuning"]["cells"]
+        edited = [cell["variant"] for cell in found if cell["has_unsubmitted_edit"]]
+        assert ("--only" in lab.status(capsys)) == bool(edited)
+        return edited
+
+    assert send_and_list(2) == []
+    assert send_and_list(3, "variant=A") == ["B"]
+    assert send_and_list(2, "variant=A") == []
+    assert send_and_list(3, "variant=A") == ["B"]
+    assert send_and_list(3) == []
+
+
 def test_only_takes_no_winner_from_an_earlier_form_of_the_file(lab, capsys):
     others = {"B": {"extends": "SGD", "epochs": 2}, "C": {"extends": "B", "epochs": 3}}
     for rates, is_added in (([0.01], True), ([0.01], False), ([0.01, 0.1], True)):
