@@ -28,9 +28,15 @@ def describe_hardware(comparison: Comparison) -> list[str]:
     sources = _sources_of_runs(comparison)
     kinds = Counter(map(_name_hardware, devices_by_run(sources), sources["versions"]))
     sentences = [f"{_count_runs(count)} on {kind}." for kind, count in kinds.most_common()]
-    ranks = sorted(set(comparison.runs["world_size"]))
-    sentences.append(f"Processes per run: {' or '.join(map(str, ranks))}.")
+    runs = comparison.loaded.runs
+    in_results, in_all = _list_ranks(comparison.runs), _list_ranks(runs[runs["run"].isin(sources["run"])])
+    difference = "" if in_all == in_results else f" ({in_results} in the results)"
+    sentences.append(f"Processes per run: {in_all}{difference}.")
     return [" ".join(sentences)]
+
+
+def _list_ranks(runs: pd.DataFrame) -> str:
+    return " or ".join(map(str, sorted(set(runs["world_size"]))))
 
 
 def _name_hardware(devices: list[str], versions: str) -> str:

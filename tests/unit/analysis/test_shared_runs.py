@@ -23,7 +23,7 @@ def sweep(tmp_path, write_run, config_of, columns_of):
     folder, entries = tmp_path / "runs", {}
     (folder / "sweep").mkdir(parents=True)
 
-    def add(variants, score, values, stage="final", **changes):
+    def add(variants, score, values, stage="final", world=2, **changes):
         name = f"run{len(entries)}"
         first, *others = (
             {"variant": {"name": each, "position": ord(each), "stage": stage}, "label": "unread", "values": values}
@@ -32,9 +32,9 @@ def sweep(tmp_path, write_run, config_of, columns_of):
         entries[name] = first | {"shared_with": others}
         (folder / "sweep/runs.json").write_text(json.dumps({"runs": entries}))
         if score:
-            columns, curve = columns_of(3, 0, 0.4, 2), np.array([0.25, 0.5, 1]) * score
+            columns, curve = columns_of(3, 0, 0.4, world), np.array([0.25, 0.5, 1]) * score
             columns["epochs"] |= {"valid_accuracy": curve, "test_accuracy": curve, "seconds": np.array([1, 2, 3600])}
-            write_run(folder / name, config=config_of(seed=values["seed"], **changes), columns=columns)
+            write_run(folder / name, world=world, config=config_of(seed=values["seed"], **changes), columns=columns)
             (folder / name / "variant.json").write_text(json.dumps(first["variant"] | {"shared_with": others}))
         return name
 
@@ -46,7 +46,7 @@ def sweep(tmp_path, write_run, config_of, columns_of):
 def shared(sweep):
     """A and B have the same trial, and so the same final runs."""
     trial = {"values": {"optimizer.lr": 0.5}, "state": "done", "score": 0.9}
-    trial["runs"] = [sweep("AB", 0.9, {"seed": 10**6}, "tuning", optimizer__lr=0.5)]
+    trial["runs"] = [sweep("AB", 0.9, {"seed": 10**6}, "tuning", world=1, optimizer__lr=0.5)]
     final = [sweep("AB", 0.8 + 0.02 * seed, {"seed": seed}, optimizer__lr=0.5) for seed in range(3)]
     cell = {"point": {}, "space": {"optimizer.lr": [0.5]}, "trials": [trial], "winner": 0, "decided": True}
     cell |= {"final": final, "edge_facts": [], "objective": "valid_accuracy", "mode": "max"}
@@ -67,6 +67,10 @@ def test_a_shared_run_is_in_each_row_and_counts_once(shared):
     tuning = build_tuning_table(arrange_methods(shared, read_options()))
     assert tuning.numbers[["setting", "hours"]].to_numpy().tolist() == [["A", 1], ["B", 1]]
     assert "1 trials took 1 hours" in full_caption(tuning.notes)
+
+
+def test_the_hardware_counts_the_processes_of_the_trials_too(shared):
+    assert "1 or 2 (2 in the results)" in describe_hardware(load_comparison(shared))[0]
 
 
 def test_rows_that_share_their_runs_differ_by_nothing(shared, tmp_path):
