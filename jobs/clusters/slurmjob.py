@@ -39,6 +39,7 @@ from structlearn.jobs.scripts.program_check import CHOSEN_PYTHON_VARIABLE
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.planning.run_queue import Places, RunQueue
 from structlearn.jobs.sweep.state.attempts import MAX_REPEATED_FAILURES, has_given_up, is_cancelled, read_attempts
+from structlearn.jobs.sweep.state.disk_room import EXIT_DISK_FULL, is_disk_full_error, report_full_disk
 from structlearn.jobs.sweep.state.job_names import current_job_name, split_job_name
 from structlearn.jobs.sweep.state.provenance import collect_provenance
 from structlearn.jobs.sweep.state.run_states import newest_jobs
@@ -92,7 +93,17 @@ class SlurmJob:
 
     def __call__(self) -> None:
         """Train the runs, and exit with the job's exit code."""
-        name = current_job_name(os.environ)
+        try:
+            code = self.run(current_job_name(os.environ))
+        except (RunError, OSError) as error:  # outside of any run, as with the folder for the workers' claims
+            if not is_disk_full_error(error):
+                raise
+            report_full_disk(self.folder, error)
+            code = EXIT_DISK_FULL
+        sys.exit(code)
+
+    def run(self, name: str) -> int:
+        """Train the runs, requeue the job if it was stopped, and return its exit code."""
         self.ensure_registered(name)
         run_dirs, count = self.assigned_runs(name), self.resources.side_by_side
         skip_used_step_ids(run_dirs, name, count * int(os.environ.get("SLURM_RESTART_COUNT", "0")))
@@ -102,7 +113,7 @@ class SlurmJob:
             code = run_side_by_side(train, count, self.folder.metadata) if count > 1 else train(None)
         if code == EXIT_STOPPED and self.remaining_runs(name) and not is_job_cancelled():
             self.requeue_or_resubmit(name)
-        sys.exit(code)
+        return code
 
     def check_environment(self) -> int:
         """Check the ranks' environment and choose srun's --mpi; return 0, or the exit code that ends the job."""

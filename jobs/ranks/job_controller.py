@@ -150,6 +150,7 @@ class JobController:
         codes = []
         with StopRequest() as stop:
             try:
+                drop_trial_models(SweepFolder(self._run_dirs[0].parent))  # the key may have been set to make room
                 for run_dir, rung in self._run_queue(lambda: stop.requested or self._is_out_of_time()):
                     if self._final_code(run_dir, rung) is None and self._lacks_time_for(run_dir):
                         if self._queue:

@@ -1,7 +1,7 @@
 """With ``sweep.tuning.keep_models: false``, jobs remove the models of the trials that have ended.
 
-Nothing notes that a model is to go: each job that ends a run looks at all trials. So the next one completes what a
-kill has interrupted, and finds the trials that were cancelled or became obsolete without a job.
+Nothing notes that a model is to go: each job looks at all trials, at its start and after each run. So the next one
+completes what a kill has interrupted, and finds the trials that were cancelled or became obsolete without a job.
 """
 
 from pathlib import Path

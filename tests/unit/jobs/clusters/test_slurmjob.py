@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import math
 import os
@@ -22,6 +23,7 @@ from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids, wai
 from structlearn.jobs.clusters.srun_step import srun_prefix
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.state.attempts import CANCELLED, Attempt, append_attempt, append_mark, read_attempts
+from structlearn.jobs.sweep.state.disk_room import DISK_FULL_FILE, EXIT_DISK_FULL
 from structlearn.jobs.sweep.state.job_names import current_job_name
 from structlearn.jobs.sweep.state.sweep_folder import Submission
 
@@ -68,6 +70,27 @@ def test_a_run_that_stopped_goes_back_into_the_queue(fake, pair) -> None:
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
     assert fake.called("scontrol") == ["scontrol --oneliner show job 12", "scontrol requeue 12"]
+
+
+@pytest.mark.usefixtures("inside")
+@pytest.mark.parametrize("can_create_folders", [True, False])
+def test_a_full_disk_ends_runs_side_by_side_without_a_requeue(fake, pair, monkeypatch, can_create_folders) -> None:
+    error = OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    def refuse(*_, **__):
+        raise error
+
+    fake(srun=f"echo '{error}'; exit 1", scontrol="", squeue="")
+    pair.append_submission(Submission(0, "slurm", {"12": ["a", "b"]}))
+    if not can_create_folders:
+        monkeypatch.setattr("tempfile.mkdtemp", refuse)
+    run_dirs = [pair.run_dir(name) for name in "ab"]
+    with pytest.raises(SystemExit, match=str(EXIT_DISK_FULL)):
+        SlurmJob(run_dirs, Resources(side_by_side=2), "pmi2")()
+    ends = [attempt.how for run_dir in run_dirs for attempt in read_attempts(run_dir)]
+    assert ends == ["stopped"] * 2 * can_create_folders
+    assert not fake.called("scontrol")
+    assert can_create_folders or (pair.metadata / DISK_FULL_FILE).read_text() == str(error)
 
 
 @pytest.mark.usefixtures("inside")

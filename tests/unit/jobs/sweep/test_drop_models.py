@@ -66,6 +66,20 @@ def test_only_the_key_lets_trials_drop_their_models_and_nothing_trains_again(lab
     assert (lab.runs(), set(lab.starts.values())) == (seeds_of(0.1), {1})
 
 
+def test_a_key_that_was_set_later_makes_room_before_the_next_run_starts(lab):
+    lab.send()
+    while not lab.run_dirs("final"):
+        lab.step()
+    lab.send(tuning=DROP)
+    assert lab.models()[0] == 3
+
+    def launch(_):
+        raise SystemExit(f"{lab.models()[0]} trials have a model")
+
+    with pytest.raises(SystemExit, match=r"^0 trials"):
+        JobController(lab.run_dirs("final")[-1:], launch, "job0")()
+
+
 def test_a_trial_that_is_another_row_keeps_its_model(lab, capsys):
     fixed = {"optimizer.lr": 1, "seed": 1_000_000}
     lab.send(tuning=DROP, others={"Fixed": fixed}, seeds=None)
