@@ -12,7 +12,7 @@ import torch
 import structlearn
 from structlearn.hpc.data.sample_history import SampleRole
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.output_mean import OutputMean
 from structlearn.hpc.trained.trained_model import TrainedModel
@@ -183,6 +183,24 @@ def test_members_are_not_in_memory_together(monkeypatch):
     structlearn.evaluate(members, {"root": "new.csv"})
     structlearn.predict(members, "new.csv")
     assert alive == [1, 1]
+
+
+def test_the_ensembles_of_a_study_pass_over_trials_without_models_and_follow_only(capsys):
+    def count_members(*options):
+        capsys.readouterr()
+        words = ["evaluate", "tuned", "--ensemble", "--data", "new.csv", "--json", *options]
+        assert not app(words, standalone_mode=False)
+        return [len(ensemble["members"]) for ensemble in json.loads(capsys.readouterr().out)["ensembles"]]
+
+    variants = {"A": {"tune": {"optimizer.lr": [0.01, 0.1]}}, "B": {"optimizer.lr": 0.03}}
+    sweep = {"seeds": 2, "tuning": {"keep_models": False}, "variants": variants}
+    values = {"run_dir": "tuned", "epochs": 1, "data": KINDS, "optimizer": {"name": "sgd"}, "sweep": sweep}
+    Path("tuned.yaml").write_text(json.dumps(values))
+    assert submit_sweep(Path("tuned.yaml"), [], "debug", dry_run=False, as_json=False) == 0
+    assert count_members() == [2, 2]
+    assert count_members("--only", "variant=A") == [2]
+    with pytest.raises(RunError, match="keep_models"):
+        count_members("--only", "stage=tuning")
 
 
 def test_the_commands_average_the_seeds_of_each_setting(capsys):
