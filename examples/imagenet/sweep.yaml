@@ -1,4 +1,5 @@
 # ResNet-50 on ImageNet: five methods under three exchanges, with three seeds each. See docs/guides/imagenet.md.
+# Short trials first tune SGD's learning rate.
 # Change data.root, copy a preset from examples/sites/ to ~/.config/structlearn/site.yaml, then:
 #   structlearn submit sweep.yaml --rehearse
 #   structlearn submit sweep.yaml --cluster slurm
@@ -27,11 +28,14 @@ resources:                  # the preset adds partition, cores and memory
   timeout_min: 240          # a longer run resumes in a new job
 sweep:
   seeds: 3
+  tuning:
+    proxy: {epochs: 10}     # trials are this short, on the same GPUs and with the same total batch
+    keep_models: false      # a finished trial keeps only its record and log
   variants:                 # each changes the keys above
-    SGD: {}
+    SGD: {tune: [optimizer.lr]}   # climbs from the rate above, for each exchange
     Alrao: {optimizer: {name: alrao, weight_decay: 1.0e-4, decay: weights}}   # SGD's weight decay and schedule
     ScaLP: {optimizer: {name: auto}, schedule: {name: constant}, pruning: {name: scalp, target: {flops: 0.5}}}
-    SHADE: {regularizers: [{name: shade, strength: auto}]}
+    SHADE: {extends: SGD, regularizers: [{name: shade, strength: auto}]}   # takes SGD's tuned rate
     auto + budget: {optimizer: {name: auto}, schedule: {name: constant}, pruning: {name: budget, flops: 0.5}}
   grid:
     exchange:

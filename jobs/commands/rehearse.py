@@ -29,6 +29,7 @@ from structlearn.jobs.rehearsal.estimate import estimate_kind
 from structlearn.jobs.rehearsal.resume_check import check_resume, uninterrupted_twin
 from structlearn.jobs.rehearsal.short_runs import STEPS, Kind, group_into_kinds
 from structlearn.jobs.sweep.file.expansion import expand_sweep, load_sweep_source
+from structlearn.jobs.sweep.file.run_kind import Run
 from structlearn.jobs.sweep.file.script_runs import has_command
 from structlearn.jobs.sweep.file.training_runs import SweepRun
 from structlearn.jobs.sweep.search.tuning.file_cells import keep_earlier_draws, make_cells, stand_in_runs
@@ -60,7 +61,7 @@ def rehearse_sweep(
     folder = SweepFolder(sweep.folder.resolve().parent / f".structlearn-rehearsal-{secrets.token_hex(4)}")
     kinds = group_into_kinds([run for run in runs if isinstance(run, SweepRun)], folder.path)
     kinds = sample_drawn_kinds(kinds, keys_drawn_from_ranges(source))
-    rows: list[dict[str, Any]] = [{"label": kind.label, "runs": len(kind.runs)} for kind in kinds]
+    rows: list[dict[str, Any]] = [{"label": _label(kind, winners), "runs": len(kind.runs)} for kind in kinds]
     report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(runs), "kinds": rows}
     size = f"{format_count(len(runs), 'run')} of {format_count(len(kinds), 'kind')}"
     print_notice(f"{size}; a rehearsal trains each kind for {STEPS} steps")
@@ -94,6 +95,13 @@ def rehearse_sweep(
     report |= {"failed": failed, **totals, "free_bytes": shutil.disk_usage(folder.path.parent).free}
     print_line(json.dumps(report) if as_json else format_report(report), sys.stdout)
     return 1 if failed else 0
+
+
+def _label(kind: Kind, winners: Sequence[Run]) -> str:
+    """Return a kind's label, and mark one without final runs: a proxy's trials have the same values as theirs."""
+    has_only_trials = all(run.variant and run.variant.stage == "tuning" for run in kind.runs)
+    has_winners = not {run.id for run in kind.runs}.isdisjoint(run.id for run in winners)
+    return f"{kind.label} (trials)" if has_only_trials and not has_winners else kind.label
 
 
 def _train(folder: SweepFolder, kinds: Sequence[Kind], cluster: ClusterName, code: CurrentCode) -> list[RunStatus]:
@@ -210,12 +218,13 @@ def _describe_disk_space(report: Mapping[str, Any]) -> list[str]:
         f"expected disk space: {peak} at the peak, and {left} at the end",
         f"the disk of {report['folder']} has {format_bytes(report['free_bytes'])} free; a quota may allow less",
     ]
-    if report["peak_bytes"] > report["free_bytes"]:
+    lacks_room = report["peak_bytes"] > report["free_bytes"]
+    if lacks_room:
         lines.append("WARNING that is less than the peak")
     if "limit_bytes" in report:
         trials = format_count(report["expected_trial_runs"], "trial run")
         lines.append(f"that assumes {trials}, as is typical of climbs; if all reach their limit, the peak is {limit}")
-    if report.get("trial_model_bytes", 0) > report["disk_bytes"] / 2:
+    if report.get("trial_model_bytes", 0) > (0 if lacks_room else report["disk_bytes"] / 2):
         lines.append(
             f"the trials' models take {format_bytes(report['trial_model_bytes'])} at the end; with "
             f"sweep.tuning.keep_models: false, a finished trial keeps only its record and log"

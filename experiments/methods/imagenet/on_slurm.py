@@ -23,7 +23,12 @@ from tests.slurm.cluster import Cluster
 
 RESULTS = Path(__file__).parent / "results"
 EXAMPLE = Path(__file__).parents[3] / "examples" / "imagenet" / "sweep.yaml"
-OVERRIDES = {
+UNTUNED = {
+    "sweep.tuning": "null",
+    "sweep.variants.SGD": "{}",
+    "sweep.variants.SHADE": "{regularizers: [{name: shade, strength: auto}]}",
+}
+OVERRIDES = UNTUNED | {
     "epochs": 8,
     "sweep.seeds": 1,
     "model": "{name: resnet18, width: 0.25, stem: imagenet}",

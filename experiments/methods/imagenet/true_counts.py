@@ -10,12 +10,12 @@ import os
 import sys
 from pathlib import Path
 
-from experiments.methods.imagenet.on_slurm import RESULTS, submit
+from experiments.methods.imagenet.on_slurm import RESULTS, UNTUNED, submit
 from structlearn.jobs.commands.rehearse import format_report
 from tests.slurm.cluster import Cluster
 
 SIMULATION = Path(__file__).parents[3] / "tests" / "support" / "cuda"
-OVERRIDES = {
+OVERRIDES = UNTUNED | {
     "model.stem": "imagenet",
     "optimizer.lr": 0.003,
     "data.size": 32,

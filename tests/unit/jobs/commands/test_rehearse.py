@@ -175,10 +175,28 @@ def test_three_drawn_widths_stand_for_all_but_each_listed_value_is_tried(rehears
     assert tried == [widths[0], widths[4], widths[7]] * 4
 
 
-def test_the_imagenet_example_has_15_kinds_with_its_resources(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("proxy", "kinds"), [({"epochs": 1}, {"A": 31}), ({"data.batch_size": 8}, {"A (trials)": 30, "A": 1})]
+)
+def test_trials_that_are_a_kind_of_their_own_are_named(rehearsed, proxy, kinds):
+    sweep = {"seeds": 1, "tuning": {"proxy": proxy}, "variants": {"A": {"tune": ["optimizer.lr"]}}}
+    _, report = rehearsed(dry_run=True, sweep=sweep)
+    assert {kind["label"]: kind["runs"] for kind in report["kinds"]} == kinds
+
+
+@pytest.mark.parametrize(("free", "models", "is_named"), [(99, 6, True), (99, 4, False), (9, 4, True), (9, 0, False)])
+def test_the_key_is_named_if_the_trials_models_take_most_or_the_disk_is_too_small(free, models, is_named):
+    sizes = {"disk_bytes": 10, "peak_bytes": 12, "free_bytes": free, "trial_model_bytes": models}
+    report = {"folder": "runs", "kinds": [], "failed": 0, **sizes}
+    assert ("keep_models" in rehearse.format_report(report)) == is_named
+
+
+def test_the_imagenet_example_has_15_kinds_with_its_resources(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("structlearn.jobs.sweep.file.training_runs.check_config", lambda *_: None)  # it has no data
+    assert rehearse.rehearse_sweep(EXAMPLE, [], "slurm", dry_run=True, as_json=True) == 0
+    counts = sorted(kind["runs"] for kind in json.loads(capsys.readouterr().out)["kinds"])
+    assert counts == [3] * 12 + [3 + 30] * 3  # SGD's trials differ from its final runs only in their length
     kinds = group_into_kinds(load_sweep(EXAMPLE).runs, tmp_path)
-    assert [len(kind.runs) for kind in kinds] == [3] * 15
     assert kinds[0].short_run.resources == replace(kinds[0].runs[0].resources, timeout_min=62)
 
 
