@@ -88,7 +88,8 @@ class TuningProposal(SearchProposal):
     def revise(self, draft: Draft) -> None:
         """Choose the winners that are known, and drop the rows that the file no longer needs."""
         file, sweep = self.file, self.file.source.file.sweep
-        if not self._cells and not any(state.stage in {"tuning", "final"} for state in draft.states.values()):
+        has_stages = any(state.stage in {"tuning", "final"} for state in draft.states.values())
+        if not (self._cells or has_stages or file.folder.tuning_file.exists()):  # its cells may have no runs yet
             return
         found = {_row(run): in_folder for run, in_folder in draft.found}
         named = set(map(_row, [*draft.expanded.runs, *draft.other_runs]))
