@@ -11,7 +11,7 @@ structlearn status runs/optimizers --follow
 
 # Where a slower rival ends ahead, auto gets as much time.
 structlearn submit optimizers.yaml --cluster local --sweep.published null --run_dir runs/longer \
-    --only variant=auto --only model=mlp,lstm --steps 2400 --evaluation.every_steps 60
+    --only variant=auto --only model=mlp,lstm,llama --steps 2400 --evaluation.every_steps 60
 structlearn status runs/longer --follow
 
 # AdamW has chosen a high weight decay for the GPT. Muon and SOAP get about the same product of rate and decay.
@@ -24,7 +24,7 @@ structlearn paper runs/decay --out decay
 
 paper="structlearn paper --columns model --width 17"
 $paper runs/optimizers --baseline variant=AdamW --x steps --out steps
-$paper runs/optimizers --baseline variant=AdamW --x seconds --score test_loss,seconds --out seconds
+$paper runs/optimizers --baseline variant=AdamW --x train_seconds --score test_loss,train_seconds --out seconds
 $paper runs/longer --answer best --out longer
 $paper runs/optimizers --only variant=SGD,AdamW,Muon,SOAP,auto --x steps --curve test_loss --out by_steps
-$paper runs/optimizers runs/longer --only variant=SGD,AdamW,Muon,SOAP,auto --x seconds --curve test_loss --out by_seconds
+$paper runs/optimizers runs/longer --only variant=SGD,AdamW,Muon,SOAP,auto --x train_seconds --curve test_loss --out by_seconds

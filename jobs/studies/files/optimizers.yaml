@@ -1,10 +1,9 @@
 # Source: structlearn
 # Table: nine optimizers on five workloads
 # Data: Fashion-MNIST, Tiny Shakespeare
-# Cost: 2.6 CPU-hours, measured on a 2 GHz Xeon; one added variant takes about a tenth of that
+# Cost: 3 CPU-hours, measured on a 2 GHz Xeon; one added variant takes about a tenth of that
 #
 # Our benchmark of optimizers. Its published values are our own results, so you need to train only your method.
-# They lack the Llama, and those of `auto` are of its rule 3.
 # Add it at the end of this file, and run:
 #     structlearn submit optimizers.yaml --cluster local --only variant=Mine
 # Then `paper --columns model` makes the table.
@@ -67,8 +66,8 @@ sweep:
           - {match: "features.[1-9]*weight*", use_muon: true}
           - {use_muon: false}
       tune: [optimizer.lr, optimizer.adamw_lr]
-    SOAP:
-      optimizer: {name: "pytorch_optimizer:SOAP", lr: 0.006, weight_decay: 0.01, clip_norm: 1}
+    SOAP:   # with large vocabularies, SOAP and SPlus do not rotate that axis; the limits do the same for our Llama
+      optimizer: {name: "pytorch_optimizer:SOAP", lr: 0.006, weight_decay: 0.01, max_precondition_dim: 1000, clip_norm: 1}
       tune: [optimizer.lr]
     Schedule-Free:   # AdamW with a warm-up of its own, and an average in place of the decay
       optimizer: {name: "schedulefree:AdamWScheduleFree", lr: 0.01, warmup_steps: 30, weight_decay: 0.01, clip_norm: 1}
@@ -79,7 +78,7 @@ sweep:
       schedule: {name: cosine}
       tune: [optimizer.d_coef]
     SPlus:   # its defaults average over 1,000 steps and renew the bases every 100, which suits longer runs
-      optimizer: {name: "pytorch_optimizer:SPlus", lr: 0.5, ema_rate: 0.97, inverse_steps: 20, clip_norm: 1}
+      optimizer: {name: "pytorch_optimizer:SPlus", lr: 0.5, ema_rate: 0.97, inverse_steps: 20, max_dim: 1000, clip_norm: 1}
       tune: [optimizer.lr]
     Alrao: {optimizer: {name: alrao}}
     auto: {optimizer: {name: auto}, schedule: {name: constant}}

@@ -36,9 +36,9 @@ def test_an_added_variant_gets_all_measured_losses_and_no_times_also_with_a_prox
     rows = stored_rows("--sweep.tuning.proxy", "{steps: 10}")
     shipped = {(row["variant"], row["point"]["model.name"].upper()): (row["scores"], row["spreads"]) for row in rows}
     measured = pd.read_csv(RESULTS / "table.csv").query("score == 'test_loss'").round(3)
-    assert len(shipped) == 9 * 4
+    assert len(shipped) == 9 * 5
     assert shipped == {
-        (row.setting, row.column): ({"test_loss": row.mean}, {"test_loss": row.std}) for row in measured.itertuples()
+        (row.setting, row.column.upper()): ({"test_loss": row.mean}, {"test_loss": row.std}) for row in measured.itertuples()
     }
 
 
@@ -48,7 +48,7 @@ def test_longer_runs_are_not_shown_beside_our_values(stored_rows):
 
 def test_each_winner_lies_inside_the_values_that_were_tried():
     tuning = pd.read_csv(RESULTS / "tuning.csv").query("trials > 0")
-    assert len(tuning) == 7 * 4
+    assert len(tuning) == 7 * 5
     for cell in tuning.itertuples():
         for key, (low, high) in json.loads(cell.tried).items():
             assert low < json.loads(cell.chosen)[key] < high
