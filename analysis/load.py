@@ -26,7 +26,7 @@ from structlearn.analysis.records.discovery import (
     read_study_files,
     scan_runs,
 )
-from structlearn.analysis.records.listed_rows import copy_shared_runs, join_metrics
+from structlearn.analysis.records.listed_rows import copy_shared_runs, join_metrics, restore_variant
 from structlearn.analysis.records.record_schema import (
     COMMUNICATION,
     CUSTOM_METHODS,
@@ -238,7 +238,7 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
                 raise
             problems.append(error)
         else:
-            found[name if name != "." else _source_name(root)] = run
+            found[name if name != "." else _source_name(root)] = restore_variant(run, planned.get(name, ()))
     if not found:
         raise RecordError(
             root,

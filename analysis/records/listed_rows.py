@@ -23,8 +23,16 @@ def parse_rows(entry: dict[str, Any]) -> list[ListedRow]:
         name = one_line(variant.get("name", ""))
         name, values = (name, dict(row["values"])) if "values" in row else read_label(label, name)
         stage = REPLACED if entry.get("obsolete") else str(variant.get(STAGE) or "")
-        rows.append(ListedRow(label, name, stage, values, is_exact="values" in row))
+        rows.append(ListedRow(label, name, stage, values, "values" in row, int(variant.get("position", 0))))
     return rows
+
+
+def restore_variant(run: RunRecord, rows: Sequence[ListedRow]) -> RunRecord:
+    """Return a run whose folder has lost ``variant.json`` with the variants and stages of its listed rows."""
+    if run.variant or not rows or not rows[0].variant:
+        return run
+    (variant, stage), *further = [((row.position, row.variant), row.stage) for row in rows]
+    return replace(run, variant=variant, attributes=run.attributes | {STAGE: stage}, shared_with=tuple(further))
 
 
 def copy_shared_runs(found: Mapping[str, RunRecord]) -> tuple[dict[str, RunRecord], dict[tuple[str, str], str]]:

@@ -157,6 +157,7 @@ class ListedRow:
         stage: Empty in a sweep without `tune`.
         setting: Its values of the keys that vary, by dotted key.
         is_exact: False in a sweep from before version 0.5.0, whose keys are short and whose values are texts.
+        position: That of its variant.
     """
 
     label: str
@@ -164,6 +165,7 @@ class ListedRow:
     stage: str
     setting: dict[str, Any]
     is_exact: bool = True
+    position: int = 0
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ from structlearn.jobs.clusters.backends import ClusterName, query_run_states, ru
 from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.commands.status_summary import sweep_advice
 from structlearn.jobs.commands.submit_jobs import in_submission_directory, submit_runs, warn_of_several_arrays
+from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.planning.moves import follow_move
 from structlearn.jobs.sweep.planning.plan import Plan
 from structlearn.jobs.sweep.state.attempts import RETRIED, append_mark
@@ -37,11 +38,13 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
         0, or 1 if a run does not finish with the cluster `debug`.
 
     Raises:
-        ConfigError: the folder contains no sweep.
+        ConfigError: the folder contains no sweep, or has lost files that only `submit` can write.
         RunError: the cluster rejects the jobs.
     """
     folder = SweepFolder.existing(path.absolute())
     with folder.locked():
+        if lost := folder.describe_lost_search():  # it would train runs that the search had ended or paused
+            raise ConfigError(lost)
         follow_move(folder)
         for run in folder.runs():  # a job may have died between a run's end and this step
             apply_requested_rule(folder.run_dir(run))
@@ -83,8 +86,17 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
 
 def _check_folders(path: Path, folder: SweepFolder, states: Sequence[RunStatus]) -> None:
     """Raise ConfigError if runs have lost their configurations, which only the sweep's file can give them."""
-    if lacking := [state.id for state in states if not (folder.run_dir(state.id) / CONFIG_FILE).exists()]:
+    if lacking := [state.id for state in states if not _can_start(folder.run_dir(state.id))]:
         raise ConfigError(
             f"{path}: no folder is left of {format_count(len(lacking), 'run')} ({', '.join(lacking[:3])}); submit "
             f"the sweep's file again to recreate them"
         )
+
+
+def _can_start(run_dir: Path) -> bool:
+    """Return whether a folder has its configuration, and if that is a script's, also the file that launches it."""
+    try:
+        lines = (run_dir / CONFIG_FILE).read_bytes().splitlines()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return is_script_run(run_dir) or not any(line.startswith(b"command:") for line in lines)

@@ -114,7 +114,8 @@ def _print_messages(console: Console, path: Path, watcher: RunWatcher, snapshot:
     if mixed := _mixed_code(path, watcher, snapshot):
         console.print(group_messages(mixed, "yellow"), end="", soft_wrap=True)
         if sweep:
-            console.print("structlearn submit FILE --outdated   trains the runs with old code again", soft_wrap=True)
+            advice = "structlearn submit FILE --outdated   trains the runs with old code again, if that file has them"
+            console.print(advice, soft_wrap=True)
     console.print(error_messages(states), end="")
     console.print(crash_output(states), end="", soft_wrap=True)
     console.print(group_messages(watcher.pending_reasons(snapshot), STATE_COLORS["pending"]), end="")

@@ -19,6 +19,7 @@ from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.clusters.run_watcher import Snapshot
 from structlearn.jobs.commands.status_table import STATE_COLORS, displayed_state, printable
 from structlearn.jobs.sweep.state.run_states import RunStatus, count_states
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 MAX_MESSAGES: Final = 10
 """Maximum number of distinct messages shown. Each lists up to `MAX_NAMED_RUNS` runs."""
@@ -112,7 +113,9 @@ def crash_output(states: Sequence[RunStatus]) -> Text:
 
 
 def sweep_advice(path: Path, states: Sequence[RunStatus]) -> str:
-    """Return the commands that restart failed, stopped, lost and new runs."""
+    """Return the commands that restart failed, stopped, lost and new runs, or that rebuild a lost search."""
+    if lost := SweepFolder(path).describe_lost_search():
+        return f"{printable(lost)}\n"
     wanted = [state for state in states if not (state.obsolete or state.refused)]
     wanted = [state for state in wanted if not (state.given_up and state.kind == "failed")]
     found, name = count_states(wanted), shlex.quote(str(path))

@@ -21,7 +21,7 @@ from typing import Any
 
 from structlearn.jobs.sweep.file.resources import Resources, group_by_resources
 from structlearn.jobs.sweep.search.interface import Outstanding, Room
-from structlearn.jobs.sweep.search.stored import has_search, open_search, state_files
+from structlearn.jobs.sweep.search.stored import has_search, open_search
 from structlearn.jobs.sweep.state.backlog import Backlog
 from structlearn.jobs.sweep.state.run_states import SUBMITTABLE_STATES, RunStatus, newest_jobs
 from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
@@ -48,7 +48,7 @@ class Plan:
     def version(folder: SweepFolder) -> object:
         """Return a value that changes whenever a sweep's plan is saved or halted."""
         stamps = []
-        for file in (*state_files(folder), folder.waiting_file, folder.halted_file):
+        for file in (*folder.search_files, folder.waiting_file, folder.halted_file):
             with contextlib.suppress(OSError):
                 info = file.stat()
                 stamps.append((file.name, info.st_ino, info.st_mtime_ns, info.st_size))

@@ -188,10 +188,10 @@ class Revision:
         save_defaults_version(folder.path, self.expanded.defaults_version)
         for search in self._searches:
             search.save()
+        folder.note_searches()
         # This moves the folders of outdated runs away, so it comes before the new ones are written.
         self._code.apply()
         built, missing = {run.id: run for run in self.expanded.runs}, {run.id for run in self.missing}
-        missing = {run.id for run in self.missing}
         unfinished = [state for state in self.states if state.kind != "done" and not state.purged]
         # Another halving rule may need what a trial has lost.
         unfinished += [replace(state, kind="lost") for state in self.states if state.purged and state.id in missing]

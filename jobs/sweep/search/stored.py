@@ -34,14 +34,9 @@ def propose_searches(file: Submitted) -> list[SearchProposal]:
     return [TpeProposal(file), TuningProposal(file), HalvingProposal(file)]
 
 
-def state_files(folder: SweepFolder) -> list[Path]:
-    """Return the files in which a folder's search may keep its state."""
-    return [folder.halving_file, folder.search_file, folder.tuning_file]
-
-
 def has_search(folder: SweepFolder) -> bool:
     """Return whether a folder has a search, without reading it."""
-    return any(map(Path.exists, state_files(folder)))
+    return any(map(Path.exists, folder.search_files))
 
 
 def has_rungs(folder: SweepFolder) -> bool:

@@ -5,7 +5,7 @@
 | file | content |
 |---|---|
 | `ID/` | the [folder of a run](#run-folder), named by the ID that `status` shows |
-| `sweep/runs.json` | under `runs`, an entry for each run, by id |
+| `sweep/runs.json` | under `runs`, an entry for each run, by id; under `searches`, the files that its search has |
 | `sweep/files/` | each submitted file as `HASH.json`: its `values`, and the `directory` of its relative paths |
 | `sweep/submissions.jsonl` | a line for each submission |
 | `sweep/defaults.json` | the `defaults_version` that the sweep began with |
@@ -174,9 +174,34 @@ class SweepFolder:
     def existing(cls, path: Path) -> "SweepFolder":
         """Return the folder of a submitted sweep. Raises ConfigError if there is none."""
         folder = cls(path)
-        if not (folder.metadata / RUNS_FILE).exists():
-            raise ConfigError(f"{path}: contains no sweep; give the run_dir of a sweep file that was submitted")
-        return folder
+        if (folder.metadata / RUNS_FILE).exists():
+            return folder
+        if folder.stored_files.exists() or (folder.metadata / SUBMISSIONS_FILE).exists():
+            raise ConfigError(_describe_lost_file(folder.metadata / RUNS_FILE))
+        raise ConfigError(f"{path}: contains no sweep; give the run_dir of a sweep file that was submitted")
+
+    @property
+    def search_files(self) -> list[Path]:
+        """The files in which its search may keep its state."""
+        return [self.halving_file, self.search_file, self.tuning_file]
+
+    def _present_searches(self) -> list[str]:
+        return [file.name for file in self.search_files if file.exists()]
+
+    def _noted_searches(self) -> list[str]:
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # `runs` reports a damaged list
+            return list(json.loads((self.metadata / RUNS_FILE).read_bytes())["searches"])
+        return []
+
+    def note_searches(self) -> None:
+        """Let the list name the files that the search has now, so that the loss of one is seen."""
+        if self._noted_searches() != self._present_searches():
+            self.save_runs(self.runs(), touched=())
+
+    def describe_lost_search(self) -> str:
+        """Return which file of its search is gone, and what to do; nothing if none is."""
+        lost = sorted(set(self._noted_searches()).difference(self._present_searches()))
+        return _describe_lost_file(self.metadata / lost[0]) if lost else ""
 
     @property
     def logs(self) -> Path:
@@ -260,15 +285,16 @@ class SweepFolder:
             self._save_variant(listed[identifier])
         ordered = sorted(listed.values(), key=lambda run: run.variant.position if run.variant else math.inf)
         entries = {run.id: _write_entry(run) for run in ordered}
-        write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries}, default=str) + "\n")
+        searches = {"searches": names} if (names := self._present_searches()) else {}
+        write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries} | searches, default=str) + "\n")
 
     def remove_runs(self, identifiers: Collection[str]) -> None:
         """Take runs off the list. Their folders stay."""
         self.save_runs({key: run for key, run in self.runs().items() if key not in identifiers}, touched=())
 
     def has_removed(self, identifier: str) -> bool:
-        """Return whether a run is off the list and its folder is gone, as after ``submit --outdated``."""
-        return not self.run_dir(identifier).exists() and self.metadata.is_dir() and identifier not in self.runs()
+        """Return whether a run's folder is gone, as after ``submit --outdated`` or a purge. `submit` creates it."""
+        return not self.run_dir(identifier).exists() and self.metadata.is_dir()
 
     def _save_variant(self, run: PlannedRun) -> None:
         """Note a run's variant in its own folder, which loggers and reports read, and which may be copied alone."""
@@ -308,6 +334,10 @@ class SweepFolder:
         """Append a submission to the log, and sync it to disk."""
         placed = replace(submission, sweep_dir=str(self.path.absolute()))
         append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(to_json(placed)))
+
+
+def _describe_lost_file(file: Path) -> str:
+    return f"{file} is gone; submit the sweep's file again, which rebuilds it from the runs that are left"
 
 
 def _read_row(entry: Mapping[str, Any]) -> Row:
