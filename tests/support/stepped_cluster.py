@@ -5,15 +5,18 @@ import json
 from collections import Counter
 from pathlib import Path
 
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, query_run_states
 from structlearn.jobs.commands.promote import submit_promoted
 from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.status import print_status
+from structlearn.jobs.sweep.planning.drop_models import drop_trial_models
 from structlearn.jobs.sweep.planning.run_queue import RunQueue
 from structlearn.jobs.sweep.state.attempts import (
     needs_manual_retry,
     read_attempts,
 )
+from structlearn.jobs.sweep.state.disk_room import is_disk_full_error, report_full_disk
 from structlearn.jobs.sweep.state.run_states import count_states, newest_jobs
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -55,6 +58,16 @@ class SteppedCluster:
             self.jobs.pop(name, None)
 
     def _job(self, name, run_dirs, resources):
+        """Take the steps of a job. A full disk ends it as it ends a `JobController`."""
+        try:
+            yield from self._train_runs(name, run_dirs, resources)
+        except (RunError, OSError) as error:
+            if not is_disk_full_error(error):
+                raise
+            report_full_disk(self.folder, error)
+            drop_trial_models(self.folder)
+
+    def _train_runs(self, name, run_dirs, resources):
         def mine(run_dir):
             return newest_jobs(self.folder.submissions()).get(run_dir.name) == ("slurm", name)
 
@@ -68,6 +81,7 @@ class SteppedCluster:
                 if not needs_manual_retry(read_attempts(run_dir)):
                     self._train(run_dir, rung or 9)
                 del self.busy[run_dir]
+                drop_trial_models(self.folder)
                 yield
 
     def step(self, name=None) -> None:

@@ -13,7 +13,7 @@ import multiprocessing
 import sys
 import time
 import traceback
-from collections import defaultdict
+from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -31,15 +31,16 @@ def parse_seeds(text: str) -> range:
     return range(int(first), int(last or first) + 1)
 
 
-def try_seed(seed: int, *, with_fresh_folder: bool) -> tuple[dict[str, str], float]:
-    """Return the first fault of each kind that a sequence gives, and its CPU seconds."""
-    began = time.process_time()
+def try_seed(seed: int, *, with_fresh_folder: bool) -> tuple[dict[str, str], list[str], float]:
+    """Return the first fault of each kind that a sequence gives, what has happened in it, and its CPU seconds."""
+    began, happened = time.process_time(), []
     try:
-        faults = play(seed, draw_events(seed), with_fresh_folder=with_fresh_folder).faults
+        world = play(seed, draw_events(seed), with_fresh_folder=with_fresh_folder)
+        faults, happened = world.faults, sorted(world.happened)
     except Exception as error:  # noqa: BLE001 - the other sequences go on
         faults = [("error", repr(error))]
         traceback.print_exc()
-    return dict(reversed(faults)), time.process_time() - began
+    return dict(reversed(faults)), happened, time.process_time() - began
 
 
 def read_results(file: Path) -> dict[int, dict[str, Any]]:
@@ -62,8 +63,8 @@ def play_seeds(seeds: range, processes: int, folder: Path | None, *, with_fresh_
     gc.set_threshold(50_000)
     trying = partial(try_seed, with_fresh_folder=with_fresh_folder)
     with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
-        for seed, (faults, seconds) in zip(missing, pool.map(trying, missing), strict=True):
-            results[seed] = {"seed": seed, "faults": faults, "cpu_s": round(seconds, 3)}
+        for seed, (faults, happened, seconds) in zip(missing, pool.map(trying, missing), strict=True):
+            results[seed] = {"seed": seed, "faults": faults, "happened": happened, "cpu_s": round(seconds, 3)}
             if file:
                 with file.open("a") as stream:
                     stream.write(json.dumps(results[seed]) + "\n")
@@ -103,6 +104,8 @@ def main() -> int:
             seed = min(seeds, key=lambda seed: len(draw_events(seed)))
             print(f"\n=== {kind}: seed {seed}, shrunk", flush=True)
             show(seed, shrink(seed, draw_events(seed), kind))
+    for kind, count in sorted(Counter(kind for result in results for kind in result["happened"]).items()):
+        print(f"{count / len(results):5.0%} of the sequences: {kind}")
     for kind, seeds in seeds_by_kind.items():
         print(f"{kind}: {len(seeds)} (seeds {' '.join(map(str, seeds[:12]))})")
     failed = len(set().union(*seeds_by_kind.values()))

@@ -10,9 +10,9 @@ import shutil
 from dataclasses import replace
 from unittest import mock
 
-from structlearn.hpc.run_folder import read_status
 from tests.support.histories.courses import undisturbed_course
-from tests.support.histories.product import read_setting
+from tests.support.histories.losses import clean, fill_disk, purge, purge_by_age, purge_files, purge_sweep_file
+from tests.support.histories.review import review
 from tests.support.histories.study import DIVERGING, FOLDER, MAX_SEEDS, METRICS, VALUES, Rule, StudyFile, Variant
 from tests.support.histories.world import LOCK_TOKENS
 
@@ -22,7 +22,7 @@ _NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 
 def first_file(seed):
-    """Return a sequence's first file. One in five has halving or TPE, and a third of the others are configured."""
+    """Return a sequence's first file. One in five has halving or TPE, and half of the others are configured."""
     draw = random.Random(f"file {seed}")
     resources = {"parallel": draw.choice([1, 2, 8, 8]), "pack": draw.choice([1, 1, 1, 2])}
     if seed % 5 == 4:
@@ -32,12 +32,15 @@ def first_file(seed):
         _new_variant(draw, "B", "a" if draw.random() < 0.15 else "b", is_tuned=draw.random() < 0.6),
     ]
     seeds = {"seeds": draw.choice([1, 2, 2]), "trial_seeds": draw.choice([1, 1, 1, 1, 2])}
-    file = StudyFile(variants=tuple(variants), **seeds, **resources)
-    if seed % 3 == 0:
+    file = StudyFile(variants=tuple(variants), keep_models=draw.random() < 0.6, **seeds, **resources)
+    if seed % 2 == 0:
         rule = Rule(draw.choice(["valid_loss", "valid_acc"]), steers=draw.random() < 0.25)
         file = replace(file, is_configured=True, rule=rule, metrics=draw.choice([(), (), *zip(METRICS)]))
+    if _has_models(seed):
+        variants[1] = replace(variants[1], starts_from=draw.choice(["", "A", "A", "A"]))
+        variants[0] = replace(variants[0], is_tuned=not variants[1].starts_from or draw.random() < 0.5)
     if not _has_links(seed):
-        return file
+        return replace(file, variants=tuple(variants))
     first = replace(variants[0], climbs=draw.random() < 0.6)
     second = replace(variants[1], climbs=draw.random() < 0.6, extends=draw.choice(["", "A", "A"]))
     return replace(file, variants=(first, second), proxy=draw.choice(["", "", *_PROXIES]))
@@ -48,22 +51,40 @@ def _has_links(seed):
     return seed % 5 in {1, 2, 3}
 
 
+def _has_models(seed):
+    """Return whether a sequence may have `model.weights`. Its rule and its metrics then stay."""
+    return seed % 5 != 4 and seed % 6 in {2, 4}
+
+
+def is_repeatable(seed):
+    """Return whether a sequence's runs give the same scores and weights when they train again."""
+    return seed % 7 < 2
+
+
 def draw_events(seed):
     """Return a sequence. As in a real study, some runs often end first, and an edit often follows a cancellation.
 
     A seed is often added after a change of the rule or the metrics, so that a row has runs from before and after it.
+    A loss comes after some runs have ended, and often before a command that may notice it.
     """
     draw, file = random.Random(f"events {seed}"), first_file(seed)
     edits = _SEARCH
     if file.search == "tune":
-        edits = _TUNING | (_CONFIGURED if file.is_configured else _SCRIPT) | (_LINKS if _has_links(seed) else {})
+        kind = _MODELS if _has_models(seed) else _CONFIGURED if file.is_configured else _SCRIPT
+        edits = _TUNING | kind | (_LINKS if _has_links(seed) else {})
     length, chosen = draw.randint(3, MAX_EVENTS), draw.choice([[], [], [], [end_runs], [end_runs], [drain]])
     while len(chosen) < length:
         if chosen[-1:] in ([change_rule], [change_metrics]) and draw.random() < 0.4:
             chosen.append(add_seed)
             continue
-        weights = edits if chosen[-1:] == [cancel_all] and draw.random() < 0.6 else _ANY_SWEEP | edits
-        chosen += draw.choices(list(weights), list(weights.values()))
+        if chosen and chosen[-1] in _LOSSES and draw.random() < 0.5:
+            chosen.append(draw.choice([submit, submit, retry, *([add_successor] * 3 if _has_models(seed) else [])]))
+            continue
+        weights = edits if chosen[-1:] == [cancel_all] and draw.random() < 0.6 else _ANY_SWEEP | _LOSSES | edits
+        (event,) = draw.choices(list(weights), list(weights.values()))
+        if event in _LOSSES and {drain, end_most_runs}.isdisjoint(chosen):
+            chosen.append(end_most_runs)
+        chosen.append(event)
     return [f"{event.__name__}:{draw.randrange(100)}" for event in chosen]
 
 
@@ -71,6 +92,7 @@ def apply_event(world, event):
     name = event.partition(":")[0]
     world.transcript.append(f"--- {event}")
     _BY_NAME[name](world, random.Random(event))
+    review(world)
 
 
 def _new_variant(draw, name, method, *, is_tuned):
@@ -82,8 +104,8 @@ def _edit(world, **changes):
 
 
 def _redirect(variants, old, new):
-    """Let the variants that extend one extend another."""
-    return tuple(replace(variant, extends=new) if variant.extends == old else variant for variant in variants)
+    """Let the variants that build on one build on another."""
+    return tuple(variant.with_renamed_links({old: new}) for variant in variants)
 
 
 def _edit_variant(world, draw, change):
@@ -203,6 +225,29 @@ def change_parent(world, draw):
     _edit_variant(world, draw, change)
 
 
+def add_successor(world, draw):
+    """Add a variant that starts from the models of another."""
+    variants, name = world.project.file.variants, _unused_name(world)
+    successor = _new_variant(draw, name, name.lower(), is_tuned=draw.random() < 0.3)
+    _edit(world, variants=(*variants, replace(successor, starts_from=draw.choice(variants).name)))
+
+
+def change_source(world, draw):
+    file = world.project.file
+
+    def change(variant):
+        names = ["", *(other.name for other in file.variants if not file.descends(other.name, variant.name))]
+        return replace(
+            variant, starts_from=draw.choice([name for name in names if name != variant.starts_from] or [""])
+        )
+
+    _edit_variant(world, draw, change)
+
+
+def toggle_keep_models(world, _draw):
+    _edit(world, keep_models=not world.project.file.keep_models)
+
+
 def change_proxy(world, draw):
     _edit(world, proxy=draw.choice([key for key in ("", *_PROXIES) if key != world.project.file.proxy]))
 
@@ -286,7 +331,8 @@ def cancel_one(world, draw):
     if runs:
         chosen = draw.choice([run for run in runs if run["kind"] == "failed"] or runs)["id"]
         world.project.cancelled.add(chosen)
-        world.project.ever_cancelled.add(read_setting(world.project.folder / chosen))
+        if order := world.project.read_order(chosen):
+            world.project.ever_cancelled.add(order.setting)
         world.command("cancel", FOLDER, chosen)
 
 
@@ -311,6 +357,13 @@ def end_runs(world, draw):
     for _ in range(draw.choice([1, 1, 2, 3, 5])):
         if job := _training_job(world, draw):
             world.step(job)
+
+
+def end_most_runs(world, draw):
+    """Go on until some final runs have ended, or all."""
+    count = draw.choice([0, 1, 2, 4, 100])
+    while sum(not each.setting.is_trial for each in world.project.results) <= count and world.advance(draw):
+        pass
 
 
 def drain(world, draw):
@@ -389,32 +442,38 @@ def _follow_project(world, old, new):
     world.unread = {command: text.replace(str(old), str(new)) for command, text in world.unread.items()}
 
 
-def purge(world, draw):
-    """Delete the HDF5 files of some finished runs."""
-    for training in list(world.project.results):
-        if read_status(world.project.folder / training.run).get("state") == "done" and draw.random() < 0.5:
-            world.purge(training)
-
-
 _ANY_SWEEP = {
     start_jobs: 5, end_runs: 16, drain: 4, preempt_job: 3, lose_job: 3, lose_job_after_run: 2, interrupt_decision: 3,
     crash_run: 1, fail_run: 3, limit_jobs: 2, change_resources: 2, submit: 1, retry: 3, cancel_all: 5, cancel_one: 4,
-    collect: 1, move_project: 1, copy_project: 1, purge: 2,
+    collect: 1, move_project: 1, copy_project: 1,
 }  # fmt: skip
+_LOSSES = {purge: 2, purge_files: 16, purge_by_age: 5, purge_sweep_file: 3, clean: 8, fill_disk: 6}
 _TUNING = {
     add_variant: 2, delete_variant: 5, rename_variant: 2, reorder_variants: 1, extend_list: 3, shrink_list: 3,
-    add_diverging_trial: 1, toggle_tuning: 3, toggle_fixed_setting: 2, change_seeds: 3, change_grid: 2, change_rule: 3,
-    undo_edit: 3, swap_names: 3, share_list: 1, share_winner: 1, fix_winner: 1,
+    add_diverging_trial: 1, toggle_tuning: 3, toggle_fixed_setting: 2, change_seeds: 3, change_grid: 2,
+    undo_edit: 3, swap_names: 3, share_list: 1, share_winner: 1, fix_winner: 1, toggle_keep_models: 2,
 }  # fmt: skip
-_SCRIPT = {fix_code: 1, fix_code_outdated: 2}
+_SCRIPT = {change_rule: 3, fix_code: 1, fix_code_outdated: 2}
 _CONFIGURED = {change_metrics: 9, change_rule: 9}
+_MODELS = {add_successor: 5, change_source: 2}
 _LINKS = {
     toggle_climb: 4, add_extension: 3, change_parent: 2, change_proxy: 3, submit_only: 5, rename_variant: 4,
     share_climb: 2,
 }  # fmt: skip
 _SEARCH = {extend_search: 3}
 """The events with their relative frequencies."""
-_EVENTS = (*_ANY_SWEEP, *_TUNING, *_SCRIPT, *_CONFIGURED, *_LINKS, *_SEARCH, add_seed)
+_EVENTS = (
+    *_ANY_SWEEP,
+    *_TUNING,
+    *_SCRIPT,
+    *_CONFIGURED,
+    *_LINKS,
+    *_SEARCH,
+    *_LOSSES,
+    *_MODELS,
+    add_seed,
+    end_most_runs,
+)
 _BY_NAME = {event.__name__: event for event in _EVENTS}
 _PARTIAL_EDITS = (
     submit, add_variant, add_extension, delete_variant, rename_variant, extend_list, toggle_tuning, toggle_climb,

@@ -3,6 +3,7 @@
 import functools
 import json
 import math
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -16,10 +17,11 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import added_key_defaults, compute_run_id
 from structlearn.hpc.config.loading import config_to_yaml
 from structlearn.hpc.files.record_file import RecordContents
-from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, SWEEP_DIR
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.sweep.climb import Score, make_axis, plan_climb
 from structlearn.jobs.sweep.state import attempts
+from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.histories.study import CONFIGURED_KEYS, METRICS, Rule, Setting, from_configured
 
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -28,11 +30,19 @@ _EXCHANGE = {"rank": 0, "sent": 0, "received": 0, "skipped": 0, "bytes_sent": 0,
 
 
 class Order(NamedTuple):
-    """What a run's folder asks for. A script has neither rule nor metrics, as it logs the same under all."""
+    """What a run's folder asks for. A script has neither rule nor metrics, as it logs the same under all.
+
+    `source` is the id of the run from whose model it starts.
+    """
 
     setting: Setting
     rule: Rule | None = None
     metrics: tuple[str, ...] = ()
+    source: str = ""
+
+    def fits(self, rule):
+        """Return whether the run can give a result under a rule."""
+        return not self.rule or (self.rule.steered_by == rule.steered_by and not self.lacks(rule.monitor))
 
     def lacks(self, monitor):
         """Return whether the run does not record a score."""
@@ -40,8 +50,9 @@ class Order(NamedTuple):
 
 
 def read_order(run_dir):
+    """Return what a run's folder asks for; None if it has lost the file that says so."""
     if not is_script_run(run_dir):
-        return _parse_order((run_dir / CONFIG_FILE).read_text())
+        return _parse_order((run_dir / CONFIG_FILE).read_text()) if (run_dir / CONFIG_FILE).exists() else None
     method, x, fixed, point, seed = ScriptLaunch.read(run_dir).words[2:]
     return Order(Setting(method, float(x), int(fixed), int(point), int(seed)))
 
@@ -53,11 +64,33 @@ def read_setting(run_dir):
 @functools.lru_cache(1000)
 def _parse_order(text):
     config = yaml.load(text, _LOADER)
+    if "command" in config:
+        return None
     values = {key: functools.reduce(dict.get, key.split("."), config) for key in CONFIGURED_KEYS.values()}
     monitor = (config.get("monitor") or {"name": "valid_accuracy"})["name"].replace("accuracy", "acc")
     rule = Rule(monitor, config["answer"], steers=bool(config.get("early_stopping")))
     metrics = tuple(metric["name"] for metric in config.get("metrics") or ())
-    return Order(Setting(**from_configured(values)), rule, metrics)
+    return Order(Setting(**from_configured(values)), rule, metrics, Path(config["model"].get("weights") or "").name)
+
+
+def read_source(run_dir):
+    """Return the folder from whose model a configured run starts."""
+    return Path(load_frozen_config(run_dir).model.weights).absolute()
+
+
+def list_wanted_runs(folder):
+    """Return the names of the variants that show each listed run, unless it is obsolete."""
+    return {run.id: run.names for run in SweepFolder(folder).runs().values() if not run.obsolete}
+
+
+def count_obsolete_marks(run_dir):
+    """Return how often the plan has cancelled a run."""
+    return sum(attempt.reason == attempts.AS_OBSOLETE for attempt in attempts.read_attempts(run_dir))
+
+
+def is_set_aside(folder, path):
+    """Return whether a file of a run is among the results that were replaced."""
+    return any((folder / SWEEP_DIR / "outdated").glob(f"*/{path}"))
 
 
 def is_cancelled(run_dir):
@@ -122,6 +155,7 @@ class Shown(NamedTuple):
     test_loss: float
     metrics: dict
     row: str
+    run: str
 
 
 class Trial(NamedTuple):
@@ -164,7 +198,8 @@ def read_table(folder, *, as_paper=True):
     shown = []
     for run in _rows_of(finished, ["run", "variant", ROW, "test_loss", *(f"test_{name}" for name in METRICS)]):
         metrics = {name: run[f"test_{name}"] for name in METRICS if not math.isnan(run.get(f"test_{name}", math.nan))}
-        shown.append(Shown(run.get("variant", ""), settings[run["run"]], run["test_loss"], metrics, run.get(ROW, "")))
+        variant, row = run.get("variant", ""), run.get(ROW, "")
+        shown.append(Shown(variant, settings[run["run"]], run["test_loss"], metrics, row, _run_id(run["run"])))
     return Table(shown, list(map(_convert_cell, cells)))
 
 
@@ -184,7 +219,15 @@ def _rows_of(frame, names):
     return [dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True)]
 
 
+def _run_id(name):
+    """Return the id in a run's name. A run that several rows show has a number in each further one."""
+    return name.partition("~")[0]
+
+
 def _convert_cell(cell):
-    trials = [Trial(from_configured(each.setting)["x"], each.state, each.score, each.runs) for each in cell.trials]
+    trials = [
+        Trial(from_configured(each.setting)["x"], each.state, each.score, tuple(map(_run_id, each.runs)))
+        for each in cell.trials
+    ]
     winner = from_configured(cell.winner.setting)["x"] if cell.winner else None
     return Cell(cell.variant, from_configured(cell.point).get("point"), cell.label, trials, winner, cell.decided)

@@ -10,9 +10,9 @@ _MAX_STEPS = 200
 
 
 @contextlib.contextmanager
-def scenario(file):
+def scenario(file, **options):
     """Yield a world that has submitted a file. After the block and the advice, it must be like a fresh folder."""
-    with history(file) as world:
+    with history(file, **options) as world:
         try:
             yield world
         except BaseException:

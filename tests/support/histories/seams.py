@@ -1,9 +1,9 @@
 """Where the product meets the simulation: subprocesses, the clock, signal handlers, and the process of a run."""
 
 import contextlib
-import copy
 import functools
 import os
+import pickle
 import runpy
 import shutil
 import signal
@@ -20,6 +20,7 @@ import typer.main
 import yaml
 
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.locks import lease
 from structlearn.jobs.ranks import job_controller
 from structlearn.jobs.sweep.state import provenance
 from tests.support.histories.cluster import as_process
@@ -37,12 +38,12 @@ _parse_yaml = yaml.load
 
 @functools.lru_cache(1000)
 def _parse_once(text, loader):
-    return _parse_yaml(text, loader)
+    return pickle.dumps(_parse_yaml(text, loader))
 
 
 def _load_yaml(stream, Loader):  # noqa: N803 - PyYAML's name
     """Parse each text once. Every caller gets its own values."""
-    return copy.deepcopy(_parse_once(stream, Loader)) if isinstance(stream, str) else _parse_yaml(stream, Loader)
+    return pickle.loads(_parse_once(stream, Loader)) if isinstance(stream, str) else _parse_yaml(stream, Loader)
 
 
 def begin_process():
@@ -127,7 +128,7 @@ def simulating(world):
         cluster.current.handlers[number] = handler
         return before
 
-    for command in ("submit", "retry", "cancel", "status", "collect"):
+    for command in ("submit", "retry", "cancel", "status", "collect", "clean"):
         import_module(f"structlearn.jobs.commands.{command}")  # first, so that no module keeps one world's clock
     provenance.code_version()  # it asks git, once
     replacements = [
@@ -145,6 +146,7 @@ def simulating(world):
         (time, "monotonic", lambda: monotonic() + clock.skipped_s),
         (time, "strftime", lambda form, at=None: strftime(form, at or time.localtime(time.time()))),
         (ThreadPoolExecutor, "map", lambda _, call, *items: map(call, *items)),  # quicker, and in one order
+        (lease, "_start_without_signals", lambda _: None),  # a lock's heartbeat is only for other machines
         (os, "fsync", lambda _: None),
         (typer.main, "get_command", _get_command),
         (yaml, "load", _load_yaml),

@@ -7,10 +7,11 @@ import tempfile
 from pathlib import Path
 
 from tests.support.histories.advice import follow_advice
-from tests.support.histories.events import apply_event, first_file
+from tests.support.histories.events import apply_event, first_file, is_repeatable
 from tests.support.histories.repeats import REPEAT
+from tests.support.histories.review import review
 from tests.support.histories.seams import simulating
-from tests.support.histories.tables import check_search, check_study
+from tests.support.histories.tables import check_dropped_models, check_search, check_study
 from tests.support.histories.world import World
 
 _MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
@@ -18,16 +19,20 @@ _MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
 @contextlib.contextmanager
-def history(file, *, order="", with_fresh_folder=True):
+def history(file, *, order="", with_fresh_folder=True, is_repeatable=True, keeps_dates=False):
     """Submit a file, and yield the world. Afterwards follow the advice, and note all that is wrong in its `faults`.
 
     `order` seeds the order in which jobs take their steps at the end.
     """
     with tempfile.TemporaryDirectory(prefix="history-", dir=_MEMORY) as root:
         world, draw = World(Path(root).resolve()), random.Random(f"cluster {order}")
+        world.keeps_dates = keeps_dates
         with simulating(world):
-            world.begin_project("project", file)
+            world.begin_project("project", file, is_repeatable=is_repeatable)
+            review(world)
             yield world
+            world.keeps_dates = False
+            review(world)
             if len(world.project.files_in_force) > 1:
                 world.submit(world.project.file)
             follow_advice(world, draw)
@@ -41,9 +46,18 @@ def history(file, *, order="", with_fresh_folder=True):
 
 def play(seed, events, *, with_fresh_folder=True):
     """Return the world after a sequence. Its `faults` are empty if all is right."""
-    with history(first_file(seed), order=seed, with_fresh_folder=with_fresh_folder) as world:
+    options = {"is_repeatable": is_repeatable(seed), "keeps_dates": any("by_age" in event for event in events)}
+    with history(first_file(seed), order=seed, with_fresh_folder=with_fresh_folder, **options) as world:
         for event in events:
             apply_event(world, event)
+    files = world.project.files
+    facts = {
+        "repeats differ": not world.project.is_repeatable,
+        "keep_models: false": not all(file.keep_models for file in files),
+        "model.weights": any(variant.starts_from for file in files for variant in file.variants),
+        "any purge": any(kind.startswith("purge") for kind in world.happened),
+    }
+    world.happened.update(fact for fact, holds in facts.items() if holds)
     return world
 
 
@@ -53,8 +67,10 @@ def _compare_with_fresh_folder(world, draw):
         return
     world.transcript.append("--- a fresh folder")
     world.cluster.limit, world.originals = None, []
-    world.begin_project("fresh", project.file, project.version)
+    takes = {run: take for row in rows.values() for run, take in row.get("takes", {}).items()}
+    world.begin_project("fresh", project.file, version=project.version, first_takes=takes)
     world.drain(draw)
+    check_dropped_models(world)
     for key, fresh in check_study(world, as_paper=False).items():
         # A cell with a trial that the user has given up has only the closed form to compare with.
         if key in rows and not rows[key].get("left_out") and rows[key] != fresh:

@@ -94,6 +94,7 @@ class Variant:
     """A variant. Without `tune` it has the first of its values, or the `x` of the variant that it extends.
 
     One that climbs starts from that value, and unless it extends another, stays within its values.
+    `starts_from` names the variant of its `model.weights`.
     """
 
     name: str
@@ -102,6 +103,12 @@ class Variant:
     is_tuned: bool = True
     climbs: bool = False
     extends: str = ""
+    starts_from: str = ""
+
+    def with_renamed_links(self, names):
+        """Return the variant that builds on other names, which a mapping gives."""
+        extends, starts_from = (names.get(name, name) for name in (self.extends, self.starts_from))
+        return replace(self, extends=extends, starts_from=starts_from)
 
     @property
     def bounds(self):
@@ -114,6 +121,8 @@ class Variant:
         section = spell({"method": self.method})
         if self.extends:
             section["extends"] = self.extends
+        if self.starts_from:
+            section["model.weights"] = {"variant": self.starts_from}
         low, high = self.bounds
         if self.is_tuned and not self.climbs:
             return section | {"tune": spell({"x": list(self.values)})}
@@ -145,6 +154,7 @@ class StudyFile:
     proxy: str = ""
     is_configured: bool = False
     metrics: tuple[str, ...] = ()
+    keep_models: bool = True
 
     @property
     def rules(self):
@@ -168,20 +178,30 @@ class StudyFile:
         return []
 
     def descends(self, name, ancestor):
-        return any(variant.name == ancestor for variant in self.lineage(name))
+        """Return whether a variant is another, or builds on it through `extends` and `model.weights`."""
+        links = [link for each in self.lineage(name)[:1] for link in (each.extends, each.starts_from)]
+        return name == ancestor or any(self.descends(link, ancestor) for link in links if link)
+
+    def source_of(self, variant):
+        """Return the variant from whose models one starts, also through `extends`; None if there is none."""
+        names = [each.starts_from for each in self.lineage(variant.name) if each.starts_from]
+        return self.lineage(names[0])[0] if names else None
+
+    def depth(self, variant):
+        """Return a number that is larger than those of the variants on which one builds."""
+        return sum(self.descends(variant.name, other.name) for other in self.variants)
 
     def with_swapped_names(self, first, second):
         """Return the file in which two variants have each other's name. Each variant extends what it did before."""
         names = {first: second, second: first}
         variants = (
-            replace(each, name=names.get(each.name, each.name), extends=names.get(each.extends, each.extends))
-            for each in self.variants
+            replace(each.with_renamed_links(names), name=names.get(each.name, each.name)) for each in self.variants
         )
         return replace(self, variants=tuple(variants))
 
     def is_plain(self, variant):
         """Return whether the file itself lists a variant's final runs."""
-        return not any(each.is_tuned for each in self.lineage(variant.name))
+        return not any(each.is_tuned or each.starts_from for each in self.lineage(variant.name))
 
     def text(self):
         resources = {"mpi": "none", "timeout_min": 10_000, "parallel": self.parallel, "pack": self.pack}
@@ -222,6 +242,8 @@ class StudyFile:
         section = {"seeds": self.seeds, "grid": grid, "variants": variants}
         if any(variant.is_tuned for variant in self.variants):
             section["tuning"] = {"seeds": self.trial_seeds}
+            if not self.keep_models:
+                section["tuning"]["keep_models"] = False
             if self.proxy:
                 section["tuning"]["proxy"] = self.spell(self.proxy_values)
         return section
@@ -242,7 +264,10 @@ def script_text(version):
 
 @functools.lru_cache(10_000)
 def scores(setting, version, epoch, steered_by=""):
-    """Return an epoch's scores. Any change of an argument gives unrelated scores, so no mix-up goes unseen."""
+    """Return an epoch's scores. Any change of an argument gives unrelated scores, so no mix-up goes unseen.
+
+    `version` is the `edition` of a training: the version of its code, and on a GPU its take.
+    """
     draw = random.Random(repr([setting.method, *map(float, setting[1:]), version, epoch]) + steered_by)
     return {name: math.nan if setting.x > max(VALUES) else draw.uniform(0.1, 0.9) for name in _SCORES}
 

@@ -6,9 +6,11 @@ import math
 from collections import Counter, defaultdict
 
 from structlearn.analysis import RecordError, load
+from tests.support.histories.checkpoints import has_manifest
 from tests.support.histories.courses import find_earning, follow_course, mean_score, trial_runs
 from tests.support.histories.product import read_settings, read_table
-from tests.support.histories.study import EPOCHS, FOLDER, Setting, result, scores
+from tests.support.histories.review import STALE
+from tests.support.histories.study import FOLDER, Setting, result, scores
 
 
 def check_study(world, *, as_paper=True):
@@ -23,7 +25,7 @@ def check_study(world, *, as_paper=True):
         return {}
     rows, known_faults = {}, len(world.faults)
     file = project.file
-    for variant in sorted(file.variants, key=lambda variant: len(file.lineage(variant.name))):
+    for variant in sorted(file.variants, key=file.depth):
         for point in file.points:
             rows[variant.name, point] = _check_present_row(world, table, variant, point, rows)
         points = {run.setting.point for run in table.runs if run.variant == variant.name}
@@ -37,6 +39,14 @@ def check_study(world, *, as_paper=True):
     return rows
 
 
+def check_dropped_models(world):
+    """Check that the trials of an undisturbed study have kept their models, or else that none has."""
+    project = world.project
+    for run, training in project.last.items():
+        if training.setting.is_trial and has_manifest(project.folder / run) != project.file.keep_models:
+            world.fail("keep_models is not followed", f"{run}, {training.setting}")
+
+
 def _check_present_row(world, table, variant, point, rows):
     """Check that a variant has exactly the runs of the present file. `rows` has the one that it extends."""
     project, file, where = world.project, world.project.file, f"{variant.name} at point {point}"
@@ -44,12 +54,15 @@ def _check_present_row(world, table, variant, point, rows):
     cells = [cell for cell in cells if cell.trials]
     shown = [run for run in table.runs if run.variant == variant.name and run.setting.point == point]
     parent = rows[variant.extends, point] if variant.extends else {"x": variant.values[0]}
-    has_trials = variant.is_tuned and not (variant.climbs and parent["x"] is None)
+    source = rows[file.source_of(variant).name, point] if file.source_of(variant) else None
+    if source and source["x"] is None:
+        parent = {"x": None}
+    has_trials = variant.is_tuned and not ((variant.climbs or source) and parent["x"] is None)
     if len(cells) != has_trials:
         world.fail("wrong row", f"{where} has {len(cells)} tuned cells")
         return {"x": None}
     row = _check_cell(world, cells[0], variant, point, parent["x"]) if has_trials else {"x": parent["x"]}
-    row["left_out"] = row.get("left_out") or parent.get("left_out") or []
+    row["left_out"] = row.get("left_out") or parent.get("left_out") or (source or {}).get("left_out") or []
     wanted = Setting(variant.method, row["x"], file.fixed, point, 0)
     if others := [run.setting for run in shown if run.setting[:4] != wanted[:4] or run.setting.seed >= file.seeds]:
         world.fail("wrong row", f"{where} shows {others[0]}, but has {file.seeds} seed(s) of {wanted}")
@@ -60,9 +73,25 @@ def _check_present_row(world, table, variant, point, rows):
     if len({run.row for run in shown}) > 1:
         world.fail("wrong row", f"the seeds of {where} are in several rows")
     for run in shown:
-        if not _has_score(run, [project.version], [file.rule]):
+        if not _has_score(run, [_present_edition(project, run.run)], [file.rule]):
             world.fail("wrong score", f"{where}: {run.setting} has {_explain(project, run)}")
-    return row | {"scores": {run.setting.seed: run.test_loss for run in shown}}
+    # A run's seed gives the model of a final run, and its position that of a trial's run.
+    places = [(run.run, run.setting.seed) for run in shown]
+    places += [(run, index) for cell in cells for trial in cell.trials for index, run in enumerate(trial.runs)]
+    counted = [(project.last[run], place % file.seeds) for run, place in places if run in project.last]
+    for training, seed in counted:
+        if training.start != (source.get("weights", {}).get(seed) if source else 0):
+            world.fail(STALE, f"{where}: {training.run} has not started from the model that the table has")
+    return row | {
+        "scores": {run.setting.seed: run.test_loss for run in shown},
+        "weights": {run.setting.seed: project.last[run.run].weights for run in shown},
+        "takes": {(training.setting, training.start): training.take for training, _ in counted},
+    }
+
+
+def _present_edition(project, run):
+    """Return the edition that a run must count with: the present code, and the last take."""
+    return project.last[run]._replace(version=project.version).edition if run in project.last else project.version
 
 
 def _check_cell(world, cell, variant, point, inherited):
@@ -71,9 +100,12 @@ def _check_cell(world, cell, variant, point, inherited):
     tried = sorted(trial.x for trial in cell.trials)
     left_out = [trial.x for trial in cell.trials if trial.state == "cancelled" and project.cancelled & {*trial.runs}]
 
+    editions = {trial.x: [_present_edition(project, run) for run in trial.runs] for trial in cell.trials}
+
     def outcome(x):
         runs = trial_runs(file, variant, point, x)
-        return "cancelled" if x in left_out else mean_score(runs, [project.version] * len(runs), file.rule)
+        counted = editions.get(x, [project.version] * len(runs))
+        return "cancelled" if x in left_out else mean_score(runs, counted, file.rule)
 
     competing = [trial for trial in cell.trials if trial.x not in left_out]
     course = follow_course(variant, inherited, file.rule, outcome)
@@ -99,7 +131,9 @@ def _has_score(run, versions, rules):
 
 
 def _explain(project, run):
-    for version, rule in itertools.product(range(project.version, 0, -1), [project.file.rule, *project.file.rules]):
+    for version, rule in itertools.product(
+        project.versions.get(run.setting, ()), [project.file.rule, *project.file.rules]
+    ):
         if _has_score(run, [version], [rule]):
             return f"the score of version {version} and {rule}, not of {project.version} and {project.file.rule}"
     return "a score that it has never logged"
@@ -108,7 +142,7 @@ def _explain(project, run):
 def _check_earlier_rows(world, table):
     """Check the rows of deleted variants: they may stay, if they are what an earlier file would have given."""
     project, file = world.project, world.project.file
-    versions, rules = range(1, project.version + 1), {earlier.rule for earlier in project.files}
+    rules = {earlier.rule for earlier in project.files}
     present = {variant.name for variant in file.variants}
     rows = defaultdict(list)
     for run in table.runs:
@@ -116,7 +150,7 @@ def _check_earlier_rows(world, table):
             rows[run.variant, run.setting._replace(seed=0)].append(run)
     for (name, setting), runs in rows.items():
         for run in runs:
-            if not _has_score(run, versions, rules):
+            if not _has_score(run, project.versions[run.setting], rules):
                 world.fail("wrong score", f"{name}: {run.setting} has {_explain(project, run)}")
         earning = list(find_earning(project, setting))
         if any(earlier.is_plain(variant) for earlier, variant in earning):
@@ -147,9 +181,9 @@ def check_search(world):
     if lost := {each.run for each in project.results} - settings.keys():
         world.fail("run lost or counted twice", f"the results of {sorted(lost)} are gone")
     for row in records.epochs.to_dict("records"):
-        if not math.isclose(
-            row["valid_loss"], scores(settings[row["run"]], 1, row["epoch"])["valid_loss"], rel_tol=1e-6
-        ):
+        setting = settings[row["run"]]
+        logged = [scores(setting, each, row["epoch"])["valid_loss"] for each in {1, *project.versions.get(setting, ())}]
+        if not any(math.isclose(row["valid_loss"], loss, rel_tol=1e-6) for loss in logged):
             world.fail("wrong score", f"{row['run']} in epoch {row['epoch']}")
     if records.epochs.duplicated(["run", "epoch"]).any():
         world.fail("run lost or counted twice", "an epoch is in a record twice")
@@ -158,9 +192,11 @@ def check_search(world):
 
 
 def _check_rungs(world, records, status):
-    if records.epochs["epoch"].max() != EPOCHS:
+    project = world.project
+    if not any(training.is_complete for training in project.results):
         world.fail("dead end", "no run has reached the last epoch")
     for rung in status.get("halving", {}).get("rungs", ()):
-        reached = int((records.epochs["epoch"] == rung["epochs"]).sum())
-        if rung["reached"] != reached:
-            world.fail("run lost or counted twice", f"{reached} runs have reached the rung {rung}")
+        reached = set(records.epochs["run"][records.epochs["epoch"] == rung["epochs"]])
+        remembered = {run for run, _, epoch in project.endings if epoch >= rung["epochs"]}
+        if not len(reached) <= rung["reached"] <= len(reached | remembered):
+            world.fail("run lost or counted twice", f"{len(reached)} runs have reached the rung {rung}")

@@ -1,5 +1,7 @@
 """The process of a run whose scores are only a formula. The product's own code writes its status and its record."""
 
+import contextlib
+import errno
 import math
 import os
 import time
@@ -8,19 +10,33 @@ from pathlib import Path
 from structlearn.hpc.code_copy.overlay.journal import Journal
 from structlearn.hpc.code_copy.run_code import submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore
+from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.halving_rung import requested_rung
 from structlearn.hpc.files.heartbeat import Heartbeat
-from structlearn.hpc.run_folder import CODE_READS_LOG, STOP_FILE, read_status, try_lock_folder, write_final_status
+from structlearn.hpc.run_folder import (
+    CODE_READS_LOG,
+    LOGS_DIR,
+    OUTPUT_LOG,
+    STOP_FILE,
+    has_finished,
+    read_status,
+    try_lock_folder,
+    write_final_status,
+)
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, append_entries
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import PAUSED, Outcome, failure
 from structlearn.jobs.scripts.supervisor import Layout, Supervisor
+from tests.support.histories.checkpoints import Checkpoint, has_manifest, load_checkpoint, save_checkpoint
 from tests.support.histories.cluster import KilledError, set_environment
-from tests.support.histories.product import is_cancelled, read_order, read_record_attributes, write_record
+from tests.support.histories.disk import NO_SPACE
+from tests.support.histories.product import is_cancelled, read_order, read_record_attributes, read_source, write_record
 from tests.support.histories.repeats import Training
 from tests.support.histories.study import EPOCHS, SCRIPT, scores, selected_epoch
 
+FILLS_DISK = "finds the disk full after its run"
+"""A job's fate."""
 _LOGGED = ("valid_loss", "valid_acc", "test_loss")
 _FAILURE = "the data cannot be read"
 
@@ -43,17 +59,23 @@ class FormulaSupervisor(Supervisor):
 
 
 class FabricatedRun:
-    """A `RunProcess`. It begins, waits for its job's next step, and then trains all its epochs."""
+    """A `RunProcess`. It begins, waits for its job's next step, and then trains all its epochs.
+
+    It saves a checkpoint after the first epoch and after the last. A configured run resumes, and a script does not.
+    """
 
     def __init__(self, world, run_dir, _began, _line, env):
         self._world, self._run_dir, self._env = world, run_dir, env
         self._job, self._stop, self.stop_sent = world.cluster.current, None, False
+        (run_dir / LOGS_DIR).mkdir(exist_ok=True)
 
     def wait(self, stop, *_):
         job, before, self._stop = self._job, dict(os.environ), stop
         while job.helpers:
             job.helpers.pop(0)()
         order = read_order(self._run_dir)
+        if order is None:
+            return self._exit_with(2, f"{self._run_dir} has no configuration")
         self._world.note_start(job, self._run_dir, order.setting)
         job.run_dir = self._run_dir
         set_environment(self._env)
@@ -69,11 +91,24 @@ class FabricatedRun:
                     code = FormulaSupervisor(self._run_dir, stop, lambda: self._script(order)).run(["srun"])
         except FolderTakenError:
             return 1
+        except OSError as error:
+            return self._exit_with(1, str(error))
         finally:
             job.run_dir = None
             set_environment(before)
         if job.fate == "lost after its run":
             raise KilledError
+        if job.fate == FILLS_DISK:
+            self._world.disk.fill(self._run_dir.parent, 0)
+        return code
+
+    def _exit_with(self, code, message):
+        """End with a message in the log, unless the disk has no room even for that."""
+        if NO_SPACE in message:
+            self._world.hit_by_full_disk.add(self._run_dir.name)
+        if self._world.disk.free_blocks != 0:
+            with (self._run_dir / LOGS_DIR / OUTPUT_LOG).open("a") as log:
+                log.write(f"{message}\n")
         return code
 
     def _script(self, order):
@@ -83,12 +118,16 @@ class FabricatedRun:
             return failure(1, "the script was not started", f"{directory}: No such file or directory")
         self._world.note_use(job, directory)
         version, last_epoch = self._read_version(directory), min(requested_rung() or EPOCHS, EPOCHS)
-        training, rows = Training(run_dir.name, order, version, last_epoch), []
+        training = self._world.project_of(run_dir).choose_take(Training(run_dir.name, order, version, last_epoch))
+        rows = []
         for epoch in range(1, last_epoch + 1):
-            values = scores(order.setting, version, epoch)
+            values = scores(order.setting, training.edition, epoch)
             rows.append({"epoch": epoch, "seconds": epoch, "values": {name: values[name] for name in _LOGGED}})
         append_entries(run_dir, [{"event": "listening"}, rows[0]])
-        code = self._train(training)
+        try:
+            code = self._train(training)
+        except OSError as error:
+            return failure(self._exit_with(1, str(error)), "the script exited with code 1", str(error))
         if code == EXIT_STOPPED:
             return Outcome("stopped", code, ENDED_BY_SIGNAL)
         if code:
@@ -97,24 +136,61 @@ class FabricatedRun:
         return PAUSED if last_epoch < EPOCHS else Outcome("done", 0, "exit")
 
     def _train_configured(self, order):
-        """Act as the rank of a configured run that saves no checkpoint, and return its exit code."""
+        """Act as the rank of a configured run, and return its exit code."""
         run_dir, attributes = self._run_dir, read_record_attributes(self._run_dir)
         heartbeat = Heartbeat(run_dir, 0, 1, {"run_id": attributes["run_id"], "epochs": EPOCHS})
         heartbeat.write_status("running", heartbeat=time.time(), epoch=0, step=0)
-        code = self._train(Training(run_dir.name, order, 1, EPOCHS))
+        resumed = load_checkpoint(run_dir)
+        start = resumed.start if resumed else self._load_source() if order.source else 0
+        if start is None or (has_manifest(run_dir) and not resumed):
+            write_final_status(run_dir, "failed", "no checkpoint can be loaded", 2)
+            return 2
+        training = Training(run_dir.name, order, 1, EPOCHS, start=start)
+        if resumed and resumed.epoch == EPOCHS:  # it only restores its record
+            training = training._replace(take=resumed.take)
+            if self._world.disk.is_full_at(run_dir):
+                raise OSError(errno.ENOSPC, NO_SPACE)
+            self._world.project_of(run_dir).saved[run_dir.name] = training
+            self._note_result(training)
+        else:
+            training = self._world.project_of(run_dir).choose_take(training)
+            if code := self._train_and_report(training, heartbeat):
+                return code
+        _write_result(run_dir, training, attributes, heartbeat)
+        return 0
+
+    def _train_and_report(self, training, heartbeat):
+        """Train a configured run. If it does not end, write its status and return its exit code."""
+        try:
+            code = self._train(training)
+        except OSError as error:
+            with contextlib.suppress(OSError):
+                write_final_status(self._run_dir, "failed", str(error), 1)
+            raise
         if code == EXIT_STOPPED:
             heartbeat.write_status("stopped", heartbeat=time.time(), epoch=0, step=0, ended_by=ENDED_BY_SIGNAL)
         elif code:
-            write_final_status(run_dir, "failed", _FAILURE, code)
-        else:
-            _write_result(run_dir, order, attributes, heartbeat)
+            write_final_status(self._run_dir, "failed", _FAILURE, code)
         return code
+
+    def _load_source(self):
+        """Return the weights from which the run starts; None if a real run would refuse its `model.weights`."""
+        source = read_source(self._run_dir)
+        self._world.note_use(self._job, source)
+        checkpoint = load_checkpoint(source) if load_frozen_config(source) and has_finished(source) else None
+        if checkpoint and checkpoint.epoch < EPOCHS:
+            self._world.fail(
+                "run descends from another model", f"{self._run_dir.name} gets an early one of {source.name}"
+            )
+        return checkpoint and checkpoint.weights
 
     def _train(self, training):
         """Wait for the job's next step. Return 0 if the training has then ended, or else the exit code."""
         world, run_dir, job = self._world, self._run_dir, self._job
         inode = run_dir.stat().st_ino
         world.check_repeat(run_dir, training)
+        if training.epoch > 1 and not has_manifest(run_dir):
+            self._save(training._replace(epoch=1))
         while True:
             world.cluster.wait_for_turn()
             if not run_dir.exists() or run_dir.stat().st_ino != inode:
@@ -127,8 +203,20 @@ class FabricatedRun:
         if job.fate in {"crashes", "fails"}:
             code, job.fate = 1 if job.fate == "crashes" else 2, ""  # after the first, the job restarts it
             return code
-        world.note_result(run_dir, training)
+        world.check_repeat(run_dir, training)
+        self._save(training)
+        self._note_result(training)
         return 0
+
+    def _save(self, training):
+        if self._world.disk.is_full_at(self._run_dir):
+            raise OSError(errno.ENOSPC, NO_SPACE)
+        save_checkpoint(self._run_dir, Checkpoint(training.epoch, training.take, training.start, training.weights))
+        self._world.project_of(self._run_dir).saved[training.run] = training
+
+    def _note_result(self, training):
+        is_reported = self._job.fate not in {"lost after its run", FILLS_DISK}
+        self._world.note_result(self._run_dir, training, is_reported=is_reported)
 
     def _read_version(self, directory):
         """Read the script as Python would under the overlay: the submitted copy, if there is one."""
@@ -140,10 +228,10 @@ class FabricatedRun:
         return int((copy or directory / SCRIPT).read_text().split()[-1])
 
 
-def _write_result(run_dir, order, attributes, heartbeat):
+def _write_result(run_dir, training, attributes, heartbeat):
     """Write the record and the status of a configured run, with the metrics and the rule that it began with."""
-    rows = [_make_row(order, epoch) for epoch in range(1, EPOCHS + 1)]
-    epoch = selected_epoch(order.setting, 1, order.rule)
+    rows = [_make_row(training, epoch) for epoch in range(1, EPOCHS + 1)]
+    epoch = selected_epoch(training.setting, training.edition, training.order.rule)
     failed = "diverged" if math.isnan(rows[-1]["valid_loss"]) else ""
     ending = {"ended_by": failed or "epochs", "failed": failed, "answer_epoch": epoch}
     write_record(run_dir, attributes | ending | {"state": "done"}, rows)
@@ -156,8 +244,9 @@ def _write_result(run_dir, order, attributes, heartbeat):
     heartbeat.write_status("done", heartbeat=time.time(), **status)
 
 
-def _make_row(order, epoch):
-    values = scores(order.setting, 1, epoch, order.rule.steered_by)
+def _make_row(training, epoch):
+    order = training.order
+    values = scores(order.setting, training.edition, epoch, order.rule.steered_by)
     names = ["valid_loss", "test_loss", *(f"{part}_{name}" for name in order.metrics for part in ("valid", "test"))]
     return {
         "epoch": epoch,

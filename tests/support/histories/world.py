@@ -3,22 +3,27 @@
 import contextlib
 import io
 import os
+import shutil
 import sys
 import traceback
+from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 from unittest import mock
 
-from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.run_folder import RECORD_FILE, SWEEP_DIR, read_status
 from structlearn.jobs.cli import main
+from tests.support.histories.checkpoints import checkpoint_path, is_whole
 from tests.support.histories.cluster import Cluster, as_process
 from tests.support.histories.courses import find_earning, is_wanted_trial
-from tests.support.histories.product import needs_manual_retry, read_order, read_setting
-from tests.support.histories.repeats import REPEAT, find_repeated
+from tests.support.histories.disk import NO_SPACE, Disk, date_files
+from tests.support.histories.product import needs_manual_retry, read_order
+from tests.support.histories.repeats import REPEAT, find_repeated, note_excuses
 from tests.support.histories.seams import Clock, begin_process
 from tests.support.histories.study import FILE, FOLDER, SCRIPT, StudyFile, script_text
 
 _MAX_STEPS = 2000
+_PLAN_FILES = {"runs.json", "tuning.json", "halving.json", "search.json"}
 LOCK_TOKENS = "*.owner"
 """The folders in which the owners of locks rename a file every few real seconds."""
 
@@ -33,12 +38,28 @@ class Project:
         files_in_force: the last one that was submitted whole, and those after it.
         partial_files: those that were submitted with `--only`.
         version: the version of the script.
-        versions: for each setting, the versions of the script with which it has ever ended.
+        versions: for each setting, the editions with which it has ever ended.
         results: the `Training` of each run that has ended, unless it was purged.
         cancelled: the ids of the runs that the user has cancelled one by one, and not submitted again.
         ever_cancelled: the settings of all runs that the user has cancelled one by one.
         purged: the settings of the runs whose records were deleted.
-        awaiting_repeat: the ids of those that have not trained again since.
+        is_repeatable: whether a run that trains again gives the same scores and weights.
+        first_takes: in a fresh folder, the take that each setting and start has in the folder that it is compared with.
+        endings: how often each run has ended or restored its record, by id, version and epoch.
+        last: by id, the last training that has ended, even if its files are gone.
+        ended_under: by id, the position of the first file that was in force then.
+        orders: by id, what the run's folder has last asked for.
+        saved: by id, the training in the newest checkpoint, until that is gone.
+        recorded: the ids of the ended runs that have their records.
+        without_record: the ids of those whose records were purged.
+        without_model: the ids of those whose last checkpoints were purged or cleaned.
+        unreported: the ids of those whose jobs could not tell the plan that they had ended.
+        forgotten: the ids of those that had ended when a file of the plan was purged.
+        awaiting_repeat: the ids of those that may train again because of a lost file.
+        has_lost_plan: whether a file of the plan was purged since the last whole submission.
+        sure_finals: the final runs that must stay, as of the last review.
+        reviewed_file: the file as of that review.
+        dates: the age of each file.
     """
 
     path: Path
@@ -51,7 +72,23 @@ class Project:
     cancelled: set = field(default_factory=set)
     ever_cancelled: set = field(default_factory=set)
     purged: set = field(default_factory=set)
+    is_repeatable: bool = True
+    first_takes: dict = field(default_factory=dict)
+    endings: Counter = field(default_factory=Counter)
+    last: dict = field(default_factory=dict)
+    ended_under: dict = field(default_factory=dict)
+    orders: dict = field(default_factory=dict)
+    saved: dict = field(default_factory=dict)
+    recorded: set = field(default_factory=set)
+    without_record: set = field(default_factory=set)
+    without_model: set = field(default_factory=set)
+    unreported: set = field(default_factory=set)
+    forgotten: set = field(default_factory=set)
     awaiting_repeat: set = field(default_factory=set)
+    has_lost_plan: bool = False
+    sure_finals: dict = field(default_factory=dict)
+    reviewed_file: StudyFile | None = None
+    dates: dict = field(default_factory=dict)
 
     @property
     def file(self):
@@ -61,6 +98,17 @@ class Project:
     def folder(self):
         return self.path / FOLDER
 
+    def read_order(self, run):
+        """Return what a run's folder asks for, or has asked for before a purge; None if it never had the file."""
+        if order := read_order(self.folder / run):
+            self.orders[run] = order
+        return self.orders.get(run)
+
+    def choose_take(self, training):
+        """Return a training that begins with the take that it gets."""
+        repeats = 0 if self.is_repeatable else self.endings[training.run, training.version, training.epoch]
+        return training._replace(take=self.first_takes.get((training.setting, training.start), repeats))
+
 
 class World:
     """The cluster, the project in which the user works, and the originals of which that is a copy.
@@ -69,6 +117,9 @@ class World:
         faults: the kind and the description of each broken rule.
         transcript: the events, the commands and all output.
         unread: the output of the last `submit` and of the last other command, which may have advice.
+        happened: the kinds of losses that have found something to act on, and what they have caused.
+        hit_by_full_disk: the ids of the runs that the last full disk has ended.
+        keeps_dates: whether the files' ages are noted after each step, which takes time.
     """
 
     def __init__(self, root):
@@ -76,6 +127,7 @@ class World:
         self.cluster = Cluster(self.transcript.append, self.fail)
         self.clock = Clock(self.cluster)
         self.project, self.originals = None, []
+        self.disk, self.happened, self.hit_by_full_disk, self.keeps_dates = Disk(), set(), set(), False
 
     def fail(self, kind, description, error=None):
         if error:
@@ -83,8 +135,8 @@ class World:
         self.faults.append((kind, description))
         self.transcript.append(f"FAULT: {kind}: {description}")
 
-    def begin_project(self, name, file, version=1):
-        self.project = Project(self.root / name, version=version)
+    def begin_project(self, name, file, **facts):
+        self.project = Project(self.root / name, **facts)
         self.project.path.mkdir()
         self.submit(file)
 
@@ -116,7 +168,12 @@ class World:
         if code:
             self.transcript.append(f"  (exit code {code})")
         self.cluster.end_cancelled_jobs()
+        if self.keeps_dates:
+            self.date_files()
         return code, output.getvalue()
+
+    def date_files(self):
+        self.project.dates = date_files(self.project.folder, self.project.dates, len(self.transcript))
 
     @contextlib.contextmanager
     def _guarding_originals(self):
@@ -140,37 +197,60 @@ class World:
             (project.path / SCRIPT).write_text(script_text(project.version))
         plain = self._queued_plain_runs(file) if project.files and "--outdated" not in flags else set()
         project.files.append(file)
+        in_force = project.files_in_force
         if "--only" in flags:
             project.partial_files.add(file)
             project.files_in_force.append(file)
         else:
             project.files_in_force = [file]
         # A failed trial that was given up waits for `retry --failed`, also after a submission.
-        if "--only" not in flags:
-            project.cancelled = {run for run in project.cancelled if read_status(project.folder / run).get("exit_code")}
+        failed = {run for run in project.cancelled if read_status(project.folder / run).get("exit_code")}
+        note_excuses(project)
         code, output = self.command("submit", FILE, "--cluster", "slurm", *flags)
-        if code and "SubmitJobLimit" not in output:
+        lacks_room = self.disk.is_full_at(project.folder) and NO_SPACE in output
+        if code and "SubmitJobLimit" not in output and not lacks_room:
             self.fail("refused submission", output)
+        if code and lacks_room:  # the user repeats it at the end, as after `--only`
+            project.files_in_force = [*in_force, file]
+        elif "--only" not in flags:
+            project.cancelled, project.has_lost_plan = failed, False
         if plain:
-            for setting in sorted(plain - set(map(read_setting, self._queued_runs()))):
+            for setting in sorted(plain - {order.setting for order in self._queued_orders()}):
                 self.fail("plain run loses its job", str(setting))
 
     def purge(self, training):
         """Delete the HDF5 files of a finished run."""
-        project = self.project
-        self.transcript.append(f"    {training.run} loses its record")
-        for file in (project.folder / training.run).rglob("*.h5"):
-            file.unlink()
-        project.purged.add(training.setting)
-        project.awaiting_repeat.add(training.run)
-        project.results = [result for result in project.results if result.run != training.run]
+        self.delete(sorted((self.project.folder / training.run).rglob("*.h5")), "purge: all HDF5 files")
 
-    def _queued_runs(self):
-        """Return the folders of the project's unfinished runs that a job in the queue was submitted with."""
+    def delete(self, paths, kind):
+        """Delete files and folders as a scratch disk does, and note what the runs have lost."""
+        project = self.project
+        for path in paths:
+            self.transcript.append(f"    {path.relative_to(project.folder)} is purged")
+            self.happened.add(kind)
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+            if path.parent.name == SWEEP_DIR and path.name in _PLAN_FILES:
+                project.forgotten.update(project.last)
+                project.has_lost_plan = True
+        for run in [run for run in project.recorded if not (project.folder / run / RECORD_FILE).exists()]:
+            project.recorded.remove(run)
+            project.without_record.add(run)
+            project.purged.add(project.last[run].setting)
+            project.results = [result for result in project.results if result.run != run]
+        for run, training in list(project.saved.items()):
+            if not is_whole(checkpoint_path(project.folder / run, training.epoch)):
+                del project.saved[run]
+                if training == project.last.get(run):
+                    project.without_model.add(run)
+        note_excuses(project)
+
+    def _queued_orders(self):
+        """Return the orders of the project's unfinished runs that a job in the queue was submitted with."""
         calls = [job.load() for job in self.cluster.jobs.values() if job.directory == self.project.path]
         run_dirs = {run_dir for call in calls if call for run_dir in call.run_dirs if run_dir.is_dir()}
         unfinished = {run_dir for run_dir in run_dirs if read_status(run_dir).get("state") != "done"}
-        return {run_dir for run_dir in unfinished if not needs_manual_retry(run_dir)}
+        orders = {self.project.read_order(run_dir.name) for run_dir in unfinished if not needs_manual_retry(run_dir)}
+        return orders - {None}
 
     def _queued_plain_runs(self, new_file):
         """Return the settings of the queued runs of untuned variants that must keep their jobs.
@@ -180,13 +260,9 @@ class World:
         files = [*self.project.files, new_file]
         tuned = {variant.method for file in files for variant in file.variants if not file.is_plain(variant)}
         plain = {variant.method for file in files for variant in file.variants} - tuned
-        ended, rule, settings = {result.setting for result in self.project.results}, new_file.rule, set()
-        for order in map(read_order, self._queued_runs() if plain else ()):
-            if order.rule and (order.lacks(rule.monitor) or order.rule.steered_by != rule.steered_by):
-                continue
-            if order.setting.method in plain and order.setting not in ended:
-                settings.add(order.setting)
-        return settings
+        ended = {result.setting for result in self.project.results}
+        settings = {order.setting for order in (self._queued_orders() if plain else ()) if order.fits(new_file.rule)}
+        return {setting for setting in settings - ended if setting.method in plain}
 
     def advance(self, draw):
         """Start a job, or end the run of one; return whether there was any."""
@@ -200,6 +276,8 @@ class World:
         begin_process()
         self.cluster.step(job)
         self.cluster.end_cancelled_jobs()
+        if self.keeps_dates:
+            self.date_files()
 
     def drain(self, draw):
         for _ in range(_MAX_STEPS):
@@ -207,7 +285,7 @@ class World:
                 return
         self.fail("dead end", "the jobs never end")
 
-    def _project_of(self, path):
+    def project_of(self, path):
         return next(each for each in (self.project, *self.originals) if path.is_relative_to(each.path))
 
     def note_use(self, job, path):
@@ -219,7 +297,7 @@ class World:
         for other in self.cluster.running():
             if other.run_dir == run_dir:
                 self.fail("two jobs train one run", f"{job.name} and {other.name} train {run_dir.name}")
-        project = self._project_of(run_dir)
+        project = self.project_of(run_dir)
         if setting.is_trial and not is_wanted_trial(project, setting):
             self.fail("obsolete trial starts", f"{run_dir.name}, {setting}")
         if project.file.search == "tune" and not setting.is_trial and not any(find_earning(project, setting)):
@@ -227,12 +305,25 @@ class World:
 
     def check_repeat(self, run_dir, training):
         """Check a training that begins or ends, so that a repeat is a fault in the very event in which it happens."""
-        if earlier := find_repeated(self._project_of(run_dir), training):
+        project = self.project_of(run_dir)
+        note_excuses(project)
+        if earlier := find_repeated(project, training):
             self.fail(REPEAT, f"{training.run} repeats {earlier.run}, {training.setting}")
 
-    def note_result(self, run_dir, training):
-        self.check_repeat(run_dir, training)
-        project = self._project_of(run_dir)
-        project.awaiting_repeat.discard(training.run)
-        project.versions.setdefault(training.setting, set()).add(training.version)
+    def note_result(self, run_dir, training, *, is_reported):
+        """Note a training that has ended, or has restored its record."""
+        project, run = self.project_of(run_dir), training.run
+        earlier = project.last.get(run)
+        if earlier and (earlier.version, earlier.epoch) == (training.version, training.epoch):
+            self.happened.add("a run ends again" if earlier.weights == training.weights else "a run ends differently")
+            if earlier.start != training.start:
+                self.happened.add("a run follows a new model")
+            project.results = [result for result in project.results if result != earlier]
+        for runs in (project.without_record, project.without_model, project.awaiting_repeat, project.forgotten):
+            runs.discard(run)
+        project.unreported = project.unreported - {run} if is_reported else project.unreported | {run}
+        project.endings[run, training.version, training.epoch] += 1
+        project.last[run], project.ended_under[run] = training, len(project.files) - len(project.files_in_force)
+        project.recorded.add(run)
+        project.versions.setdefault(training.setting, set()).add(training.edition)
         project.results.append(training)

@@ -1,6 +1,7 @@
 """A study's table follows from its file, whatever happened before. `tests/stress/study_histories` has the method."""
 
 import random
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -169,6 +170,7 @@ def test_a_submission_that_starts_finished_runs_over_is_a_fault(is_configured):
         for status in world.project.folder.glob("*/status.json"):
             status.unlink()
             status.with_name("record.h5").unlink()
+            shutil.rmtree(status.with_name("checkpoints"))
         edit(world)
         reach_run(world)
         assert kinds_of_faults(world) == ["run trains twice"], "it is seen as soon as the repeat begins"

@@ -1,0 +1,111 @@
+"""Histories in which files are lost, and faults that the checks of such histories must find."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, RECORD_FILE
+from structlearn.jobs.ranks import job_controller
+from structlearn.jobs.sweep.planning.needed_files import NeededFiles
+from structlearn.jobs.sweep.search.tuning.cell import Cell
+from structlearn.jobs.sweep.search.tuning.models import SourceModels
+from tests.support.histories import losses
+from tests.support.histories.repeats import REPEAT
+from tests.support.histories.review import DELETED, DROPPED, STALE, review
+from tests.support.histories.scenarios import advance_until, edit, end_all, finished, reach_run, scenario
+from tests.support.histories.sequences import history, kinds_of_faults
+from tests.support.histories.study import FOLDER, StudyFile, Variant
+
+LIST = Variant("A", "a", (4, 1))
+DENSE = Variant("A", "a", (4,), is_tuned=False)
+PRUNED = Variant("B", "b", (2,), is_tuned=False, starts_from="A")
+TUNED = StudyFile(variants=(LIST,), is_configured=True)
+CHAIN = StudyFile(variants=(DENSE, PRUNED), is_configured=True)
+ON_GPUS = {"is_repeatable": False, "with_fresh_folder": False}
+
+
+def lose(world, names, **values):
+    """Purge some files of the finished runs with some values."""
+    runs = [world.project.folder / training.run for training in finished(world, **values)]
+    assert runs
+    world.delete([run_dir / name for run_dir in runs for name in names], "purge")
+
+
+def test_runs_without_their_variant_file_keep_their_rows_and_stages():
+    with scenario(replace(TUNED, variants=(LIST, replace(LIST, name="B"))), with_fresh_folder=False) as world:
+        end_all(world)
+        lose(world, ["variant.json"])
+
+
+@pytest.mark.parametrize("name", ["tuning.json", "runs.json"])
+def test_a_study_that_has_lost_a_file_of_its_plan_asks_for_submit(name):
+    with scenario(TUNED, with_fresh_folder=False) as world:
+        reach_run(world)
+        world.command("cancel", FOLDER)
+        world.delete([world.project.folder / "sweep" / name], "purge")
+        code, output = world.command("retry", FOLDER)
+        assert (code, name in output, world.cluster.jobs) == (2, True, {})
+        world.unread.clear()  # so the advice has to come from `status`
+
+
+def test_a_job_passes_over_a_run_whose_folder_is_gone():
+    with scenario(replace(TUNED, pack=2), with_fresh_folder=False) as world:
+        (job,) = world.cluster.jobs.values()
+        first, second = job.load().run_dirs
+        world.delete([first], "purge")
+        end_all(world)
+        assert [training.run for training in finished(world)] == [second.name]
+
+
+def test_the_advice_repairs_a_queued_script_that_has_lost_its_launch_file():
+    with scenario(StudyFile(variants=(LIST,)), with_fresh_folder=False) as world:
+        world.delete(sorted(world.project.folder.glob("*/launch.json")), "purge")
+    assert len(finished(world)) == 3
+
+
+def test_a_variant_that_is_deleted_while_it_waits_for_a_model_never_trains():
+    with scenario(CHAIN, with_fresh_folder=False) as world:
+        edit(world, variants=(DENSE,))
+    assert not finished(world, method="b")
+
+
+def test_a_study_that_forgets_its_scores_is_a_fault(monkeypatch):
+    variants = (replace(LIST, climbs=True), Variant("B", "b", (2,), is_tuned=False, extends="A"))
+    with history(replace(TUNED, variants=variants), **ON_GPUS) as world:
+        end_all(world)
+        review(world)
+        lose(world, [RECORD_FILE, CHECKPOINTS_DIR], is_trial=True, x=4)
+        with monkeypatch.context() as patch:
+            patch.setattr(Cell, "recall", lambda *_: None)
+            edit(world)
+            review(world)
+            reach_run(world)
+    assert kinds_of_faults(world)[:2] == [DROPPED, REPEAT]
+
+
+def test_cleaning_a_model_that_is_awaited_is_a_fault(monkeypatch):
+    monkeypatch.setattr(NeededFiles, "why_model_is_needed", lambda *_: "")
+    with history(CHAIN, **ON_GPUS) as world:
+        advance_until(world, lambda: finished(world))
+        world.command("clean", FOLDER, "--all")
+        review(world, may_clean=lambda _: True)
+    assert kinds_of_faults(world)[0] == DELETED
+
+
+def test_a_result_that_outlives_the_model_of_its_source_is_a_fault(monkeypatch):
+    monkeypatch.setattr(SourceModels, "restart_stale_runs", lambda *_: None)
+    with history(CHAIN, **ON_GPUS) as world:
+        end_all(world)
+        lose(world, [RECORD_FILE, CHECKPOINTS_DIR], method="a")
+    assert kinds_of_faults(world)[0] == STALE
+
+
+def test_a_full_disk_that_counts_as_a_failure_is_a_fault(monkeypatch):
+    monkeypatch.setattr(job_controller, "stop_if_disk_is_full", lambda *_: None)
+    monkeypatch.setattr(job_controller, "reserve_room", lambda _: None)
+    draw = random.Random(0)
+    monkeypatch.setattr(draw, "choice", lambda options: 100 if 0 in options or 100 in options else options[0])
+    with history(TUNED, **ON_GPUS) as world:
+        losses.fill_disk(world, draw)
+    assert kinds_of_faults(world) == ["full disk uses up restarts"]
