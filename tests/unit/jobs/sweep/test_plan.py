@@ -222,8 +222,9 @@ def test_a_requeued_job_asks_for_the_jobs_that_its_preemption_has_prevented(lab,
         for _ in range(3):
             lab.step()
     (resources,) = {run.resources.parallel: run.resources for run in lab.folder.runs().values()}.values()
+    own = [*lab.busy, lab.folder.run_dir(next(iter(lab.folder.runs())))]  # the run that it has taken, and its trial
     lab.busy.clear()
-    lab.jobs["job0"] = lab._job("job0", [lab.folder.run_dir(next(iter(lab.folder.runs())))], resources)
+    lab.jobs["job0"] = lab._job("job0", own, resources)
     lab.step()
     assert len(lab.jobs) == 3
 
