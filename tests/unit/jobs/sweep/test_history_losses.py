@@ -8,6 +8,7 @@ import pytest
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, RECORD_FILE
 from structlearn.jobs.ranks import job_controller
 from structlearn.jobs.sweep.planning.needed_files import NeededFiles
+from structlearn.jobs.sweep.search.tuning import planning
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.models import SourceModels
 from tests.support.histories import losses
@@ -70,14 +71,14 @@ def test_a_variant_that_is_deleted_while_it_waits_for_a_model_never_trains():
     assert not finished(world, method="b")
 
 
-def test_a_study_that_forgets_its_scores_is_a_fault(monkeypatch):
-    variants = (replace(LIST, climbs=True), Variant("B", "b", (2,), is_tuned=False, extends="A"))
-    with history(replace(TUNED, variants=variants), **ON_GPUS) as world:
+def test_a_study_that_forgets_its_scores_and_winners_is_a_fault(monkeypatch):
+    with history(TUNED, **ON_GPUS) as world:
         end_all(world)
         review(world)
         lose(world, [RECORD_FILE, CHECKPOINTS_DIR], is_trial=True, x=4)
         with monkeypatch.context() as patch:
             patch.setattr(Cell, "recall", lambda *_: None)
+            patch.setattr(planning, "_finals_by_winner", lambda _: {})
             edit(world)
             review(world)
             reach_run(world)
