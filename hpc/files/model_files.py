@@ -1,6 +1,7 @@
 """The files of a run that only its model needs, how much room files take, and how a checkpoint is removed."""
 
 import os
+import re
 import shutil
 import stat
 from collections.abc import Iterable, Iterator
@@ -17,13 +18,16 @@ _MODEL_FILES: Final = (
     run_folder.INHERITED_FILE,
     run_folder.ZCA_FILE,
     run_folder.ANALYSIS_FILE,
-    run_folder.MASKS_DIR,
     run_folder.HOST_MARKERS_DIR,
     f"{LOGS_DIR}/rank-*.json",
     f"{LOGS_DIR}/seal",
-    CHECKPOINTS_DIR,
 )
 """What a configured run needs only to resume or to load its model. A start from the beginning writes it all again."""
+_MODEL_FOLDERS: Final = {
+    run_folder.MASKS_DIR: re.compile(r"level-\d+\.safetensors"),
+    CHECKPOINTS_DIR: re.compile(rf"{CHECKPOINT_NAME.pattern}|[0-9a-f]{{12}}\.yaml"),
+}
+"""The folders with more of that, and the names that a run writes there. Any other file is the user's."""
 
 
 @dataclass(frozen=True)
@@ -82,8 +86,15 @@ def list_checkpoints(run_dir: Path) -> list[Path]:
 
 
 def list_model_files(run_dir: Path) -> list[Path]:
-    """Return what a configured run can do without once its checkpoints are gone. Their folder comes last."""
-    return [path for pattern in _MODEL_FILES for path in run_dir.glob(pattern)]
+    """Return what a configured run needs only for its model, with the checkpoints last. A user's files stay out."""
+    paths = [path for pattern in _MODEL_FILES for path in run_dir.glob(pattern)]
+    for name, own_names in _MODEL_FOLDERS.items():
+        folder = run_dir / name
+        if folder.is_dir() and not folder.is_symlink():
+            entries = list(folder.iterdir())
+            own = [entry for entry in entries if own_names.fullmatch(entry.name)]
+            paths += [folder] if own == entries else own
+    return paths
 
 
 def remove_path(path: Path) -> None:

@@ -28,9 +28,9 @@ from structlearn.hpc.run_folder import (
     watch_locks,
 )
 from structlearn.hpc.runtime.console import format_bytes, format_count, print_line
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.selected_runs import select_runs
 from structlearn.jobs.scripts.launch_file import is_script_run
-from structlearn.jobs.sweep.planning.drop_models import list_dropped_files
 from structlearn.jobs.sweep.planning.needed_files import NeededFiles
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
@@ -85,9 +85,11 @@ def clean_sweep(path: Path, *, everything: bool, dry_run: bool, as_json: bool, o
         0, or 1 if checkpoints that should have been removed remain.
 
     Raises:
-        ConfigError: the folder contains no sweep, or a condition is invalid.
+        ConfigError: the folder contains no sweep, a condition is invalid, or `everything` meets a lost plan.
     """
     folder = SweepFolder.existing(path)
+    if everything and (lost := folder.describe_lost_search()):
+        raise ConfigError(f"--all: it is not known which models are still needed, as {lost}")
     runs, shared = select_runs(folder, only)
     needed = NeededFiles(folder)
     watch_locks(folder.run_dir(run.id) for run in runs)
@@ -129,15 +131,15 @@ def _clean_run(
             keeps_newest = bool(paused or reason) or not (everything or drops_model)
             cleaned = _remove_checkpoints(run_dir, run, still_held, everything=not keeps_newest, dry_run=dry_run)
             if drops_model and not (keeps_newest or cleaned.problem):
-                cleaned = _remove_dropped_files(run_dir, cleaned, dry_run=dry_run)
+                cleaned = _remove_dropped_files(run_dir, needed, cleaned, dry_run=dry_run)
             return replace(cleaned, paused=paused, needed=reason if cleaned.kept else "")
     except OSError as error:
         return CleanResult(run.id, run.label, problem=_describe_os_error(error))
 
 
-def _remove_dropped_files(run_dir: Path, cleaned: CleanResult, *, dry_run: bool) -> CleanResult:
+def _remove_dropped_files(run_dir: Path, needed: NeededFiles, cleaned: CleanResult, *, dry_run: bool) -> CleanResult:
     """Remove what a trial without a model keeps besides its checkpoints, as its job would have."""
-    paths = list_dropped_files(run_dir)
+    paths = needed.list_dropped_files(run_dir)
     size = measure_paths(paths).bytes - measure_paths(list_checkpoints(run_dir) if paths else ()).bytes
     if not dry_run:
         for path in paths:

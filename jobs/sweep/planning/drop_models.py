@@ -6,11 +6,10 @@ completes what a kill has interrupted, and finds the trials that were cancelled 
 
 from pathlib import Path
 
-from structlearn.hpc.files.model_files import list_checkpoints, list_model_files, remove_path
+from structlearn.hpc.files.model_files import list_checkpoints, remove_path
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, try_lock_folder
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.planning.needed_files import NeededFiles
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -26,28 +25,23 @@ def drop_trial_models(folder: SweepFolder) -> None:
         return
     for run_dir in map(folder.run_dir, trials):
         try:
-            if _has_model_files(run_dir) and needed.may_drop_model(run_dir.name):
+            if _has_model_files(run_dir, needed) and needed.may_drop_model(run_dir.name):
                 _drop_model(run_dir, needed)
         except OSError as error:
             print_notice(f"the model of the trial {run_dir.name} could not be removed: {error}")
 
 
-def list_dropped_files(run_dir: Path) -> list[Path]:
-    """Return what a trial drops after its checkpoints. In a script's folder, any other file may be the script's own."""
-    return [] if is_script_run(run_dir) else list_model_files(run_dir)
-
-
-def _has_model_files(run_dir: Path) -> bool:
+def _has_model_files(run_dir: Path, needed: NeededFiles) -> bool:
     checkpoints = run_dir / CHECKPOINTS_DIR
     if not checkpoints.exists() or checkpoints.is_symlink() or run_dir.is_symlink():
         return False
-    return not is_script_run(run_dir) or bool(list_checkpoints(run_dir))
+    return bool(list_checkpoints(run_dir) or needed.list_dropped_files(run_dir))
 
 
 def _drop_model(run_dir: Path, needed: NeededFiles) -> None:
     with try_lock_folder(run_dir) as lease:
         if lease is None or not needed.may_drop_model(run_dir.name):  # it may have been retried in between
             return
-        for path in (*list_checkpoints(run_dir), *list_dropped_files(run_dir)):
+        for path in (*list_checkpoints(run_dir), *needed.list_dropped_files(run_dir)):
             if lease.is_still_held():
                 remove_path(path)

@@ -14,6 +14,7 @@ from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.ranks.job_controller import JobController
 from structlearn.jobs.scripts.launch_file import LAUNCH_FILE
 from structlearn.jobs.sweep.planning.drop_models import drop_trial_models
+from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.attempts import CANCELLED, WITH_SWEEP, append_mark
 from tests.support.study_lab import RATES, Lab, seeds_of
 
@@ -107,8 +108,9 @@ def test_cancelled_and_obsolete_trials_drop_theirs_but_not_those_that_will_resum
 
 @pytest.mark.parametrize("removals", range(3))
 def test_the_next_job_completes_a_drop_that_was_killed(lab, monkeypatch, removals):
-    lab.send(tuning=DROP)
+    lab.send()
     lab.finish()
+    lab.send(tuning=DROP)
     remove, calls = shutil.rmtree, iter(range(9))
 
     def remove_or_die(path):
@@ -126,14 +128,92 @@ def test_the_next_job_completes_a_drop_that_was_killed(lab, monkeypatch, removal
 
 
 def test_a_script_keeps_its_own_files(lab):
-    lab.send(tuning=DROP)
+    lab.send()
     lab.finish()
+    lab.send(tuning=DROP)
     run_dir = lab.run_dirs("tuning")[0]
     for name in (LAUNCH_FILE, "checkpoints/best.pt"):
         (run_dir / name).touch()
     drop_trial_models(lab.folder)
     assert [path.name for path in (run_dir / "checkpoints").iterdir()] == ["best.pt"]
     assert (run_dir / "samples.npz").exists()
+
+
+def test_a_script_keeps_its_own_files_after_a_purge_of_its_launch_file(lab):
+    lab.send(tuning=DROP)
+    lab.finish()
+    study, run_dir = Study.read(lab.folder), lab.run_dirs("tuning")[0]
+    study.files = [file._replace(script=True) for file in study.files]
+    study.save()
+    add_models(run_dir)
+    drop_trial_models(lab.folder)
+    assert not is_resumable(run_dir)
+    assert (run_dir / "samples.npz").exists()
+
+
+@pytest.mark.parametrize("by_job", [True, False])
+def test_a_configured_trial_keeps_the_files_of_its_user(lab, capsys, by_job):
+    lab.send()
+    lab.finish()
+    lab.send(tuning=DROP)
+    run_dir = lab.run_dirs("tuning")[0]
+    (run_dir / "masks").mkdir()
+    mine = {run_dir / "checkpoints/ema.pt", run_dir / "masks/predicted.png"}
+    for path in (*mine, run_dir / "masks/level-00.safetensors", run_dir / "checkpoints/0123456789ab.yaml"):
+        path.touch()
+    if by_job:
+        drop_trial_models(lab.folder)
+    else:
+        lab.clean(capsys)
+    assert {*run_dir.glob("checkpoints/*"), *run_dir.glob("masks/*")} == mine
+
+
+def test_a_model_that_the_file_names_by_its_path_stays_until_the_sweep_ends(lab, capsys):
+    lab.send()
+    lab.finish()
+    trial, final = lab.run_dirs("tuning")[0], lab.run_dirs("final")[0]
+    lab.send(tuning=DROP, others={"A": {"model.weights": str(trial)}, "B": {"model.weights": f"{final}/"}})
+    drop_trial_models(lab.folder)
+    lab.clean(capsys)
+    assert (lab.models(), is_resumable(trial), is_resumable(final)) == ((1, 1), True, True)
+    lab.finish()
+    lab.clean(capsys)
+    assert lab.models() == (0, 0)
+
+
+def test_clean_keeps_the_source_of_a_needed_model_that_is_gone(lab, capsys):
+    chain = {"Second": {"model.weights": {"variant": "SGD"}}, "Third": {"model.weights": {"variant": "Second"}}}
+    lab.send(others=chain, seeds=1)
+    while len(lab.runs()) < 2 or len(lab.run_dirs("final")) < 3:
+        lab.step()
+    first, second, _ = lab.run_dirs("final")
+    shutil.rmtree(second / "checkpoints")
+    lab.clean(capsys)
+    assert is_resumable(first)
+
+
+def test_clean_removes_no_last_checkpoint_while_the_plan_is_lost(lab, capsys):
+    lab.send()
+    lab.finish()
+    lab.folder.tuning_file.unlink()
+    with pytest.raises(ConfigError, match="submit"):
+        lab.clean(capsys)
+    assert lab.clean(capsys, everything=False)["bytes"]
+    assert lab.models() == (3, 2)
+
+
+def test_a_trial_without_its_model_can_become_a_source(lab, capsys):
+    lab.send(tuning=DROP, seeds=None)
+    lab.finish()
+    fixed = {"optimizer.lr": 1, "seed": 1_000_000}
+    later = {"model.weights": {"variant": "Fixed"}, "tune": {"optimizer.lr": [0.1, 1]}}
+    lab.send(tuning=DROP, others={"Fixed": fixed, "Later": later}, seeds=None)
+    (source,) = [lab.folder.run_dir(run.id) for run in lab.folder.runs().values() if "Fixed" in run.names]
+    while not is_resumable(source):
+        lab.step()
+    lab.clean(capsys)
+    assert is_resumable(source)
+    assert lab.finish() == {"done": 7}
 
 
 def test_a_plain_clean_applies_a_key_that_was_set_later(lab, capsys):
@@ -179,8 +259,9 @@ def test_clean_keeps_the_models_that_others_have_yet_to_start_from(lab, capsys):
 
 
 def test_evaluate_selects_runs_and_leaves_out_trials_without_models(lab):
-    lab.send(tuning=DROP)
+    lab.send()
     lab.finish()
+    lab.send(tuning=DROP)
     assert len(_select_runs_with_models(lab.folder, ["stage=tuning"])) == 3
     drop_trial_models(lab.folder)
     assert [run.variant.stage for run in _select_runs_with_models(lab.folder, [])] == ["final"] * 2
