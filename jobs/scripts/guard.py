@@ -95,7 +95,10 @@ class Guard:
         else:
             result = self._run_to_exit(launch, rank, env)
         if os.getppid() == self._parent:  # otherwise the next attempt may have begun
-            result.write(self._run_dir)
+            try:
+                result.write(self._run_dir)
+            except OSError as error:  # such as a full disk
+                sys.exit(f"structlearn: the script's exit could not be recorded: {error}")
         if result.interrupted or result.code == EXIT_STOPPED:
             return 0
         return result.code if result.code >= 0 else 128 - result.code

@@ -30,6 +30,8 @@ RESERVE_FILE: Final = "reserve"
 DISK_FULL_FILE: Final = "disk-full"
 RESERVE_BYTES: Final = 128 << 10
 """A job's last words take up to three blocks: the run's status, its attempt log, and the job's log."""
+_PROBE_FILES: Final = 32
+"""About as many as a run writes. One that has hit a quota on files frees a few as it ends."""
 EXIT_DISK_FULL: Final = 74
 """The exit code of a job that has found the disk full (EX_IOERR)."""
 DISK_FULL: Final = "a disk is full or a quota is exceeded"
@@ -64,10 +66,11 @@ def reserve_room(folder: SweepFolder) -> None:
 
 
 def probe_room(folder: Path) -> str:
-    """Write a temporary file; return the system's words if there is no room for it. Free space shows no quota."""
+    """Write temporary files; return the system's words if there is no room for them. Free space shows no quota."""
     try:
-        with tempfile.TemporaryFile(dir=folder) as file:
-            _write_test_data(file)
+        with contextlib.ExitStack() as stack:
+            files = [stack.enter_context(tempfile.TemporaryFile(dir=folder)) for _ in range(_PROBE_FILES)]
+            _write_test_data(files[0])
     except OSError as error:
         return str(error.strerror) if is_disk_full_error(error) else ""
     return ""

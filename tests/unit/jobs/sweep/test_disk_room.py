@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import sys
+import tempfile
 import time
 
 import pytest
@@ -84,6 +85,18 @@ def test_a_failure_without_a_message_is_explained_by_a_test_write(pair, monkeypa
     assert job(pair, "PytorchStreamWriter failed writing file data/0") == EXIT_DISK_FULL
     assert os.strerror(number) in capsys.readouterr().err
     assert os.strerror(number) in (pair.metadata / DISK_FULL_FILE).read_text()
+
+
+def test_a_quota_on_files_is_the_cause_although_the_run_has_freed_a_few(pair, monkeypatch):
+    create, free = tempfile.TemporaryFile, iter(range(3))
+
+    def create_within_quota(**options):
+        if next(free, None) is None:
+            raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+        return create(**options)
+
+    monkeypatch.setattr(tempfile, "TemporaryFile", create_within_quota)
+    assert job(pair, "the supervisor has ended") == EXIT_DISK_FULL
 
 
 def test_queued_jobs_start_no_run_until_there_is_room(pair, monkeypatch):
