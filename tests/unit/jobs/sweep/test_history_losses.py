@@ -50,6 +50,13 @@ def test_a_study_that_has_lost_a_file_of_its_plan_asks_for_submit(name):
         world.unread.clear()  # so the advice has to come from `status`
 
 
+def test_an_edit_replaces_the_results_of_a_study_that_has_lost_its_list():
+    with scenario(replace(TUNED, variants=(LIST, replace(LIST, name="B"))), with_fresh_folder=False) as world:
+        end_all(world)
+        world.delete([world.project.folder / "sweep/runs.json"], "purge")
+        edit(world, fixed=2)
+
+
 def test_a_job_passes_over_a_run_whose_folder_is_gone():
     with scenario(replace(TUNED, pack=2), with_fresh_folder=False) as world:
         (job,) = world.cluster.jobs.values()
