@@ -2,6 +2,7 @@
 
 import io
 import tokenize
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
@@ -35,10 +36,7 @@ def file_checksum(file: Path) -> str:
 @lru_cache(maxsize=100_000)
 def version_checksum(file: Path, content_hash: str) -> str:
     """Return the checksum of the version of a file that has this hash; the hash itself if that version is gone."""
-    if file.suffix != ".py":
-        return content_hash
-    try:
-        content = read_original(file)
-    except OSError:
-        return content_hash
-    return code_checksum(file.name, content) if short_hash(content) == content_hash else content_hash
+    with suppress(OSError):
+        if file.suffix == ".py" and short_hash(content := read_original(file)) == content_hash:
+            return code_checksum(file.name, content)
+    return content_hash

@@ -98,7 +98,7 @@ class Comparison:
         also_copied = {name for name in self._maybe_read & self._copies_read if not name.endswith(PROGRAM_SUFFIXES)}
         elsewhere = self._maybe_read - also_copied
         modules = {name for name in elsewhere if name.endswith(".py") and name in project.copies}
-        gone_before = {name for name, now in self._early.items() if now == MISSING}
+        doubtful = journal.files("doubt") - journal.files("gone")
         maybe_read = "since submit, and a program of this run may have read it from the disk"
         keep_copy = "a Python gets the copy only with the run's variables, so write PYTHONPATH=FOLDER:$PYTHONPATH"
         way_out = "if the run writes it, add it to code.exclude"
@@ -107,7 +107,7 @@ class Comparison:
             (from_disk - uncopied - maybe_outputs, "since submit, and this run has read it from the disk"),
             (uncopied, "since submit, and this run has read it from the disk; to copy it, add it to code.include"),
             (maybe_outputs, f"while a program of this run was running, so it was read from the disk; {way_out}"),
-            (journal.files("doubt") - gone_before, f"during this run, which has read the submitted copy; {way_out}"),
+            (doubtful, f"during this run, which has read the submitted copy; {way_out}"),
             (elsewhere - modules, f"{maybe_read}; {way_out}"),
             (modules, f"{maybe_read}; {keep_copy}"),
             (also_copied, "since submit; Python has read the copy, but another program may have read the edit"),
@@ -117,11 +117,13 @@ class Comparison:
         return [f"the code of {list_files(files)} has changed {text}" for files, text in messages if files]
 
     def notes(self) -> list[str]:
-        """Return a message if the attempt has imported code that no copy protects."""
-        outside = self._outside - self._read_from_disk
-        if not outside or not self._snapshot.is_copied:
-            return []
-        return [f"imported from outside the copy: {list_files(outside)}; to copy such code, add it to code.include"]
+        """Return a message for imported code that no copy protects, and for deleted folders that are back."""
+        outside = self._outside - self._read_from_disk if self._snapshot.is_copied else set()
+        messages = [
+            (outside, "imported from outside the copy: {}; to copy such code, add it to code.include"),
+            (self._project.journal.files("returned"), "deleted since submit, and created again for this run: {}"),
+        ]
+        return [text.format(list_files(files)) for files, text in messages if files]
 
     def _add(self, name: str, checksum: str) -> None:
         if name not in self.written and checksum not in self.files.get(name, ()):

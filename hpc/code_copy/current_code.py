@@ -3,19 +3,14 @@
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
 from structlearn.hpc.code_copy.checksums import code_checksum
 from structlearn.hpc.code_copy.git import Repository, git_state
 from structlearn.hpc.code_copy.names import DATA, PROJECT
-from structlearn.hpc.code_copy.overlay.files import (
-    is_installed,
-    read_original,
-    short_hash,
-    stamp_of,
-    stat_original,
-)
+from structlearn.hpc.code_copy.overlay.files import is_installed, read_original, short_hash, stamp_of, stat_original
 from structlearn.hpc.code_copy.overlay.listing import list_modules
 from structlearn.hpc.code_copy.project_files import ProjectFiles, TooLargeError, is_secret, relative_name
 from structlearn.hpc.code_copy.scan import CodeScanner
@@ -54,6 +49,7 @@ class CurrentCode:
         may_refuse: bool = True,
     ) -> None:
         self._root, self._include, self._exclude = root.resolve(), list(include), list(exclude)
+        self._name = partial(relative_name, root=self._root)
         self._scanner = CodeScanner(self._root)
         self._behind = self._scanner.scan(names)
         self.contents: dict[str, bytes] = {}
@@ -108,7 +104,7 @@ class CurrentCode:
             wider = self._no_files()
             wider.add_folder(self._root, repository)  # it may be hidden, or among many folders
             wider.add_folder(top, repository)
-            if wider.has_room_for_all():
+            if wider.has_room(wider.optional):
                 files = wider
             else:  # one project of many in a repository
                 top = self._root
@@ -144,7 +140,7 @@ class CurrentCode:
                 continue
             for path in folder.glob("*.py"):
                 if path.is_file() and not files.is_excluded(str(path)) and not is_secret(str(path)):
-                    files.add_optional(str(path), path.stat().st_size)
+                    files.optional[str(path)] = path.stat().st_size
 
     def _take_snapshot(self, files: ProjectFiles, *, copy: bool) -> Snapshot:
         scanner, stamps, checksums = self._scanner, {}, {}
@@ -191,9 +187,6 @@ class CurrentCode:
             with suppress(OSError):
                 modules[folder] = list_modules(self._root / folder, os.listdir(self._root / folder))
         return modules
-
-    def _name(self, file: str | Path) -> str:
-        return relative_name(file, self._root)
 
 
 def _is_installed_module(top: str) -> bool:

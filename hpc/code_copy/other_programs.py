@@ -54,10 +54,8 @@ class OtherPrograms:
 
     def lost_modules(self) -> set[str]:
         """Return the scripts that have run in a Python without the overlay, and the modules that they import."""
-        if not self._has_ended:
-            return set()
         words = self._words if self._has_no_observed_code else _paths_in(self._lost)
-        scripts = [script for word in words for script in self._scripts(word)]
+        scripts = [script for word in words for script in self._scripts(word)] if self._has_ended else []
         found = CodeScanner(Path(self._project.root)).scan(scripts, in_functions=False).values()
         names = {self._project.name_of(file) or "" for files in found for file in files}
         return {name for name in names if name in self._project.stamps and name.endswith(".py")}

@@ -56,6 +56,7 @@ class ProjectFiles:
 
     Attributes:
         copied: the size of each file to copy.
+        optional: the size of each file that :meth:`fill` copies if there is room.
         included: those that the user has asked for by a pattern. They are copied even if they are binary.
         watched: the files of which only the size and the time are kept.
         links: the target of each link to a folder.
@@ -70,7 +71,7 @@ class ProjectFiles:
         self.links: dict[str, str] = {}
         self.is_complete = True
         self.left_out: Counter[str] = Counter()
-        self._optional: dict[str, int] = {}
+        self.optional: dict[str, int] = {}
         self._root, self._bytes, self._listed = root, 0, 0
         self._exclude = [self._relative_pattern(pattern) for pattern in exclude]
         self._data = tuple(os.path.realpath(path) + os.sep for path in data)
@@ -105,7 +106,7 @@ class ProjectFiles:
         found = iter([typed]) if is_literal else glob.iglob(typed, root_dir=self._root, recursive=True)
         paths = [os.path.join(self._root, path) for path in islice(found, _MAX_LISTED)]
         if not is_literal and os.sep not in typed:  # as in .gitignore, it matches in any folder
-            listed = (*self.copied, *self.watched, *self._optional)
+            listed = (*self.copied, *self.watched, *self.optional)
             paths += [file for file in listed if fnmatchcase(os.path.basename(file), typed)]
         if not paths:
             raise ConfigError(f"code.include: {pattern} matches nothing from {self._root}; give a folder or a pattern")
@@ -126,26 +127,18 @@ class ProjectFiles:
         if len(self.copied) > MAX_FILES or self._bytes > MAX_BYTES:
             raise TooLargeError(self._describe_excess())
 
-    def add_optional(self, file: str, size: int) -> None:
-        """Add a file that :meth:`fill` copies if there is room."""
-        self._optional[file] = size
-
-    def has_room_for_all(self) -> bool:
-        """Return whether all optional files fit."""
-        return self._has_room(self._optional)
-
     def fill(self) -> None:
         """Add the optional files. If not all fit, the most numerous or largest kinds stay out: data and outputs."""
         groups: dict[tuple[str, str], dict[str, int]] = defaultdict(dict)
         suffixes: dict[str, dict[str, int]] = defaultdict(dict)
-        for file, size in self._optional.items():
+        for file, size in self.optional.items():
             if file not in self.copied:
                 suffix = os.path.splitext(file)[1]
                 groups[self._pattern_without_suffix(file), suffix][file] = suffixes[suffix][file] = size
         shares = {suffix: _share_of_copy(sizes) for suffix, sizes in suffixes.items()}
         for stem, suffix in sorted(groups, key=lambda key: (shares[key[1]], _share_of_copy(groups[key]), key)):
             sizes = groups[stem, suffix]
-            if self._has_room(sizes):
+            if self.has_room(sizes):
                 for file, size in sizes.items():
                     self._add_text(file, size)
             else:
@@ -170,7 +163,8 @@ class ProjectFiles:
         """Return whether a file lies among the data, and is no source file."""
         return f"{file}/".startswith(self._data + self._data_folders) and not file.endswith(SOURCE_SUFFIXES)
 
-    def _has_room(self, sizes: Mapping[str, int]) -> bool:
+    def has_room(self, sizes: Mapping[str, int]) -> bool:
+        """Return whether further files of these sizes fit."""
         return len(self.copied) + len(sizes) <= MAX_FILES and self._bytes + sum(sizes.values()) <= MAX_BYTES
 
     def _pattern_without_suffix(self, file: str) -> str:
@@ -223,7 +217,7 @@ class ProjectFiles:
             if not is_wanted or not is_small or is_data or is_secret(entry.path):
                 self._watch(entry.path)
                 return
-            self.add_optional(entry.path, size)
+            self.optional[entry.path] = size
             if is_declared:
                 self._add_text(entry.path, size)
 

@@ -4,14 +4,16 @@ import json
 import os
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
+from itertools import groupby
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Annotated, Any, Final, Self
 
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.code_copy.checksums import code_checksum, file_checksum
 from structlearn.hpc.code_copy.comparison import Comparison, find_edits, note_outputs
 from structlearn.hpc.code_copy.git import git_state
-from structlearn.hpc.code_copy.overlay.files import short_hash, stamp_of, stat_original, unobserved
+from structlearn.hpc.code_copy.overlay.files import MISSING, short_hash, stamp_of, stat_original, unobserved
 from structlearn.hpc.code_copy.overlay.journal import Journal
 from structlearn.hpc.code_copy.overlay.project import SubmittedProject
 from structlearn.hpc.code_copy.scan import CodeScanner
@@ -45,30 +47,29 @@ class RunCode:
         scores: the record's attribute `score_code`, as of that attempt.
     """
 
-    root: str
-    files: dict[str, list[str]]
-    commit: str = ""
-    dirty: bool = False
-    snapshot: str = ""
-    began: int = 0
-    named: list[str] = field(default_factory=list)
-    earlier: dict[str, list[str]] = field(default_factory=dict)
-    edits: dict[str, str] = field(default_factory=dict)
-    messages: list[str] = field(default_factory=list)
-    scores: dict[str, Any] = field(default_factory=dict)
+    root: Annotated[str, "root"]
+    files: Annotated[dict[str, list[str]], "files"]
+    commit: Annotated[str, "commit"] = ""
+    dirty: Annotated[bool, "dirty"] = False
+    snapshot: Annotated[str, "snapshot"] = ""
+    began: Annotated[int, "began"] = 0
+    named: Annotated[list[str], "named"] = field(default_factory=list)
+    earlier: Annotated[dict[str, list[str]], "earlier"] = field(default_factory=dict)
+    edits: Annotated[dict[str, str], "edits"] = field(default_factory=dict)
+    messages: Annotated[list[str], "messages"] = field(default_factory=list)
+    scores: Annotated[dict[str, Any], "scores"] = field(default_factory=dict)
 
     @classmethod
     def read(cls, run_dir: Path) -> Self | None:
         """Return the code of a run; None if it is not known."""
         try:
-            values = json.loads((run_dir / CODE_FILE).read_bytes())
-            return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values})
+            return from_json(cls, json.loads((run_dir / CODE_FILE).read_bytes()))
         except (OSError, ValueError, TypeError):
             return None
 
     def write(self, run_dir: Path) -> None:
         """Replace the file. Raises OSError."""
-        write_atomically(run_dir / CODE_FILE, json.dumps(asdict(self), indent=1) + "\n", durable=bool(self.files))
+        write_atomically(run_dir / CODE_FILE, json.dumps(to_json(self), indent=1) + "\n", durable=bool(self.files))
 
     @property
     def checksum(self) -> str:
@@ -130,6 +131,8 @@ def begin_run_code(
             project = _open_project(run_dir, identifier)
             named = sorted(snapshot.checksums_of(names))
             code = replace(code, began=_begin_of(project), named=named, edits=find_edits(project, snapshot))
+            for file in [file for file, now in code.edits.items() if now == MISSING]:
+                project.journal.add("gone", file=file)
         code.write(run_dir)
     _compared.pop(run_dir, None)
     update_run_code(run_dir)
@@ -213,8 +216,4 @@ def _report(run_dir: Path, warnings: list[str], notes: list[str], known: Collect
 
 
 def _with_versions(versions: list[str], checksums: Iterable[str]) -> list[str]:
-    versions = list(versions)
-    for checksum in checksums:
-        if versions[-1:] != [checksum]:
-            versions.append(checksum)
-    return versions
+    return [checksum for checksum, _ in groupby([*versions, *checksums])]

@@ -11,8 +11,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
+from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.code_copy.overlay.files import (
     existing_root,
     read_original,
@@ -51,20 +52,20 @@ class Snapshot:
         exclude: `code.exclude`.
     """
 
-    root: str
-    names: dict[str, list[str]]
-    checksums: dict[str, str]
-    commit: str
-    dirty: bool
-    is_copied: bool = False
-    copies: dict[str, str] = field(default_factory=dict)
-    stamps: dict[str, list[Any]] = field(default_factory=dict)
-    imported: dict[str, list[str]] = field(default_factory=dict)
-    untracked: list[str] = field(default_factory=list)
-    modules: dict[str, list[str]] = field(default_factory=dict)
-    links: dict[str, str] = field(default_factory=dict)
-    include: list[str] = field(default_factory=list)
-    exclude: list[str] = field(default_factory=list)
+    root: Annotated[str, "root"]
+    names: Annotated[dict[str, list[str]], "names"]
+    checksums: Annotated[dict[str, str], "checksums"]
+    commit: Annotated[str, "commit"]
+    dirty: Annotated[bool, "dirty"]
+    is_copied: Annotated[bool, "is_copied"] = False
+    copies: Annotated[dict[str, str], "copies"] = field(default_factory=dict)
+    stamps: Annotated[dict[str, list[Any]], "stamps"] = field(default_factory=dict)
+    imported: Annotated[dict[str, list[str]], "imported"] = field(default_factory=dict)
+    untracked: Annotated[list[str], "untracked"] = field(default_factory=list)
+    modules: Annotated[dict[str, list[str]], "modules"] = field(default_factory=dict)
+    links: Annotated[dict[str, str], "links"] = field(default_factory=dict)
+    include: Annotated[list[str], "include"] = field(default_factory=list)
+    exclude: Annotated[list[str], "exclude"] = field(default_factory=list)
 
     @property
     def directory(self) -> Path:
@@ -89,7 +90,7 @@ class CodeStore:
     def load(self, identifier: str) -> Snapshot | None:
         """Return a snapshot; None if it is missing or damaged."""
         try:
-            return Snapshot(**read_snapshot(self.snapshot_file(identifier)))
+            return from_json(Snapshot, read_snapshot(self.snapshot_file(identifier)))
         except (OSError, ValueError, TypeError):
             return None
 
@@ -108,16 +109,15 @@ class CodeStore:
                 with suppress(OSError):  # a private file stays private
                     os.fchmod(stream.fileno(), Path(snapshot.root, name).stat().st_mode & 0o555)
                 stream.write(content)
-        text = json.dumps(vars(snapshot) | {"copies": copies}, sort_keys=True) + "\n"
+        text = json.dumps(to_json(snapshot) | {"copies": copies}, sort_keys=True) + "\n"
         identifier = short_hash(text.encode())
         write_atomically(self.snapshot_file(identifier), text)
         return identifier
 
     def copy_of(self, snapshot: Snapshot, file: str) -> Path | None:
         """Return the copy of a file; None if it has none, or a purge has taken it."""
-        if file in snapshot.copies and (self.path / snapshot.copies[file]).exists():
-            return self.path / snapshot.copies[file]
-        return None
+        copy = self.path / snapshot.copies[file] if file in snapshot.copies else None
+        return copy if copy and copy.exists() else None
 
     def outputs(self, root: Path) -> set[str]:
         """Return the files of a project whose last change a run has made."""

@@ -3,6 +3,7 @@
 | event | fields | meaning |
 |---|---|---|
 | `begin` | `time` | the attempt begins |
+| `gone` | `file` | the file is missing by then |
 | `start`, `exit` | `process`, `time`, `words` | a Python with these known arguments installs the overlay; it ends |
 | `program` | `process`, `time`, and those of `describe_program` | it starts a program that is no such Python |
 | `waited` | `process`, `time` | all of those have ended |
@@ -16,6 +17,7 @@
 | `doubt` | `file` | it has got the copy, although it may have changed the original itself |
 | `overwrote` | `file` | it has read the copy, and then replaced a newer original |
 | `missed` | `file` | it has looked for a submitted file that is gone, and has not got the copy |
+| `returned` | `file` | it has asked for a deleted folder, which is back on the disk |
 
 Times are nanoseconds on the clock of the file system, because they are compared with those of files.
 """
@@ -107,8 +109,8 @@ class Journal:
         """Return the files in the events of some kinds."""
         return {entry["file"] for entry in self.events(*kinds)}
 
-    def programs_at(self, time: int) -> list[bool]:
-        """Return, for each program that ran at a time, whether it worked; if not, it waited for a Python."""
+    def programs_at(self, time: int, parent: str = "") -> list[bool]:
+        """Return, for each program (of `parent`) that ran at a time, whether it worked or waited for a Python."""
         running: list[tuple[str, set[str]]] = []
         earliest_end = time + (10**9 if time % 10**9 == 0 else 0)  # some file systems keep only whole seconds
         for entry in self.events("program", "waited", "start", "exit"):
@@ -116,11 +118,11 @@ class Journal:
             if event == "program" and entry["time"] <= earliest_end:
                 running.append((process, set()))
             elif event == "waited" and entry["time"] < time:
-                running = [(parent, pythons) for parent, pythons in running if parent != process]
+                running = [(owner, pythons) for owner, pythons in running if owner != process]
             elif event == "start" and entry["time"] < time:
                 for _, pythons in running:
                     pythons.add(process)
             elif event == "exit" and entry["time"] <= earliest_end:
                 for _, pythons in running:
                     pythons.discard(process)
-        return [not pythons for _, pythons in running]
+        return [not pythons for owner, pythons in running if parent in ("", owner)]

@@ -41,6 +41,7 @@ def restore_folder(project: SubmittedProject, name: str | None) -> None:
     if name and project.copied_entries(name) and any(project.served_files(name)):
         with contextlib.suppress(OSError), unobserved:
             os.makedirs(project.path(name))
+            project.journal.add("returned", file=name)
 
 
 def restore_files(project: SubmittedProject, name: str | None) -> None:
@@ -91,7 +92,7 @@ class SubmittedEntry:
 
     def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
         """Return the status that the overlay gives it."""
-        return os.stat(self._file, follow_symlinks=follow_symlinks)
+        return (os.stat if follow_symlinks and self.is_symlink() else os.lstat)(self._file)
 
     def inode(self) -> int:
         """Return that of its status."""

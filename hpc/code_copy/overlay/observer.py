@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 OVERWRITTEN_DIR = "overwritten"
 """Beside the journal."""
 _WRITING_FLAGS = os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_CREAT
-_CHANGING_FLAGS = _WRITING_FLAGS | os.O_RDWR
 NOT_READING = _WRITING_FLAGS | getattr(os, "O_PATH", 0)
 _SUFFIXES = {ending[1:] for ending in (*files.SOURCE_SUFFIXES, *files.SETTINGS_SUFFIXES) if ending.startswith(".")}
 _MAX_PROGRAMS = 100
@@ -57,7 +56,7 @@ class Observer:
         self._earlier_children: dict[int, set[bytes]] = {}
         """For each thread whose programs are running, the children that it had before."""
         self._updating: list[tuple[weakref.ref[Any], str, list[int]]] = []
-        """The streams that are open for reading and writing, with their files' names and stamps."""
+        """The streams that are open for updating or appending, with their files' names and stamps."""
 
     def install(self) -> None:
         """Begin to observe."""
@@ -131,7 +130,7 @@ class Observer:
         self._journal.add_once("disk", file=name, hash=content, changed=is_changed, module=is_module)
 
     def follow_update(self, stream: Any, name: str) -> None:
-        """Note a write if a file that is open for reading and writing has changed by the time it is closed."""
+        """Note a write if a file that is open for updating or appending has changed by the time it is closed."""
         reference = weakref.ref(stream, lambda _: self.note_ended_work())
         self._updating.append((reference, name, stamp_of(self._project.stat(name))))
 
@@ -145,7 +144,7 @@ class Observer:
         base = path.rpartition("/")[2]
         if base not in self._base_names and base.rpartition(".")[2] not in _SUFFIXES:
             return self.has_missing_folders and bool(arguments[2] & os.O_CREAT)
-        return arguments[2] & _CHANGING_FLAGS != 0 or not self._project.is_data(path)
+        return arguments[2] & (_WRITING_FLAGS | os.O_RDWR) != 0 or not self._project.is_data(path)
 
     def note_open(self, path: Any, _mode: Any, flags: int) -> None:
         """Note that Python is about to open an original."""
@@ -159,7 +158,8 @@ class Observer:
             restore_files(project, name)
         else:
             project.note_miss(name, suffix_of(name))
-        if not project.is_watched(name):
+        may_only_touch = flags & os.O_APPEND and name.endswith(".py") and name in project.copies  # see `follow_update`
+        if not project.is_watched(name) or may_only_touch or (flags & os.O_EXCL and project.stat(name)):
             return
         if flags & os.O_TRUNC:
             self._keep_newer_version(name)
@@ -195,10 +195,9 @@ class Observer:
 
     def _keep_newer_version(self, name: str) -> None:
         """Save a file that the run is about to replace after reading its copy. It may hold another sweep's results."""
-        project = self._project
+        project, path = self._project, self._project.path(name)
         if not self._journal.path or name not in project.copies or not project.copy_for(name)[0]:
             return
-        path = project.path(name)
         if name not in self._journal.files("copy") or hash_original(path) == project.stamps[name][2]:
             return
         with contextlib.suppress(OSError):  # the write must be noted in any case

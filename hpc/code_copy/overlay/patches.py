@@ -123,6 +123,8 @@ class Overlay:
             project.journal.add_once("copy", file=name)
         if is_doubtful and not project.stat(name):
             project.journal.add("doubt" if copy else "missed", file=name)
+            if not copy:  # a run that begins before this one ends must not take the removal for the user's
+                project.outputs.add_once("left", file=name, stamp=[])
         elif is_doubtful and copy and is_read and self._differs(name, project.path(name)):
             project.journal.add("doubt", file=name)
         return copy
@@ -174,7 +176,7 @@ class Overlay:
     def _open(self, original: Function, name: str, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
         if set(mode) & set("wax+") or not self._serve(name):
             stream = original(file, mode, *args, **options)
-            if "+" in mode and name in self.project.copies:
+            if set(mode) & set("a+") and name in self.project.copies:
                 self.observer.follow_update(stream, name)
             return stream
         descriptor = (options.pop("opener", None) or os.open)(os.fspath(file), os.O_RDONLY | os.O_CLOEXEC)
@@ -214,7 +216,8 @@ class Overlay:
             is_changed = about is None or (project.is_touched(name, about) and not stat.S_ISLNK(about.st_mode))
             copy = self._serve(name) if is_changed else None
             return as_submitted(name, about, original(copy), project.stamps[name][1]) if copy else about
-        if about is None and not any(file.endswith(".py") for file in project.served_files(name)):
+        is_check = about is None and original.__name__ == "stat"  # walks and archives use `lstat`
+        if is_check and not any(file.endswith(".py") for file in project.served_files(name)):
             restore_folder(project, name)  # it may be one of outputs, and `torch.save` writes without any event
         return about or project.stat(name) or as_submitted(name, None, original(project.root), -1)
 

@@ -39,8 +39,9 @@ def describe_program(words: Sequence[str], env: Mapping[str, str], text: str = "
         text: the shell scripts that it runs.
 
     Returns:
-        `words` has the possible paths in the command and the scripts. `lost` says that no Python in or below this
-        program gets the overlay, and `compiles` that it reads no settings.
+        `words` has the possible paths in the command and the scripts, and `for_python` those that follow a Python.
+        `outputs` has those after a `>`, and the last argument if there is no script. `lost` says that no Python in or
+        below this program gets the overlay, and `compiles` that it reads no settings.
     """
     program = os.path.basename(words[0])
     if program in _PROBES:
@@ -50,8 +51,14 @@ def describe_program(words: Sequence[str], env: Mapping[str, str], text: str = "
     lost = _loses_overlay(words, env)
     if is_python and not lost:
         return None
-    paths = possible_paths(re.sub(r"(?m)(^|\s)#.*", "", f"{' '.join(words)}\n{text}"))
-    return {"words": paths, "lost": lost and program not in _COMPILERS, "compiles": program in _COMPILERS}
+    whole = re.sub(r"(?m)(^|\s)#.*", "", f"{' '.join(words)}\n{text}").replace("\\\n", " ")
+    return {
+        "words": possible_paths(whole),
+        "for_python": possible_paths(" ".join(re.findall(r"(?:python[\d.]*|\.py(?! \S+\.py)) ([^\n;|&>]*)", whole))),
+        "outputs": possible_paths(" ".join(re.findall(r">+ *(\S+)", whole) + ([] if text else [words[-1]]))),
+        "lost": lost and program not in _COMPILERS,
+        "compiles": program in _COMPILERS,
+    }
 
 
 def possible_paths(text: str) -> list[str]:

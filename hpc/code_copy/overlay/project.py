@@ -10,6 +10,7 @@ from .files import (
     SOURCE_SUFFIXES,
     YAML_SUFFIXES,
     existing_root,
+    hash_original,
     is_hidden,
     is_installed,
     read_snapshot,
@@ -181,13 +182,21 @@ class SubmittedProject:
             is_gone = is_flag or (author == PROGRAM and self.is_given_to_program(name, about))
             return None if is_gone else copy, author == PROGRAM or not is_source
         if author == PROGRAM:
-            # Tools often write JSON or text, and seldom a source that they were not given, unless Python waits for it.
-            has_ended = any(end["time"] >= about.st_ctime_ns for end in self.journal.events("waited"))
-            return None if not is_source or has_ended or self.is_given_to_program(name, about) else copy, True
+            return None if not is_source or self._seems_generated(name, about) else copy, True
         # The end of a pipe writes while a Python runs, and so does compiled code, such as that of a tokenizer.
         may_be_piped = bool(self.journal.programs_at(about.st_ctime_ns)) and self.is_given_to_program(name, about)
         is_recent = any(about.st_ctime_ns > begin["time"] for begin in self.journal.events("begin"))
         return copy, may_be_piped or (is_recent and not is_source)
+
+    def _seems_generated(self, name: str, about: os.stat_result) -> bool:
+        """Return whether a source that has changed while a program worked is its output. A module needs more signs."""
+        is_given = self.is_given_to_program(name, about)
+        if not name.endswith(".py"):
+            ends = [end for end in self.journal.events("waited") if end["time"] >= about.st_ctime_ns]
+            return is_given or any(self.journal.programs_at(about.st_ctime_ns, end["process"]) for end in ends)
+        submitted = {content for size, _, content in self.stamps.values() if size}  # as after `cp variant.py model.py`
+        is_output = os.path.basename(name) in self._program_words("outputs")
+        return is_given and (is_output or hash_original(self.path(name)) in submitted)
 
     def served_files(self, name: str) -> Iterator[str]:
         """Yield the files at or below a name for which a copy stands."""
@@ -197,11 +206,12 @@ class SubmittedProject:
             yield from self.served_files(os.path.join(name, entry))
 
     def author(self, name: str, about: os.stat_result | None) -> str:
-        """Return who has made a file's last change. The time of a removal is not known."""
+        """Return who has made a file's last change. Of a removal, only whether it came before the attempt is known."""
         is_written = any(f"{name}/".startswith(f"{written}/") for written in self.journal.files("write"))
         if is_written or self._is_output_of_other_run(name, about):
             return RUN
-        is_working = any(self.journal.programs_at(about.st_ctime_ns) if about else self.journal.events("program"))
+        since = [] if about or name in self.journal.files("gone") else self.journal.events("program")
+        is_working = any(self.journal.programs_at(about.st_ctime_ns) if about else since)
         return PROGRAM if is_working or self.is_left_by_program(name, about) else USER
 
     def is_left_by_program(self, name: str, about: os.stat_result | None) -> bool:
@@ -210,12 +220,14 @@ class SubmittedProject:
 
     def is_given_to_program(self, name: str, about: os.stat_result | None) -> bool:
         """Return whether other programs' words name a file, or a folder of a missing one, and not just for a Python."""
-        programs = self.journal.events("program")
-        words = [os.path.basename(word.rstrip("/*")) for program in programs for word in program["words"]]
+        words, for_python = self._program_words("words"), self._program_words("for_python")
         of_pythons = {word for python in self.journal.events("start") for word in python.get("words", ())}
         parts = [os.path.basename(name)] if about else name.split(os.sep)
-        is_script = name.endswith(".py") and parts[-1] in of_pythons
-        return not is_script and any(words.count(part) > int(part in of_pythons) for part in parts)
+        return any(words.count(part) > max(for_python.count(part), part in of_pythons) for part in parts)
+
+    def _program_words(self, key: str) -> list[str]:
+        programs = self.journal.events("program")
+        return [os.path.basename(word.rstrip("/*")) for program in programs for word in program.get(key, ())]
 
     def _is_output_of_other_run(self, name: str, about: os.stat_result | None) -> bool:
         entries = [entry for entry in self.outputs.events("write", "written", "name") if entry["file"] == name]

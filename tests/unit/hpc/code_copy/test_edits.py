@@ -323,7 +323,19 @@ def test_a_module_that_the_setup_of_a_job_generates_is_imported(project):
     assert (run.printed, "made.py" in run.warnings) == ("2", True)
 
 
-@pytest.mark.parametrize("python", ["python train.py a.yaml", "python -m train", "python train.py; python train.py"])
+@pytest.mark.parametrize(
+    "python",
+    [
+        "python train.py a.yaml",
+        "python -m train",
+        "python train.py; python train.py",
+        "python train.py a.yaml\npython train.py \\\n  --config=a.yaml",
+        "python train.py; python model.py a.yaml",
+        "cp train.py model.py ..; python train.py > ../log; cat ../log",
+        "wc -l model.py > ../log; python -c 'import os; os.system(\"true\"); import train'",
+    ],
+    ids=["argument", "module", "two stages", "named twice", "later stage", "backup", "child"],
+)
 def test_what_is_edited_while_a_shell_prepares_keeps_its_copy_and_is_named(project, python):
     files = {"train.py": "import model\nprint(model.V, *open('a.yaml'))", "model.py": "V = 1", "a.yaml": "1"}
     project.write(files | {"run.sh": f"echo; read line\n{python}"})
@@ -331,6 +343,36 @@ def test_what_is_edited_while_a_shell_prepares_keeps_its_copy_and_is_named(proje
     run = project.run(meanwhile=dict.fromkeys(files, "V = 99"))
     assert set(run.printed.split()) == {"1"}
     assert all(word in run.warnings for word in (*files, "code.exclude"))
+
+
+@pytest.mark.parametrize("child", ["['sh', '-c', 'echo; read line']", "['sh', 'prepare.sh']"], ids=["unnamed", "named"])
+def test_a_module_that_is_edited_while_a_child_works_keeps_its_copy_and_is_named(project, child):
+    train = f"import subprocess\nsubprocess.run({child})\n{MODEL['train.py']}"
+    project.write(MODEL | {"train.py": train, "prepare.sh": "echo; read line; test -e model.py"})
+    project.submit("python train.py")
+    run = project.run(meanwhile=NEW_MODEL)
+    assert (run.printed, "model.py" in run.warnings, "code.exclude" in run.warnings) == ("1", True, True)
+
+
+@pytest.mark.parametrize(
+    ("line", "printed"),
+    [("cp wide.py model.py", "2 1"), ("sed -i s/1/2/ a.yaml", "1 2"), ("sed -i s/1/22/ model.py", "1 1")],
+    ids=["variant", "settings", "like an edit"],
+)
+def test_a_source_that_a_shell_replaces_is_named(project, line, printed):
+    files = {"train.py": "import model\nprint(model.V, *open('a.yaml'))", "wide.py": "V = 2\n", "a.yaml": "1"}
+    project.write(MODEL | files | {"run.sh": f"{line}\npython train.py a.yaml"})
+    project.submit("sh run.sh")
+    run = project.run()
+    assert (run.printed, line.split()[-1] in run.warnings, "code.exclude" in run.warnings) == (printed, True, True)
+
+
+def test_settings_that_are_deleted_before_a_shell_begins_keep_their_copy(project):
+    files = {"train.py": "print(*open('conf/a.yaml'), *open('conf/b.json'))", "conf/a.yaml": "1", "conf/b.json": "2"}
+    project.write(files | {"run.sh": "cp -r conf ..\npython train.py"})
+    project.submit("sh run.sh")
+    project.write({"conf/a.yaml": None, "conf/b.json": None})
+    assert [project.run().printed for _ in range(2)] == ["1 2", "1 2"]
 
 
 def test_a_module_that_a_child_generates_is_imported_as_it_is(project):
@@ -376,6 +418,22 @@ def test_opening_settings_for_an_update_does_not_end_their_protection(project):
     project.submit("python train.py")
     project.write({"base.yaml": "9"})
     assert project.run().printed == "2"
+
+
+@pytest.mark.parametrize(
+    ("line", "printed"),
+    [
+        ("open('model.py', 'a').close()", "1"),
+        ("with contextlib.suppress(FileExistsError): open('model.py', 'x')", "1"),
+        ("with open('model.py', 'a') as file: file.write('V = 2')", "2"),
+    ],
+    ids=["touch", "create", "append"],
+)
+def test_making_sure_that_a_module_exists_is_no_write(project, line, printed):
+    project.write(MODEL | {"train.py": f"import contextlib\n{line}\n{MODEL['train.py']}"})
+    project.submit("python train.py")
+    project.write(NEW_MODEL)
+    assert project.run().printed == printed
 
 
 def test_a_file_that_is_read_past_the_overlay_is_named(project):

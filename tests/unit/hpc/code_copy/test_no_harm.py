@@ -56,6 +56,13 @@ def test_outputs_that_a_run_has_removed_stay_gone(project, command, remove):
         assert (run.printed, bool(run.warnings), "code.exclude" in run.warnings) == ("False gone", is_shell, is_shell)
 
 
+def test_outputs_that_a_shell_has_removed_stay_gone_for_a_run_that_begins_meanwhile(project):
+    project.write({"train.py": "import os\nprint(os.path.exists('out/a.yaml'), flush=True); input()", "out/a.yaml": ""})
+    project.submit("sh -c 'rm -rf out; python train.py'")
+    with project.start() as first:
+        assert first.stdout.readline().strip() == project.run().printed == "False"
+
+
 @pytest.mark.parametrize(
     "write", ["open('all.json', 'w').write(old)", "open('new', 'w').write(old); os.replace('new', 'all.json')"]
 )

@@ -183,3 +183,14 @@ def test_a_deleted_folder_of_outputs_is_really_there_once_it_seems_so_but_no_pac
     shutil.rmtree("pkg")
     run = project.run()
     assert (run.printed, run.warnings, os.listdir("out"), Path("pkg").exists()) == ("True", "", [], False)
+    assert ("out" in run.notes, "pkg" in run.notes) == (True, False)
+
+
+def test_walks_and_archives_do_not_bring_a_deleted_folder_back(project):
+    train = "import glob, os, tarfile\ntarfile.open('../a.tar', 'w').add('conf')\n"
+    train += "print(*[names for _, _, names in os.walk('conf')], *glob.glob('conf/*/*'))"
+    project.write({"train.py": train, "conf/db/a.yaml": ""})
+    project.submit("python train.py")
+    shutil.rmtree("conf/db")
+    run = project.run()
+    assert (run.printed, run.notes, os.listdir("conf")) == ("[] ['a.yaml'] conf/db/a.yaml", "", [])

@@ -10,6 +10,8 @@ from structlearn.arguments.selected_epoch import Rule
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.arguments.tuning_file import StoredCell, Trial, TuningFile
 from structlearn.arguments.tuning_messages import Edge
+from structlearn.hpc.code_copy.run_code import RunCode
+from structlearn.hpc.code_copy.snapshot import Snapshot
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import RankExit
 from structlearn.jobs.sweep.file.run_kind import Training, Variant
@@ -41,6 +43,10 @@ KEYS = {
     Objective: ("name mode"),
     PublishedRow: ("variant point scores spreads source decimals"),
     RankExit: ("rank code time interrupted lines seconds"),
+    RunCode: ("root files commit dirty snapshot began named earlier edits messages scores"),
+    Snapshot: (
+        "root names checksums commit dirty is_copied copies stamps imported untracked modules links include exclude"
+    ),
 }
 TUNING_KEYS = {
     "file": ("cells files untuned created climb_version"),
