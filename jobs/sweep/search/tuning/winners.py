@@ -14,6 +14,7 @@ from structlearn.jobs.sweep.file.run_kind import Run, variant_name
 from structlearn.jobs.sweep.search.results import Progress, read_progress
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.cell_planner import CellPlanner, Surroundings
+from structlearn.jobs.sweep.search.tuning.models import SourceModels
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.backlog import Backlog
 from structlearn.jobs.sweep.state.restarts import prepare_restart, stop_obsolete_runs
@@ -98,8 +99,16 @@ class _RunCreator:
 
     def _read(self, run: str) -> Progress:
         """Read a run. One that is new to the study trains, even if an earlier file has left it stopped or failed."""
+        if run not in self._known:
+            self._restart_if_stale(run)
         progress = read_progress(self._study.folder.run_dir(run), self.trainings.rules.get(run))
         return progress if run in self._known or progress.state == "done" else progress._replace(state="open")
+
+    def _restart_if_stale(self, run: str) -> None:
+        """Set the results of a run aside that returns to the study, if its source has other weights by now."""
+        models = SourceModels(self._study)
+        models.restart_stale_runs([(run, each.run) for each in self._study.models.values() if run in each.successors])
+        models.apply()
 
     def _list_wanted(self) -> Iterator[Run]:
         """Yield the runs of the last submitted file, and of those whose cells advance."""

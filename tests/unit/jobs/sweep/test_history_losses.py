@@ -78,6 +78,17 @@ def test_a_variant_that_is_deleted_while_it_waits_for_a_model_never_trains():
     assert not finished(world, method="b")
 
 
+def test_runs_that_a_job_brings_back_start_over_if_their_source_has_other_weights():
+    tuned = replace(PRUNED, values=(2, 1), is_tuned=True)
+    with scenario(replace(CHAIN, variants=(DENSE, tuned)), **ON_GPUS) as world:
+        end_all(world)
+        lose(world, [RECORD_FILE, CHECKPOINTS_DIR], method="a")
+        edit(world, variants=(replace(DENSE, name="C"), replace(tuned, starts_from="C")))
+        end_all(world)
+        (source,) = finished(world, method="a")
+        assert {training.start for training in finished(world, method="b", is_trial=True)} == {source.weights}
+
+
 def test_a_study_that_forgets_its_scores_and_winners_is_a_fault(monkeypatch):
     with history(TUNED, **ON_GPUS) as world:
         end_all(world)
