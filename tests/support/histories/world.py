@@ -22,7 +22,7 @@ from tests.support.histories.repeats import REPEAT, find_repeated, note_excuses
 from tests.support.histories.seams import Clock, begin_process
 from tests.support.histories.study import FILE, FOLDER, SCRIPT, StudyFile, script_text
 
-_MAX_STEPS = 2000
+_MAX_STEPS = 1000
 _PLAN_FILES = {"runs.json", "tuning.json", "halving.json", "search.json"}
 LOCK_TOKENS = "*.owner"
 """The folders in which the owners of locks rename a file every few real seconds."""
@@ -126,7 +126,7 @@ class World:
         self.root, self.faults, self.transcript, self.unread = root, [], [], {}
         self.cluster = Cluster(self.transcript.append, self.fail)
         self.clock = Clock(self.cluster)
-        self.project, self.originals = None, []
+        self.project, self.originals, self._steps = None, [], 0
         self.disk, self.happened, self.hit_by_full_disk, self.keeps_dates = Disk(), set(), set(), False
 
     def fail(self, kind, description, error=None):
@@ -272,6 +272,9 @@ class World:
         return bool(jobs)
 
     def step(self, job):
+        self._steps += 1
+        if self._steps > _MAX_STEPS:
+            raise RuntimeError("the jobs never end")
         self.clock.skipped_s += 1
         begin_process()
         self.cluster.step(job)
@@ -280,10 +283,8 @@ class World:
             self.date_files()
 
     def drain(self, draw):
-        for _ in range(_MAX_STEPS):
-            if not self.advance(draw):
-                return
-        self.fail("dead end", "the jobs never end")
+        while self.advance(draw):
+            pass
 
     def project_of(self, path):
         return next(each for each in (self.project, *self.originals) if path.is_relative_to(each.path))

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.resources import Resources
@@ -52,8 +53,9 @@ class TpeSearch(HalvingSearch):
         return next((run for run in waiting if run in planned and resources in (None, planned[run].resources)), None)
 
     def needing_jobs(self) -> list[str]:
-        """Return the waiting runs for which the pool has too few jobs."""
-        return runs_needing_workers(self._search, self._halving)
+        """Return the waiting runs for which the pool has too few jobs. A purged one waits for `submit`."""
+        runs = runs_needing_workers(self._search, self._halving)
+        return [run for run in runs if (self._search.folder.run_dir(run) / CONFIG_FILE).exists()]
 
     @property
     def can_advance(self) -> bool:

@@ -89,6 +89,14 @@ def test_runs_that_a_job_brings_back_start_over_if_their_source_has_other_weight
         assert {training.start for training in finished(world, method="b", is_trial=True)} == {source.weights}
 
 
+def test_jobs_ask_for_no_further_jobs_for_a_promoted_run_that_has_lost_its_configuration():
+    with scenario(StudyFile("tpe+halving", settings=4, parallel=1)) as world:
+        advance_until(world, lambda: finished(world))
+        busy = {job.run_dir for job in world.cluster.running()}
+        world.delete([path for path in world.project.folder.glob("*/config.yaml") if path.parent not in busy], "purge")
+        end_all(world)
+
+
 def test_a_study_that_forgets_its_scores_and_winners_is_a_fault(monkeypatch):
     with history(TUNED, **ON_GPUS) as world:
         end_all(world)
