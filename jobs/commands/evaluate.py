@@ -32,7 +32,6 @@ from structlearn.jobs.commands.trained_run import (
     check_run_and_packages,
     format_inference_time,
 )
-from structlearn.jobs.sweep.planning.needed_files import NeededFiles
 from structlearn.jobs.sweep.state.evaluated_metrics import note_evaluated
 from structlearn.jobs.sweep.state.sweep_folder import METADATA_DIR, RUNS_FILE, PlannedRun, SweepFolder
 
@@ -116,14 +115,14 @@ def evaluate_command(
 
 
 def _select_runs_with_models(folder: SweepFolder, only: Sequence[str]) -> list[PlannedRun]:
-    """Return the selected runs, except the trials that have dropped their models. Raises RunError if none is left."""
+    """Return the selected runs, except the trials that have no model any more. Raises RunError if none is left."""
     selected, _ = select_runs(folder, only)
-    trials = NeededFiles(folder).trials_without_models
+    trials = [run.id for run in selected if all(row.variant and row.variant.stage == "tuning" for row in run.rows)]
     dropped = {run for run in trials if has_finished(folder.run_dir(run)) and not is_resumable(folder.run_dir(run))}
     runs = [run for run in selected if run.id not in dropped]
     if len(runs) < len(selected):
         trial_count = format_count(len(selected) - len(runs), "trial")
-        reason = f"no model is left of {trial_count}, as sweep.tuning.keep_models is false"
+        reason = f"no model is left of {trial_count}, as after clean --all or with sweep.tuning.keep_models: false"
         if not runs:
             raise RunError(f"{folder.path}: {reason}; evaluate the final runs once they are done")
         print_notice(f"left out: {reason}")

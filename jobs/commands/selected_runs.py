@@ -22,12 +22,16 @@ def select_runs(folder: SweepFolder, conditions: Sequence[str]) -> tuple[list[Pl
     runs = list(folder.runs().values())
     if not conditions:
         return runs, set()
-    values = {}
+    values, unread = {}, set()
     for run in runs:
         config = _read_config(folder.run_dir(run.id))
         values[run.id] = [_row_values(run, row, config) for row in run.rows]
+        if not config:
+            unread.add(run.id)
     only = ValueFilter(conditions, [row for rows in values.values() for row in rows], source="sweep")
-    selected = [run for run in runs if any(map(only.holds_for, values[run.id]))]
+    # A value that was lost with the run's configuration meets no condition, not even one with `!=`.
+    unknown = {run for run in unread if not all(key in row for row in values[run] for key in only.keys)}
+    selected = [run for run in runs if run.id not in unknown and any(map(only.holds_for, values[run.id]))]
     if not selected:
         raise ConfigError(f"--only: no run of this sweep has {' and '.join(conditions)}; loosen a condition")
     return selected, {run.id for run in selected if not all(map(only.holds_for, values[run.id]))}

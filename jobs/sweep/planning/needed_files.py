@@ -44,7 +44,7 @@ class NeededFiles:
         return "it has yet to finish"
 
     def may_drop_model(self, run: str) -> bool:
-        """Return whether a run is one of `trials_without_models`, and is done, cancelled by its id or obsolete."""
+        """Return whether a run is a trial that is to drop its model, and is done, cancelled by its id or obsolete."""
         return run in self.trials_without_models and not self.why_model_is_needed(run)
 
     def list_dropped_files(self, run_dir: Path) -> list[Path]:

@@ -269,6 +269,23 @@ def test_evaluate_selects_runs_and_leaves_out_trials_without_models(lab):
         _select_runs_with_models(lab.folder, ["stage=tuning"])
 
 
+def test_evaluate_leaves_out_the_trials_that_clean_has_emptied(lab, capsys):
+    lab.send()
+    lab.finish()
+    lab.clean(capsys, "stage=tuning")
+    assert [run.variant.stage for run in _select_runs_with_models(lab.folder, [])] == ["final"] * 2
+
+
+def test_a_run_is_not_selected_by_a_value_that_was_purged(lab, capsys):
+    lab.send()
+    lab.finish()
+    (lab.run_dirs("final")[0] / "config.yaml").unlink()
+    with pytest.raises(ConfigError, match="--only"):
+        lab.clean(capsys, "optimizer!=sgd")
+    lab.clean(capsys, "stage=final")
+    assert lab.models() == (3, 0)
+
+
 def test_status_counts_each_file_of_the_folder_once(lab, capsys):
     lab.send()
     lab.finish()
