@@ -400,8 +400,8 @@ learning rates below 2 divided by it.
 EVALUATE: Final = unwrap("""
 The scores are the run's loss and metrics, on all held-out samples, whatever `evaluation.samples` says; of a stream, on
 those that the run read. A task that draws random numbers gets a fixed seed, so its scores differ a little from the
-run's. For a sweep, all finished runs are evaluated in turn, or those that --only selects. Trials that have dropped
-their models are left out.
+run's. For a sweep, all finished runs are evaluated in turn, or those that --only selects. Trials without a model
+are left out.
 
 Further metrics: --metrics takes names between commas, or a list as the key `metrics` does, with options and your own
 functions. One with the name of a metric of the run replaces it in the output.
