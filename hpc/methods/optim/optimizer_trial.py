@@ -90,7 +90,7 @@ def try_optimizer(
         for key, restart, remedy in _restarts(config):
             with _refusing(f"{subject} cannot be restarted as {key} needs", f"{_OTHER}, or {remedy}"):
                 candidate = _try_restart(candidate, restart)
-    shared.restore()
+        shared.restore(lambda: candidate.begin().run(_STEPS))
     return candidate.findings
 
 
@@ -326,10 +326,16 @@ def _judge_variation(
     before = digest_reachable_data(idle.part.optimizer)
     moved = candidate.begin().run(_STEPS + _STEPS_AFTER_LOADING).distance_to(idle)
     share = variation / moved if moved else math.inf
+    changes_shared = digest_reachable_data(idle.part.optimizer) != before
     if share <= _MAX_ROUNDING:
         candidate = replace(candidate, rounding=_VARIATION_FACTOR * variation)
-    elif lost or digest_reachable_data(idle.part.optimizer) != before:
+    elif lost or changes_shared:
         raise _resume_error(subject, lost, "each instance takes other steps, and changes values that all share")
+    if changes_shared:  # a slow schedule by a global counter looks like rounding, and so does rounding beside a counter
+        warn(
+            f"{subject} changes globals or class attributes in its steps, and a checkpoint holds none of them. If its "
+            f"steps depend on these, a resumed run goes wrong, so keep them in self.state or in its attributes"
+        )
     warn(
         f"{subject} does not repeat its steps: equal trials differ by {share:.1g} of the way that the weights move, as "
         f"rounding may on a GPU. A resume was checked only that closely, and will not be bit for bit"

@@ -3,7 +3,8 @@
 import gc
 import random
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import chain, islice
 from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
@@ -53,22 +54,22 @@ class SharedVariables:
         """Note that an optimizer has been built and has stepped."""
         self._after_setup = self._read()
 
-    def restore(self) -> None:
-        """Give the variables that have changed since the set-up the values from before the first trial."""
+    def restore(self, run_trial: Callable[[], object]) -> None:
+        """Give the variables that have changed since the set-up the values from before the first trial.
+
+        They keep their present values if `run_trial` then fails, as it does if the set-up has filled one of them.
+        """
         now, before = self._read(), self._after_setup
         changed = [key for key in now if key not in before or now[key].ids() != before[key].ids()]
         if changed:
             gc.collect()  # the finalizer of a trial's optimizer must not release a number that the run's has by then
-        for owner, name in changed:
-            first = self._first.get((owner, name))
-            if isinstance(owner, FunctionType):
-                owner.__globals__.pop(name, None)
-                if first is not None:
-                    owner.__globals__[name] = _refilled(first)
-            elif first is None:
-                delattr(owner, name)
-            else:
-                setattr(owner, name, _refilled(first))
+            values = self._read()
+            _assign(changed, self._first)
+            with suppress(Exception):  # the user's code
+                run_trial()
+                values = self._first
+            gc.collect()
+            _assign(changed, values)
 
     def _read(self) -> dict[tuple[Any, str], _Saved]:
         found = {}
@@ -83,6 +84,20 @@ class SharedVariables:
         return found
 
 
+def _assign(keys: list[tuple[Any, str]], values: dict[tuple[Any, str], _Saved]) -> None:
+    """Give some variables their saved values, and delete those that had none."""
+    for owner, name in keys:
+        saved = values.get((owner, name))
+        if isinstance(owner, FunctionType):
+            owner.__globals__.pop(name, None)
+            if saved is not None:
+                owner.__globals__[name] = _refilled(saved)
+        elif saved is not None:
+            setattr(owner, name, _refilled(saved))
+        elif name in vars(owner):
+            delattr(owner, name)
+
+
 def _is_own_code(value: Any, packages: set[str]) -> bool:
     if type(value) is FunctionType:
         return is_own_module(str(value.__globals__.get("__name__")), packages)
@@ -91,7 +106,7 @@ def _is_own_code(value: Any, packages: set[str]) -> bool:
 
 def _content(value: Any) -> dict[Any, Any] | list[Any]:
     if issubclass(type(value), dict):  # `isinstance` would run the code of proxies
-        return dict(value)
+        return dict(dict.items(value))  # and a lazy mapping's own methods would load all its entries
     return list(value) if issubclass(type(value), list | deque | set) else []
 
 

@@ -86,6 +86,35 @@ def test_counters_and_logs_in_classes_and_globals_have_only_the_steps_of_the_run
     assert IS_REGISTERED
 
 
+TABLES, HAS_TABLES, OPERATORS = {}, False, 0
+
+
+class FillingOnce(tiny.Base):
+    """Its set-up fills a dict, in which its steps also count."""
+
+    def begin(self):
+        global HAS_TABLES
+        if not HAS_TABLES:
+            TABLES["steps"], HAS_TABLES = 0, True
+        TABLES["steps"] += 1
+
+
+class Registering(tiny.Base):
+    """Each instance registers an operator with a library, under a new number."""
+
+    def __init__(self, params):
+        global OPERATORS  # noqa: PLW0603
+        super().__init__(params)
+        OPERATORS += 1
+        torch.library.define(f"trial_test::operator{OPERATORS}", "(Tensor x) -> Tensor")
+
+
+@pytest.mark.parametrize("name", ["FillingOnce", "Registering"])
+def test_shared_values_stay_if_the_optimizer_cannot_do_without_them(tmp_path, name):
+    engine = finish(start(tmp_path, **run_with(name, {"epochs": 1})))
+    assert engine.components.optimizer.steps == STEPS
+
+
 class DrawingToLoad(tiny.Base):
     def load_state_dict(self, state_dict):
         random.random(), np.random.random(), torch.rand(())  # noqa: NPY002
@@ -204,6 +233,22 @@ class InGlobalGenerator(Noisy):
 def test_steps_that_vary_do_not_excuse_lost_state(tmp_path, name):
     with pytest.raises(ConfigError, match="cannot be resumed"):
         start(tmp_path, **run_with(name, error=1e-6))
+
+
+class SlowlyDecaying(Noisy):
+    """Its trials differ by no more than rounding would make them."""
+
+    calls = 0
+
+    def rate(self, group):
+        SlowlyDecaying.calls += 1
+        return group["lr"] * (1 - 1e-7 * SlowlyDecaying.calls)
+
+
+def test_shared_state_that_looks_like_rounding_gets_a_warning_of_its_own(tmp_path):
+    lines = []
+    start(tmp_path, lines.append, **run_with("SlowlyDecaying", error=0))
+    assert sum("mine:SlowlyDecaying" in line and "self.state" in line for line in lines) == 1
 
 
 # --- where state is after a resume -------------------------------------------------------------------------
