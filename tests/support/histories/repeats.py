@@ -15,6 +15,7 @@ class Training(NamedTuple):
     """A run's way to an epoch, which is the last one or a rung. `run` is its id, and `version` that of the code.
 
     `start` stands for the weights from which it has started. On a GPU, each repeat has another `take`.
+    A script `is_mixed` if it has found a checkpoint of other code, so that it counts as resumed from that.
     """
 
     run: str
@@ -23,6 +24,7 @@ class Training(NamedTuple):
     epoch: int
     take: int = 0
     start: int = 0
+    is_mixed: bool = False
 
     @property
     def setting(self):
@@ -82,7 +84,7 @@ def find_excuse(project, earlier, training):
         return "it has lost a file that the study needs"
     if earlier.start != training.start:
         return "it starts from another model"
-    if earlier.version != training.version:
+    if earlier.version != training.version or earlier.is_mixed:
         return "the code has changed, as for --outdated"
     return _find_excuse_of_rule(project, earlier, training) if training.order.rule else ""
 

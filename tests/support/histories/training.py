@@ -118,7 +118,10 @@ class FabricatedRun:
             return failure(1, "the script was not started", f"{directory}: No such file or directory")
         self._world.note_use(job, directory)
         version, last_epoch = self._read_version(directory), min(requested_rung() or EPOCHS, EPOCHS)
-        training = self._world.project_of(run_dir).choose_take(Training(run_dir.name, order, version, last_epoch))
+        project = self._world.project_of(run_dir)
+        before = project.saved.get(run_dir.name) or project.last.get(run_dir.name)
+        is_mixed = bool(before and has_manifest(run_dir) and (before.version != version or before.is_mixed))
+        training = project.choose_take(Training(run_dir.name, order, version, last_epoch, is_mixed=is_mixed))
         rows = []
         for epoch in range(1, last_epoch + 1):
             values = scores(order.setting, training.edition, epoch)
