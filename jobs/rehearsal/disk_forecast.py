@@ -36,7 +36,7 @@ class _Group(NamedTuple):
     """Runs of one size. At most `width` of them can train at once; `cell` is empty if they belong to none."""
 
     run: str
-    count: int
+    expected: int
     limit: int
     width: int
     cell: str = ""
@@ -146,13 +146,13 @@ class DiskForecast:
             "peak_bytes": peak.bytes,
             "peak_files": peak.files,
         }
-        if any(group.limit > group.count for group in self._groups):
-            at_limit = self._peak([group._replace(count=group.limit) for group in self._groups], at_a_time)
+        if any(group.limit > group.expected for group in self._groups):
+            at_limit = self._peak([group._replace(expected=group.limit) for group in self._groups], at_a_time)
             totals |= {"limit_bytes": at_limit.bytes, "limit_files": at_limit.files}
         if trials := [group for group in self._groups if group.is_trial]:
-            totals["expected_trial_runs"] = sum(group.count for group in trials)
+            totals["expected_trial_runs"] = sum(group.expected for group in trials)
             models = sum(
-                (self._left_by(group) - self._sizes[group.run].without_model).bytes * group.count for group in trials
+                (self._left_by(group) - self._sizes[group.run].without_model).bytes * group.expected for group in trials
             )
             totals["trial_model_bytes"] = models
         return totals
@@ -162,7 +162,7 @@ class DiskForecast:
         return size.without_model if group.is_trial and not self._keeps_models else size.finished
 
     def _total(self, groups: Sequence[_Group]) -> DiskUsage:
-        return sum(((self._left_by(group) + self._per_run) * group.count for group in groups), self._fixed)
+        return sum(((self._left_by(group) + self._per_run) * group.expected for group in groups), self._fixed)
 
     def _peak(self, groups: Sequence[_Group], at_a_time: Callable[[Resources], int]) -> DiskUsage:
         """Return the most that the folder holds: while the last final runs train, or while the last trials do.

@@ -118,7 +118,7 @@ def apply_halving_rule(rule: Halving, trials: Iterable[Trial], *, growing: bool 
                     due[trial.id] = epochs
         # A setting with a seed on its way counts in the ranking, but is not promoted before that seed has arrived.
         coming = {trial.setting for setting in field for trial in setting if trial.id in due and trial.epoch < epochs}
-        ranked = [settings[name] for name in _rank_settings(rule, field, level)]
+        ranked: list[Setting] = [settings[name] for name in _rank_settings(rule, field, level)]
         quota = max(len(ranked) // factor, 0 if due or growing else 1)
         best = [each for each in ranked[:quota] if each[0].setting not in coming and not all(run.out for run in each)]
         # A promotion is never taken back, even if better settings have arrived since.

@@ -38,7 +38,8 @@ def test_an_added_variant_gets_all_measured_losses_and_no_times_also_with_a_prox
     measured = pd.read_csv(RESULTS / "table.csv").query("score == 'test_loss'").round(3)
     assert len(shipped) == 9 * 5
     assert shipped == {
-        (row.setting, row.column.upper()): ({"test_loss": row.mean}, {"test_loss": row.std}) for row in measured.itertuples()
+        (row.setting, row.column.upper()): ({"test_loss": row.mean}, {"test_loss": row.std})
+        for row in measured.itertuples()
     }
 
 
