@@ -29,6 +29,7 @@ from structlearn.jobs.commands.status_summary import (
 from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, printable, runs_table
 from structlearn.jobs.commands.status_tuning import render_study
 from structlearn.jobs.sweep.planning.outdated_runs import describe_mixed_code
+from structlearn.jobs.sweep.state.disk_room import probe_room
 from structlearn.jobs.sweep.state.run_states import count_states
 
 MAX_ROWS: Final = 40
@@ -120,7 +121,9 @@ def _print_messages(console: Console, path: Path, watcher: RunWatcher, snapshot:
     console.print(crash_output(states), end="", soft_wrap=True)
     console.print(group_messages(watcher.pending_reasons(snapshot), STATE_COLORS["pending"]), end="")
     if no_room:
-        remedy = "make room first: `status --disk` shows what the folder holds, and `clean` removes old checkpoints"
+        has_room = sweep is not None and not probe_room(sweep.metadata)
+        remedy = "a small test write succeeds now; if the runs need more room" if has_room else "make room first"
+        remedy += ": `status --disk` shows what the folder holds, and `clean` removes old checkpoints"
         console.print(Text(f"{printable(no_room)}\n{remedy}", "red"), soft_wrap=True)
     advice = single_run_advice(path, states[0]) if sweep is None else sweep_advice(sweep.path, states)
     console.print(Text(advice), end="", soft_wrap=True)
