@@ -6,18 +6,16 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName, query_run_states, runs_at_a_time
 from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.commands.status_summary import sweep_advice
 from structlearn.jobs.commands.submit_jobs import in_submission_directory, submit_runs, warn_of_several_arrays
-from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.planning.moves import follow_move
 from structlearn.jobs.sweep.planning.plan import Plan
 from structlearn.jobs.sweep.state.attempts import RETRIED, append_mark
-from structlearn.jobs.sweep.state.restarts import set_damaged_files_aside
+from structlearn.jobs.sweep.state.restarts import can_start, set_damaged_files_aside
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.selection_rule import apply_requested_rule
 from structlearn.jobs.sweep.state.submitted_code import renew_code
@@ -86,17 +84,8 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
 
 def _check_folders(path: Path, folder: SweepFolder, states: Sequence[RunStatus]) -> None:
     """Raise ConfigError if runs have lost their configurations, which only the sweep's file can give them."""
-    if lacking := [state.id for state in states if not _can_start(folder.run_dir(state.id))]:
+    if lacking := [state.id for state in states if not can_start(folder.run_dir(state.id))]:
         raise ConfigError(
             f"{path}: no folder is left of {format_count(len(lacking), 'run')} ({', '.join(lacking[:3])}); submit "
             f"the sweep's file again to recreate them"
         )
-
-
-def _can_start(run_dir: Path) -> bool:
-    """Return whether a folder has its configuration, and if that is a script's, also the file that launches it."""
-    try:
-        lines = (run_dir / CONFIG_FILE).read_bytes().splitlines()
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    return is_script_run(run_dir) or not any(line.startswith(b"command:") for line in lines)

@@ -118,6 +118,14 @@ class Revision:
             earlier = listed.keys() - present
             self._drop_competitors([run for run in dict.fromkeys(draft.competitors) if run in earlier])
         others = [run for run in listed.values() if run.id not in present and not _is_replaced(run)]
+        stranded = [run for run in others if draft.is_stranded(self._file.folder.run_dir(run.id))]
+        if stranded and not draft.is_contest:
+            listed.update({run.id: run.without_rows(run.names) for run in stranded})
+            others = [run for run in others if run not in stranded]
+            print_notice(
+                f"not in this file, and without the files to train: {format_count(len(stranded), 'earlier run')}, such "
+                f"as {stranded[0].label}. The sweep goes on without them, and a file that lists them recreates them"
+            )
         others = [run for run in others if not self._file.variants.isdisjoint(run.names)]
         if others and not draft.is_contest:
             print_notice(

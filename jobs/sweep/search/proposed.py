@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 from structlearn.jobs.sweep.file.expansion import ExpandedSweep, SweepSource
@@ -9,6 +10,7 @@ from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.run_filter import RunFilter
 from structlearn.jobs.sweep.file.run_kind import Run
 from structlearn.jobs.sweep.search.interface import Room
+from structlearn.jobs.sweep.state.restarts import can_start
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder, list_runs
@@ -139,6 +141,11 @@ class Draft:
         for run in self.expanded.runs:
             distinct.setdefault(run.id, run)
         return list(distinct.values())
+
+    def is_stranded(self, run_dir: Path) -> bool:
+        """Return whether a run is unfinished and has lost what starts it, so that only a file that lists it helps."""
+        state = self.states[run_dir.name]
+        return (state.is_idle or state.kind == "failed") and not can_start(run_dir)
 
     def want(self, runs: Iterable[Run], kept_names: Collection[str]) -> set[str]:
         """Want further runs, which have been found. Return the old names of the variants that are renamed."""

@@ -7,6 +7,7 @@ from typing import Final
 
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.run_folder import (
+    CONFIG_FILE,
     MANIFEST_FILE,
     RECORD_FILE,
     complete_checkpoints,
@@ -15,6 +16,7 @@ from structlearn.hpc.run_folder import (
     write_final_status,
 )
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
+from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.state.attempts import (
     AS_OBSOLETE,
     CANCELLED,
@@ -75,3 +77,12 @@ def stop_obsolete_runs(folder: SweepFolder, runs: Iterable[str]) -> None:
         is_unfinished = run_dir.is_dir() and read_status(run_dir).get("state") != "done"
         if is_unfinished and not needs_manual_retry(read_attempts(run_dir)):
             append_mark(run_dir, CANCELLED, AS_OBSOLETE)
+
+
+def can_start(run_dir: Path) -> bool:
+    """Return whether a folder has its configuration, and if that is a script's, also the file that launches it."""
+    try:
+        lines = (run_dir / CONFIG_FILE).read_bytes().splitlines()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return is_script_run(run_dir) or not any(line.startswith(b"command:") for line in lines)

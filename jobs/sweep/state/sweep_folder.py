@@ -17,6 +17,7 @@
 | `sweep/halving.json` | the halving rule, and the runs' scores at its rungs |
 | `sweep/search.json` | with `sampler: tpe`, the settings so far and their results |
 | `sweep/tuning.json` | with `tune`, the [trials and the winner](#tuning) of each cell |
+| `sweep/former_tuning.json` | takes its place once no cell is left, and keeps the trials' scores for a later `tune` |
 | `sweep/waiting.json` | exists while runs wait for a job: the seeds of winners, or what a full queue has refused |
 | `sweep/published.json` | the [published values](#published-values) |
 | `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, drawn or chosen as a winner |
@@ -167,6 +168,7 @@ class SweepFolder:
         self.halving_file, self.halted_file = self.metadata / "halving.json", self.metadata / "halted"
         self.search_file = self.metadata / "search.json"
         self.tuning_file = self.metadata / "tuning.json"
+        self.former_tuning_file = self.metadata / "former_tuning.json"
         self.stored_files = self.metadata / "files"
         self.waiting_file = self.metadata / "waiting.json"
 

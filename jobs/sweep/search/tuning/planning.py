@@ -97,7 +97,7 @@ class TuningProposal(SearchProposal):
             for trial in cell.trials:
                 trial.runs = [found[run, cell.variant].id for run in trial.runs]
         folder = self._study.folder
-        earlier = Study.read(folder) or Study(folder)
+        earlier = Study.read(folder) or Study.begin(folder)
         upgrade_cells(earlier, draft.trainings.listed)
         study = self._study = replace(earlier, cells=list(self._cells), files=[file.stored], created={})
         models = self._models = SourceModels(study)
@@ -256,7 +256,9 @@ class TuningProposal(SearchProposal):
                 if run.obsolete or (row.variant and row.variant.stage == "tuning"):
                     continue
                 is_earlier = (run.id, row.name) not in searched and row.name not in self.file.variants
-                if is_earlier or (run.id, row.name) in named:
+                if (run.id, row.name) in named or (
+                    is_earlier and not draft.is_stranded(earlier.folder.run_dir(run.id))
+                ):
                     plain.add((run.id, row.name))
         return plain
 

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Final
 
 from structlearn.arguments.tuning_file import RunScore, SourceModel, TuningFile
@@ -33,13 +34,23 @@ class Study:
     @classmethod
     def read(cls, folder: SweepFolder) -> "Study | None":
         """Load a sweep's study; None if it has none. Raises ConfigError if the file is damaged."""
+        return cls._read_file(folder, folder.tuning_file)
+
+    @classmethod
+    def begin(cls, folder: SweepFolder) -> "Study":
+        """Return a study without cells, which remembers the scores and models of the folder's former one."""
+        former = cls._read_file(folder, folder.former_tuning_file) or cls(folder)
+        return cls(folder, scores=former.scores, models=former.models)
+
+    @classmethod
+    def _read_file(cls, folder: SweepFolder, file: Path) -> "Study | None":
         try:
-            stored = TuningFile.parse(folder.tuning_file.read_bytes())
+            stored = TuningFile.parse(file.read_bytes())
             cells, version = [Cell(**vars(cell)) for cell in stored.cells], stored.climb_version
             files = list(map(StoredFile.decode, stored.files))
             if version not in CLIMBERS:
                 raise ConfigError(
-                    f"{folder.tuning_file}: has the climb_version {version!r}, but this release knows only up to "
+                    f"{file}: has the climb_version {version!r}, but this release knows only up to "
                     f"{max(CLIMBERS)}; use the release that has begun this study, or a later one"
                 )
             scores, models = {score.run: score for score in stored.scores}, {each.run: each for each in stored.models}
@@ -49,20 +60,20 @@ class Study:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise ConfigError(
-                f"{folder.tuning_file}: cannot be read ({error}); submit the sweep again with this file moved away: "
+                f"{file}: cannot be read ({error}); submit the sweep again with this file moved away: "
                 f"it is rebuilt from the runs' records"
             ) from None
 
     def save(self) -> None:
-        """Write the file, or remove it if no cell is left. The caller must hold the sweep's lock."""
+        """Write the file, under another name if no cell is left. The caller must hold the sweep's lock."""
+        path, other = self.folder.tuning_file, self.folder.former_tuning_file
         if not self.cells:
-            self.folder.tuning_file.unlink(missing_ok=True)
-            return
-        files = [file.encode() for file in self.files]
+            path, other = other, path
+        files = [file.encode() for file in self.files if self.cells]
         stored = TuningFile(list(self.cells), files, self.untuned, self.created, self.climb_version)
         stored.scores, stored.models = list(self.scores.values()), list(self.models.values())
-        values = stored.to_json()
-        write_atomically(self.folder.tuning_file, json.dumps(values, separators=(",", ":")) + "\n")
+        write_atomically(path, json.dumps(stored.to_json(), separators=(",", ":")) + "\n")
+        other.unlink(missing_ok=True)
 
     def dependents(self, cell: Cell) -> list[Cell]:
         """Return the cells that build on a cell."""

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, RECORD_FILE
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, RECORD_FILE
 from structlearn.jobs.ranks import job_controller
 from structlearn.jobs.sweep.planning.needed_files import NeededFiles
 from structlearn.jobs.sweep.search.tuning import planning
@@ -95,6 +95,26 @@ def test_jobs_ask_for_no_further_jobs_for_a_promoted_run_that_has_lost_its_confi
         busy = {job.run_dir for job in world.cluster.running()}
         world.delete([path for path in world.project.folder.glob("*/config.yaml") if path.parent not in busy], "purge")
         end_all(world)
+
+
+@pytest.mark.parametrize("other", [LIST, replace(DENSE, values=(2,))], ids=["study", "plain sweep"])
+def test_a_deleted_variant_that_cannot_train_any_more_leaves_the_sweep(other):
+    deleted = Variant("B", "b", (2,), is_tuned=False)
+    with scenario(replace(TUNED, variants=(other, deleted)), with_fresh_folder=False) as world:
+        end_all(world)
+        edit(world, variants=(other,))
+        lose(world, [RECORD_FILE, CONFIG_FILE], method="b")
+    assert not finished(world, method="b")
+
+
+def test_scores_outlast_a_file_without_tune():
+    with scenario(TUNED, **ON_GPUS) as world:
+        end_all(world)
+        lose(world, [""], is_trial=True)
+        edit(world, variants=(DENSE,))
+        end_all(world)
+        edit(world, variants=(LIST,))
+        assert not world.cluster.jobs
 
 
 def test_a_study_that_forgets_its_scores_and_winners_is_a_fault(monkeypatch):
