@@ -10,8 +10,8 @@ physics-informed network does. Successive gradients then oppose each other while
 steps. A higher beta damps the swing, so the rate follows beta only where that is very high, as in a fit without noise.
 
 Rejected: a longer average, which harms short runs and precise fits; a rate that never follows beta, which harms precise
-fits; the cosine of successive directions in place of gradients; and a transformer's need of rows for all models,
-which harms an LSTM.
+fits; the cosine of successive directions in place of gradients; a transformer's need of rows for all models, which
+harms an LSTM; and momentum within the matrix step with higher rates for vectors, which together harm precise fits.
 """
 
 from __future__ import annotations
