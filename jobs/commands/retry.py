@@ -74,7 +74,7 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
             jobs = submit_runs(folder, runs, where)
     submitted = f"submitted {format_count(len(runs), 'run')} in {format_count(len(jobs), 'job')} to {where}"
     waits = f"nothing to retry: the search waits for its unfinished runs\n{sweep_advice(path, states)}".rstrip()
-    print_line(submitted if runs or chosen else waits, sys.stdout)
+    print_line(submitted if runs else waits, sys.stdout)
     if where != "debug" or not jobs:
         return 0
     outcome = read_debug_outcome(path, len(submissions))

@@ -18,7 +18,7 @@ from structlearn.jobs.sweep.search.proposed import Draft
 from structlearn.jobs.sweep.state.attempts import allow_restart
 from structlearn.jobs.sweep.state.backlog import Backlog
 from structlearn.jobs.sweep.state.evaluated_metrics import describe_missing_metrics
-from structlearn.jobs.sweep.state.restarts import prepare_restart, stop_obsolete_runs
+from structlearn.jobs.sweep.state.restarts import can_start, prepare_restart, stop_obsolete_runs
 from structlearn.jobs.sweep.state.run_states import RunStatus, SchedulerState, read_run_states
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun
 from structlearn.jobs.sweep.state.trainings import Trainings
@@ -210,7 +210,10 @@ class Revision:
                 pass
 
     def _prepare_run_folder(self, run: Run | None, state: RunStatus) -> None:
-        """Create the folder of a run without a job. A failed one gets the file's values, but waits for its retry."""
+        """Create the folder of a run without a job. A failed one gets the file's values, but waits for its retry.
+
+        A queued one gets back what a purge has taken, or its job would fail.
+        """
         run_dir = self._file.folder.run_dir(state.id)
         if state.is_idle:
             if run:
@@ -218,7 +221,7 @@ class Revision:
             prepare_restart(run_dir)
         elif _is_restarted(state):
             allow_restart(run_dir)
-        elif run and state.kind == "failed":
+        elif run and (state.kind == "failed" or (state.kind == "pending" and not can_start(run_dir))):
             with contextlib.suppress(RunError):  # its damaged folder must not hold up the other runs
                 run.freeze()
 

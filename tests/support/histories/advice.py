@@ -56,7 +56,7 @@ def follow_advice(world, draw):
             if words[0] == "submit":
                 world.submit(world.project.file, *words[1:])
             else:
-                world.command(*words)
+                world.unread[words] = world.command(*words)[1]  # the next command must not hide this one's advice
             review(world)
         if not is_impatient:
             world.drain(draw)

@@ -107,6 +107,14 @@ def test_a_deleted_variant_that_cannot_train_any_more_leaves_the_sweep(other):
     assert not finished(world, method="b")
 
 
+def test_submit_repairs_a_queued_run_that_has_lost_its_configuration():
+    with scenario(replace(TUNED, variants=(DENSE,)), with_fresh_folder=False) as world:
+        world.delete(sorted(world.project.folder.glob(f"*/{CONFIG_FILE}")), "purge")
+        edit(world)
+        end_all(world)
+        assert finished(world)
+
+
 def test_scores_outlast_a_file_without_tune():
     with scenario(TUNED, **ON_GPUS) as world:
         end_all(world)
