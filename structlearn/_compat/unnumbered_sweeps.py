@@ -34,7 +34,8 @@ def infer_sweep_defaults(expand: Callable[[int], ExpandedSweep], latest: int) ->
     best = max(candidates, key=lambda each: len(each.run_ids & existing))
     unexplained = existing - best.run_ids
     others = {run.label: run for each in reversed(candidates) for run in each.runs if run.id in unexplained}
-    runs = {run.id: run for run in (run if run.id in existing else others.get(run.label, run) for run in best.runs)}
+    chosen = (run if run.id in existing else others.get(run.label, run) for run in best.runs)
+    runs = {(run.id, run.variant and run.variant.name): run for run in chosen}  # variants may share a run
     version_to_store = None if unexplained else best.defaults_version
-    earlier = runs.keys() != newest.run_ids
+    earlier = {run.id for run in runs.values()} != newest.run_ids
     return replace(best, runs=tuple(runs.values()), earlier=earlier, defaults_version=version_to_store)

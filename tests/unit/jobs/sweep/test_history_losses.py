@@ -115,6 +115,13 @@ def test_submit_repairs_a_queued_run_that_has_lost_its_configuration():
         assert finished(world)
 
 
+def test_variants_share_runs_in_a_sweep_that_has_lost_its_defaults():
+    with scenario(TUNED, with_fresh_folder=False) as world:
+        end_all(world)
+        world.delete([world.project.folder / "sweep/defaults.json"], "purge")
+        edit(world, variants=(DENSE, replace(DENSE, name="B")))
+
+
 def test_scores_outlast_a_file_without_tune():
     with scenario(TUNED, **ON_GPUS) as world:
         end_all(world)
