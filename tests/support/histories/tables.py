@@ -198,5 +198,6 @@ def _check_rungs(world, records, status):
     for rung in status.get("halving", {}).get("rungs", ()):
         reached = set(records.epochs["run"][records.epochs["epoch"] == rung["epochs"]])
         remembered = {run for run, _, epoch in project.endings if epoch >= rung["epochs"]}
+        remembered |= project.begun if rung["epochs"] == 1 else set()  # a stopped run has that epoch in its record
         if not len(reached) <= rung["reached"] <= len(reached | remembered):
             world.fail("run lost or counted twice", f"{len(reached)} runs have reached the rung {rung}")

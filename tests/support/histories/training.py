@@ -127,6 +127,7 @@ class FabricatedRun:
             values = scores(order.setting, training.edition, epoch)
             rows.append({"epoch": epoch, "seconds": epoch, "values": {name: values[name] for name in _LOGGED}})
         append_entries(run_dir, [{"event": "listening"}, rows[0]])
+        project.begun.add(run_dir.name)
         try:
             code = self._train(training)
         except OSError as error:

@@ -46,6 +46,7 @@ class Project:
         is_repeatable: whether a run that trains again gives the same scores and weights.
         first_takes: in a fresh folder, the take that each setting and start has in the folder that it is compared with.
         endings: how often each run has ended or restored its record, by id, version and epoch.
+        begun: the ids of the scripts that have logged their first epoch.
         last: by id, the last training that has ended, even if its files are gone.
         ended_under: by id, the position of the first file that was in force then.
         orders: by id, what the run's folder has last asked for.
@@ -75,6 +76,7 @@ class Project:
     is_repeatable: bool = True
     first_takes: dict = field(default_factory=dict)
     endings: Counter = field(default_factory=Counter)
+    begun: set = field(default_factory=set)
     last: dict = field(default_factory=dict)
     ended_under: dict = field(default_factory=dict)
     orders: dict = field(default_factory=dict)
