@@ -110,9 +110,30 @@ def _courses_of_method(project, files, method, points):
                 yield file, variant, point, course
 
 
+def _extends_undecided_variant(project, setting):
+    return any(
+        course.winner is None
+        for variant in project.file.variants
+        if variant.method == setting.method and variant.extends
+        for *_, course in possible_courses(project, [project.file], variant.extends, setting.point)
+    )
+
+
+def _has_variants_of(earlier, file, method):
+    """Return whether an earlier file has defined a method's variants and their trials as a file does."""
+    own = {variant for variant in file.variants if variant.method == method}
+    is_same = {variant for variant in earlier.variants if variant.method == method} == own
+    return is_same and (earlier.fixed, earlier.proxy_values) == (file.fixed, file.proxy_values)
+
+
 def is_wanted_trial(project, setting):
-    """Return whether the present file, or one that `--only` has left in force, may want a run of a trial."""
+    """Return whether the present file, or one that `--only` has left in force, may want a run of a trial.
+
+    While a variant is undecided again, those that extend it finish the trials that they have from its earlier winner.
+    """
     files = project.files_in_force
+    if _extends_undecided_variant(project, setting):
+        files = [*files, *(file for file in project.files if _has_variants_of(file, project.file, setting.method))]
     points = {point for file in files for point in file.points}
     return any(
         setting.x in course.tried and setting in trial_runs(file, variant, point, setting.x)

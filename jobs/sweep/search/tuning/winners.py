@@ -27,10 +27,11 @@ def decide_cells(study: Study, cells: Sequence[Cell], backlog: Backlog) -> None:
     """Advance those of the cells whose trials have ended, and then the cells that build on them.
 
     The new runs wait in the backlog. If they cannot be created, the caller continues with its other work, and `status`
-    shows the error.
+    shows the error. A cell that builds on an undecided one gets no new runs from that one's earlier winner: it waits.
     """
-    due = deque([] if study.folder.is_halted else [cell for cell in cells if cell.is_due])
-    if not due:
+    undecided = study.undecided
+    due = deque(cell for cell in cells if cell.is_due and not any(map(cell.builds_on, undecided)))
+    if study.folder.is_halted or not due:
         return
     rows_before, creator = study.rows, _RunCreator(study)
     while due:

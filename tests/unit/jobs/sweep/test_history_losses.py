@@ -122,6 +122,19 @@ def test_variants_share_runs_in_a_sweep_that_has_lost_its_defaults():
         edit(world, variants=(DENSE, replace(DENSE, name="B")))
 
 
+def test_an_extension_gets_no_new_runs_from_a_winner_that_is_in_doubt():
+    extension = Variant("B", "b", (4,), climbs=True, extends="A")
+    with scenario(StudyFile(variants=(LIST,), parallel=8), with_fresh_folder=False) as world:
+        end_all(world)
+        edit(world, variants=(LIST, extension))
+        edit(world, variants=(replace(LIST, values=(4, 1, 2)), extension))
+        slow = reach_run(world, method="a", x=2)
+        while others := [job for job in (*world.cluster.startable(), *world.cluster.running()) if job is not slow]:
+            world.step(others[0])
+        assert finished(world, method="b", is_trial=True)
+        assert not finished(world, method="b", is_trial=False)
+
+
 def test_scores_outlast_a_file_without_tune():
     with scenario(TUNED, **ON_GPUS) as world:
         end_all(world)
