@@ -186,8 +186,8 @@ class Revision:
         self._file.stored.save(folder)
         # The rules come before the list, which says that the runs have them.
         self._draft.trainings.request_rules(self.expanded.run_ids)
-        if self._draft.has_exact_rows:
-            folder.replace_unlisted_runs(listed, self._file.variants)
+        twins, is_exact = self._draft.trainings.find_twins(), self._draft.has_exact_rows
+        folder.replace_unlisted_runs(lambda run: run not in listed and (is_exact or run in twins), self._file.variants)
         # The list comes next, because the searches' states and the code's index refer to its runs.
         self._draft.trainings.save(listed, touched=listed)
         stop_obsolete_runs(folder, self.stopped)

@@ -290,14 +290,14 @@ class SweepFolder:
         searches = {"searches": names} if (names := self._present_searches()) else {}
         write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries} | searches, default=str) + "\n")
 
-    def replace_unlisted_runs(self, listed: Collection[str], names: Collection[str]) -> None:
-        """If the list is gone, take the results of these variants out of the tables, unless the new one has them."""
+    def replace_unlisted_runs(self, is_unwanted: Callable[[str], bool], names: Collection[str]) -> None:
+        """If the list is gone, take the unwanted results of these variants out of the tables."""
         if (self.metadata / RUNS_FILE).exists():
             return
         for file in self.path.glob(f"*/{VARIANT_FILE}"):
             with contextlib.suppress(ValueError, TypeError):  # tables cannot read it either
                 variant = from_json(Variant, json.loads(file.read_bytes()))
-                if file.parent.name not in listed and variant.name in names and variant.stage != "tuning":
+                if is_unwanted(file.parent.name) and variant.name in names and variant.stage != "tuning":
                     write_atomically(file, json.dumps(variant._replace(stage="replaced").to_dict()) + "\n")
 
     def remove_runs(self, identifiers: Collection[str]) -> None:

@@ -182,6 +182,10 @@ class Trainings:
             if identifier not in self._taken and (has_other_monitor or identifier in self._unfit):
                 yield identifier
 
+    def find_twins(self) -> set[str]:
+        """Return the folders that no run has taken, and that have the same training as one that is taken."""
+        return {twin for training in self._taken.values() for twin in self._by_key[training.key]} - self._taken.keys()
+
     def request_rules(self, runs: Collection[str]) -> None:
         """Let found runs follow their rules. Call it under the sweep's lock, before they are frozen or saved."""
         for identifier, rule in self.rules.items():

@@ -16,7 +16,7 @@ from tests.support.histories.repeats import REPEAT
 from tests.support.histories.review import DELETED, DROPPED, STALE, review
 from tests.support.histories.scenarios import advance_until, edit, end_all, finished, reach_run, scenario
 from tests.support.histories.sequences import history, kinds_of_faults
-from tests.support.histories.study import FOLDER, StudyFile, Variant
+from tests.support.histories.study import FOLDER, Rule, StudyFile, Variant
 
 LIST = Variant("A", "a", (4, 1))
 DENSE = Variant("A", "a", (4,), is_tuned=False)
@@ -133,6 +133,17 @@ def test_an_extension_gets_no_new_runs_from_a_winner_that_is_in_doubt():
             world.step(others[0])
         assert finished(world, method="b", is_trial=True)
         assert not finished(world, method="b", is_trial=False)
+
+
+def test_a_plain_sweep_that_has_lost_its_list_shows_one_of_two_equal_trainings():
+    first = replace(TUNED, variants=(DENSE,), metrics=("recall",))
+    with scenario(first, with_fresh_folder=False) as world:
+        end_all(world)
+        edit(world, rule=Rule("valid_f1"), metrics=("f1", "recall"))
+        end_all(world)
+        edit(world, rule=Rule("valid_loss", "last"))
+        world.delete([world.project.folder / "sweep/runs.json"], "purge")
+        world.submit(first)
 
 
 def test_scores_outlast_a_file_without_tune():
