@@ -111,11 +111,13 @@ def _courses_of_method(project, files, method, points):
 
 
 def _extends_undecided_variant(project, setting):
+    file = project.file
+    points = [point for point in file.points if file.proxy_values.get("point", point) == setting.point]
     return any(
         course.winner is None
-        for variant in project.file.variants
+        for variant, point in itertools.product(file.variants, points)
         if variant.method == setting.method and variant.extends
-        for *_, course in possible_courses(project, [project.file], variant.extends, setting.point)
+        for *_, course in possible_courses(project, [file], variant.extends, point)
     )
 
 
