@@ -226,13 +226,16 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
     planned = {
         _relative_folder(folder / RECORD_FILE, root): run for scan in scans for folder, run in scan.planned.items()
     }
+    replaced = {name for name, rows in planned.items() if rows[0].stage == REPLACED}
+    # Of two equal records, the first one counts.
+    locations = sorted(locations, key=lambda location: _relative_folder(location.file, root) in replaced)
     seen: dict[str, RunRecord] = {}
     for location in iter_prefetched(locations):
         name = _relative_folder(location.file, root)
         try:
             run = _read_once(location, seen)
         except RecordError as error:
-            if len(locations) > 1 and name in planned and planned[name][0].stage == REPLACED:
+            if len(locations) > 1 and name in replaced:
                 continue
             if strict or len(locations) == 1:
                 raise
