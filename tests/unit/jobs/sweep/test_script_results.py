@@ -74,5 +74,7 @@ def test_a_record_that_cannot_be_read_decides_no_search(tmp_path):
     result = Objective("valid_loss", "min").read_result(read_progress(run_dir))
     assert (result.state, mean_result([result, Result("done", 3, 0.5)]).state) == ("unread", "open")
     trial = cell.Trial({}, 0, ["run"], "done", 0.5)
-    cell.Cell("A", "A", {}, {}, objective="valid_loss", mode="min").read_trial(trial, lambda _: read_progress(run_dir))
+    cell.Cell("A", "A", {}, {}, objective="valid_loss", mode="min").read_trial(
+        trial, lambda _: read_progress(run_dir), {}
+    )
     assert (trial.state, trial.score) == ("open", None)
