@@ -2,6 +2,7 @@
 
 import itertools
 import math
+from dataclasses import replace
 from typing import NamedTuple
 
 from tests.support.histories.product import follow_climb
@@ -121,10 +122,15 @@ def _extends_undecided_variant(project, setting):
     )
 
 
+def _written_variants(file, method):
+    """Return a method's variants. A climb that extends another variant starts at its winner, and writes no values."""
+    own = (variant for variant in file.variants if variant.method == method)
+    return {replace(each, values=()) if each.climbs and each.extends else each for each in own}
+
+
 def _has_variants_of(earlier, file, method):
     """Return whether an earlier file has defined a method's variants and their trials as a file does."""
-    own = {variant for variant in file.variants if variant.method == method}
-    is_same = {variant for variant in earlier.variants if variant.method == method} == own
+    is_same = _written_variants(earlier, method) == _written_variants(file, method)
     return is_same and (earlier.fixed, earlier.proxy_values) == (file.fixed, file.proxy_values)
 
 
