@@ -1,9 +1,9 @@
 """Where the product meets the simulation: subprocesses, the clock, signal handlers, and the process of a run."""
 
 import contextlib
+import copy
 import functools
 import os
-import pickle
 import runpy
 import shutil
 import signal
@@ -38,12 +38,12 @@ _parse_yaml = yaml.load
 
 @functools.lru_cache(1000)
 def _parse_once(text, loader):
-    return pickle.dumps(_parse_yaml(text, loader))
+    return _parse_yaml(text, loader)
 
 
 def _load_yaml(stream, Loader):  # noqa: N803 - PyYAML's name
     """Parse each text once. Every caller gets its own values."""
-    return pickle.loads(_parse_once(stream, Loader)) if isinstance(stream, str) else _parse_yaml(stream, Loader)
+    return copy.deepcopy(_parse_once(stream, Loader)) if isinstance(stream, str) else _parse_yaml(stream, Loader)
 
 
 def begin_process():
