@@ -124,7 +124,7 @@ class Revision:
             others = [run for run in others if run not in stranded]
             print_notice(
                 f"not in this file, and without the files to train: {format_count(len(stranded), 'earlier run')}, such "
-                f"as {stranded[0].label}. The sweep goes on without them, and a file that lists them recreates them"
+                f"as {stranded[0].label}. The sweep continues without them, and a file that lists them recreates them"
             )
         others = [run for run in others if not self._file.variants.isdisjoint(run.names)]
         if others and not draft.is_contest:

@@ -15,7 +15,7 @@ from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
-_BOUND_NOTE: Final = "the climb has chosen this value, and goes on without it; retry --failed tries it again"
+_BOUND_NOTE: Final = "the climb has chosen this value, and continues without it; retry --failed tries it again"
 
 
 @dataclass
