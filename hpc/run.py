@@ -282,7 +282,8 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
     dataset, pretrained = _load_data_and_weights(config, comm, notify)
     fingerprint, split_sizes = dataset.fingerprint(), describe_split(dataset)
     split_counts = {str(name): len(part) for name, part in dataset.parts().items() if not part.is_stream}
-    dataset = data.limit_evaluation_samples(dataset, config.data, config.evaluation.samples, config.seed)
+    evaluation = config.evaluation
+    dataset = data.limit_evaluation_samples(dataset, config.data, evaluation.samples, config.seed, evaluation.subset)
     for note in dataset.notes:
         show_and_save(Path(config.run_dir), comm.rank, notify, "notes", note)
     _check_data_equal(f"{fingerprint} {len(dataset.train)}", comm)  # that of a stream does not cover its length

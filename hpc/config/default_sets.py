@@ -129,7 +129,12 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("auto_where_allowed"),
     ),
     12: (Derived("move_channels_for_image_models"),),
-    13: (Changed("optimizer.rule", before=3, names=("auto",)),),
+    13: (
+        Changed("optimizer.rule", before=3, names=("auto",)),
+        Changed("data.legacy_reader", before=True, names=("tokens",)),
+        Derived("evaluate_beginning_of_text"),
+        Derived("continue_order_of_pretrained_weights"),
+    ),
 }
 """What each set changed from the one before."""
 

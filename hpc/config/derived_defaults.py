@@ -238,6 +238,20 @@ def carry_lstm_state(config: Config, _given: Collection[str]) -> Mapping[str, An
 
 
 @_rule
+def evaluate_beginning_of_text(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Score the first `evaluation.samples` of a text or of token ids (`evaluation.subset`), whatever the seed."""
+    applies = isinstance(config.data, SequenceFiles) and config.evaluation.samples is not None
+    return {"evaluation.subset": "first"} if applies else {}
+
+
+@_rule
+def continue_order_of_pretrained_weights(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Continue the order of the samples where the training of `model.weights` ended (`data.continue_order`)."""
+    weights = config.model.options.get("weights") if isinstance(config.model, CustomModel) else config.model.weights
+    return {"data.continue_order": True} if isinstance(weights, str) else {}
+
+
+@_rule
 def stem_of_pretrained_weights(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Take the variant of the model (`model.stem`) that its pretrained weights belong to."""
     return {STEM_KEY: stem} if (stem := stem_for_weights(config)) else {}

@@ -322,18 +322,25 @@ def _read_published_images(name: str, files: Mapping[str, Path]) -> RawDataset:
             return mnist.read_mnist(name, files)
 
 
-def limit_evaluation_samples(dataset: DataSet, config: DataConfig, max_samples: int | None, seed: int) -> DataSet:
-    """Limit the validation and the test part to `max_samples` samples each; None: no limit."""
+def limit_evaluation_samples(
+    dataset: DataSet, config: DataConfig, max_samples: int | None, seed: int, subset: str = "random"
+) -> DataSet:
+    """Limit the validation and the test part to `max_samples` each, as ``evaluation.subset`` says; None: no limit."""
     notes = list(dataset.notes)
     positions = list(dataset.split.indices) if dataset.split else []
 
     def limit_part(part: Samples, name: str, key: int) -> Samples:
         if max_samples is None or len(part) <= max_samples:
             return part
-        notes.append(f"scores are of {max_samples:,} of the {len(part):,} {name} samples (evaluation.samples)")
-        index = draw_subset(part, max_samples, config, dataset.task, make_generator(seed, "subset", key))
+        which = f"the first {max_samples:,}" if subset == "first" else f"{max_samples:,}"
+        notes.append(f"scores are of {which} of the {len(part):,} {name} samples (evaluation.samples)")
+        if subset == "first":
+            index = np.arange(max_samples)
+        else:
+            index = draw_subset(part, max_samples, config, dataset.task, make_generator(seed, "subset", key))
         if positions:
-            positions[key] = np.asarray(positions[key])[index]
+            whole = positions[key]
+            positions[key] = whole.start + index if isinstance(whole, range) else whole[index]
         return part.select(torch.from_numpy(index))
 
     valid, test = limit_part(dataset.valid, "validation", 1), limit_part(dataset.test, "test", 2)

@@ -42,7 +42,8 @@ def ablate_by_rate(run_dir: Path, samples: int | None) -> Iterator[dict[str, Any
     task, dataset = trained.tensor_task("ablate"), trained.original_data("put them back")
     if model.task == "regression" or not len(dataset.valid):
         raise ConfigError(f"{run_dir}: ablate needs a validation accuracy; give a classifier with validation samples")
-    dataset = limit_evaluation_samples(dataset, config.data, samples or config.evaluation.samples, config.seed)
+    limit = samples or config.evaluation.samples
+    dataset = limit_evaluation_samples(dataset, config.data, limit, config.seed, config.evaluation.subset)
     loader = trained.loader(dataset, config.data, config.seed)
 
     def accuracy() -> float:

@@ -135,7 +135,11 @@ class TokenFiles(SequenceFiles):
     """Type of the ids; null: that in the file's header, or else uint16. A file that evidently holds something else,
     such as floats or an archive, is then refused."""
     vocab_size: Count | None = None
-    """Size of the tokenizer's vocabulary, and so of a built-in model's; null: the largest id in the files, plus 1."""
+    """Size of the tokenizer's vocabulary, and so of a built-in model's; null: the largest id in the files, plus 1.
+    To find that, a new run reads all files, so give it for a large corpus."""
+    legacy_reader: Flag = False
+    """Read a large corpus as earlier versions did: check all ids at each start, and shuffle a list of all samples.
+    Their runs set this by themselves when they resume."""
 
 
 Cell = Annotated[str, BeforeValidator(as_text)]

@@ -21,6 +21,12 @@ class DataSection:
     validation: Fraction = 0.1
     """Fraction of the training samples held out for validation, drawn from the seed. If the data have their own
     validation split, any value above 0 selects it. 0: no validation."""
+    continue_order: Flag = False
+    """With `model.weights` from a run or its export, continue the order of the samples where that training ended, so
+    that the samples which it has not seen come first. The default is then true. This holds through a chain of runs,
+    and for another batch size or number of ranks, but needs the same `seed` and number of samples: otherwise the order
+    is another one anyway. A run with `epochs` begins with the next whole pass. false: begin at the start of the order,
+    and so with that training's first batches."""
     placement: Literal["auto", "device", "host"] = "auto"
     """Where samples are kept: on the `device`, or on the `host` with prefetching. `auto`: on the device if they take at
     most a quarter of its free memory. On a CPU, large arrays and texts stay in their files unless this is `device`."""

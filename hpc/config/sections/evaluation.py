@@ -1,6 +1,6 @@
 """The sections ``evaluation`` and ``early_stopping``: when the model is evaluated, and when that ends a run."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from structlearn.arguments.used_values import IfNull
 from structlearn.methods.options import Count, NonNegative, section
@@ -26,9 +26,15 @@ class Evaluation:
     """With the key `steps`, the number of steps between two evaluations; null: a tenth of `steps`, at most 1000. These
     steps count as an epoch, in the record and for all keys."""
     samples: Annotated[Count | None, IfNull(reason="all samples are scored")] = None
-    """Maximum number of validation samples, and of test samples, that the run uses; null: all. They are drawn once from
-    the seed, stratified by class. All scores of the run use them, including the final ones, so that epochs are
-    comparable. `structlearn evaluate` scores the trained model on all samples.
+    """Maximum number of validation samples, and of test samples, that the run uses; null: all. `subset` says which. All
+    scores of the run use them, including the final ones, so that epochs are comparable. `structlearn evaluate` scores
+    the trained model on all samples.
+    """
+    subset: Literal["random", "first"] = "random"
+    """Which samples `samples` keeps. `random`: they are drawn once from the seed, stratified by class. `first`: those
+    at the beginning of each split, as published losses of language models take them; 10,240 samples of the length
+    1,024 are the first 10,485,760 tokens. For `text` and `tokens` the default is `first`, which is then the same for
+    all seeds. Of a stream, the first ones are always kept.
     """
     batch_size: Count | None = None
     """Samples in a batch of one rank; null: `data.batch_size`. Small samples in memory are then taken up to

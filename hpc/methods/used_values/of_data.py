@@ -30,6 +30,8 @@ def data_choices(config: Config, dataset: DataSet, loader: BatchLoader) -> dict[
         entries["data.test"] = {"reason": "the data have a test split of their own"}
     if "valid" in dataset.published and data.validation:
         entries["data.validation"] = {"reason": "the data have a validation split of their own"}
+    if config.evaluation.samples is None:
+        entries["evaluation.subset"] = {"reason": "all samples are scored"}
     if config.steps is not None:
         entries["epochs"] = {"reason": "steps gives the length"}
         if config.evaluation.every_epochs == 1:
