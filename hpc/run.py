@@ -45,7 +45,7 @@ from structlearn.hpc.config.moved_inputs import describe_moves
 from structlearn.hpc.config.rehearsal_log import is_rehearsal
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.run_length import RunLength
+from structlearn.hpc.config.run_length import RunLength, with_known_steps
 from structlearn.hpc.config.sections.data import DataConfig, SequenceFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.exchange import AutoExchange, Gossip, count_workers
@@ -230,7 +230,8 @@ def _show_opening_lines(display: ProgressDisplay, first: str, engine: Engine) ->
 
 
 def _show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigChange], engine: Engine) -> None:
-    components, config, position = engine.components, engine.components.given_config, engine.state.progress
+    components, position = engine.components, engine.state.progress
+    config = with_known_steps(components.given_config, components.comm.size, components.parameters)
     if changed:
         first = f"step {position.step + 1}" if config.steps else f"epoch {position.epoch + 1}"
         since = "the run ends here" if position.ended_by else f"from {first} on"
@@ -306,7 +307,7 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
     if built.training.shards is not None:
         built.training.shards.reshard()  # after the trials of the task
     choice = kept or choose_exchange(given, built, loader, comm)
-    config = apply_choice(given, choice, comm.size)
+    config = with_known_steps(apply_choice(given, choice, comm.size), comm.size, built.parameters)
     of_model = built._asdict()
     choices = of_model.pop("choices") | data_choices(config, dataset, loader) | rank_choices(config, comm, device)
     used_values = UsedValues(given, config, choices, lambda record: _current_choices(components, record))
@@ -325,6 +326,7 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
 
     components: Components = Components(
         config=config,
+        given=None if given is config else given,
         device=device,
         callbacks=build_callbacks(
             config,
@@ -414,7 +416,7 @@ def _load_data_and_weights(
     limits = data.ReadLimits(
         config.compute.deadline_s,
         config.evaluation.samples,
-        needs_length=config.steps is None,
+        needs_length=config.length_key == "epochs",
         sizes_model=is_sized_by_data(config.model),
     )
     dataset = data.load_dataset(
@@ -453,11 +455,13 @@ def _rebuild_for_survivors(components: Components, comm: Communicator) -> Compon
     if comm.rank == 0:
         remove_heartbeats_from(Path(components.config.run_dir), comm.size)
     loader = components.loader.for_rank(comm.rank, comm.size)
+    chosen = components.given_config.with_exchange(components.config.exchange)
+    config = with_known_steps(chosen, comm.size, components.parameters)
     rebuilt = _build_rank_components(
-        components.config, components.given_config, comm, loader, components.model, components.optimizer,
+        config, components.given_config, comm, loader, components.model, components.optimizer,
         components.data, components.device, components.used_values, components.recorded_splits,
     )  # fmt: skip
-    survivors = replace(components, **rebuilt)
+    survivors = replace(components, config=config, **rebuilt)
     survivors.exchange.structure_version = components.training.version
     return survivors
 

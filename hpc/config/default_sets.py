@@ -134,6 +134,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("data.legacy_reader", before=True, names=("tokens",)),
         Derived("evaluate_beginning_of_text"),
         Derived("continue_order_of_pretrained_weights"),
+        Derived("judge_language_models_by_loss"),
     ),
 }
 """What each set changed from the one before."""

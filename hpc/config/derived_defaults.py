@@ -21,11 +21,14 @@ from structlearn.hpc.config.default_sets import active_rules, restore_earlier_de
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import IN_MEMORY_IMAGES, CustomData, SequenceFiles, Tabular
+from structlearn.hpc.config.sections.metrics import Monitor
 from structlearn.hpc.config.sections.model import (
     IMAGENET_SIDE,
     AlexNet,
     Convolutional,
     CustomModel,
+    Gpt,
+    Llama,
     Lstm,
     Mlp,
     TokenModel,
@@ -66,6 +69,8 @@ SCALE_FREE_LOSSES: Final = frozenset(
     {"torch.nn:MSELoss", "torch.nn:L1Loss", "torch.nn.functional:mse_loss", "torch.nn.functional:l1_loss"}
 )
 """Losses that mean the same for standardized targets. Others may need the raw targets: labels, counts or fractions."""
+LANGUAGE_MODEL_HEADS: Final = ("ForCausalLM", "ForMaskedLM", "LMHeadModel")
+"""How the names of transformers' classes for language modeling end."""
 
 Rule = Callable[[Config, Collection[str]], Mapping[str, Any]]
 """Takes a configuration with the fields' defaults and the given dotted keys. Returns defaults by dotted key."""
@@ -189,6 +194,8 @@ def end_pruning_before_fine_tuning(config: Config, given: Collection[str]) -> Ma
     """End pruning after 70 % of the epochs (`pruning.until_epoch`) to fine-tune, unless a patience is given."""
     if not prunes_by_epochs(config.pruning) or not config.pruning.fine_tuning or "pruning.patience" in given:
         return {}
+    if config.tokens is not None:  # the epochs are not known yet, so a check asks for the key
+        return {}
     last = max(PRUNING_PERCENT * config.epochs // 100, config.pruning.every_epochs)
     return {UNTIL_EPOCH_KEY: last} if 1 < last < config.epochs else {}
 
@@ -255,6 +262,20 @@ def continue_order_of_pretrained_weights(config: Config, _given: Collection[str]
 def stem_of_pretrained_weights(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Take the variant of the model (`model.stem`) that its pretrained weights belong to."""
     return {STEM_KEY: stem} if (stem := stem_for_weights(config)) else {}
+
+
+@_rule
+def judge_language_models_by_loss(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Select a language model by its validation loss (`monitor`), and not by the accuracy of its likeliest token."""
+    applies = config.monitor is None and config.data.validation > 0 and _is_language_model(config)
+    return {"monitor": Monitor(name="valid_loss")} if applies else {}
+
+
+def _is_language_model(config: Config) -> bool:
+    if isinstance(config.data, SequenceFiles) or isinstance(config.model, Gpt | Llama):
+        return True
+    module, _, attribute = config.model.name.partition(":")
+    return module.partition(".")[0] == "transformers" and attribute.partition(".")[0].endswith(LANGUAGE_MODEL_HEADS)
 
 
 def init_std_has_effect(config: Config) -> bool:

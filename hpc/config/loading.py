@@ -29,7 +29,7 @@ from structlearn.hpc.config.derived_defaults import (
 from structlearn.hpc.config.dotted_keys import flatten_keys, replace_dotted_key
 from structlearn.hpc.config.error_messages import explain_validation_error
 from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
-from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_config import LENGTH_KEYS, Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY
 from structlearn.hpc.config.sections.optimizer import ParamGroup
@@ -81,10 +81,13 @@ def resolve_config(values: Mapping[str, Any], defaults_version: int | None = Non
         )
     values = {VERSION_KEY: defaults_version or latest_defaults_version(), **normalize_input(values)}
     config, given = validate_config(values), flatten_keys(values, into_lists=True)
-    frozen = EVERY_STEPS_KEY in given and given.get("epochs") == config.epochs  # a run's config.yaml has both keys
-    if config.steps is not None and "epochs" in given and not frozen:
+    lengths = [key for key in LENGTH_KEYS if values.get(key) is not None]
+    if {"steps", EVERY_STEPS_KEY} <= given.keys() and given.get("epochs") == config.epochs:
+        lengths.remove("epochs")  # a run's config.yaml has every key
+    if len(lengths) > 1:
+        other, key = lengths[-2:]
         raise ConfigError(
-            f"steps: got {config.steps}, and also epochs: {given['epochs']}, but a run has one length; leave one out"
+            f"{key}: got {values[key]}, and also {other}: {values[other]}, but a run has one length; leave one out"
         )
     return apply_derived_defaults(restore_earlier_defaults(config, config.defaults_version, given), given)
 

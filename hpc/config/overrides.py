@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.run_config import LENGTH_KEYS
 from structlearn.hpc.config.sections.loggers import names_as_list
 from structlearn.hpc.config.sections.named_unions import name_to_section
 from structlearn.hpc.config.user_input import find_value_alias, match_spelling, resolve_key_alias
@@ -39,7 +40,7 @@ def parse_overrides(arguments: Sequence[str]) -> list[tuple[str, Any]]:
 def set_dotted_key(values: dict[str, Any], dotted: str, value: Any, *, literal: bool = False) -> None:
     """Set a dotted key, in any spelling. A number selects an item of a list that the values have.
 
-    A new ``name`` clears its section, whose keys belong to the old choice. ``steps`` and ``epochs`` replace each other.
+    A new ``name`` clears its section, whose keys belong to the old choice. The keys of the length replace each other.
     Sections and lists on the key's path are copied: a YAML alias, or another run of a sweep, may hold the same ones.
 
     Args:
@@ -52,9 +53,11 @@ def set_dotted_key(values: dict[str, Any], dotted: str, value: Any, *, literal: 
         ConfigError: the key leads to an item that does not exist, or below a plain value.
     """
     verify_keys({dotted: None})
-    other_length = {"steps": "epochs", "epochs": "steps"}.get(dotted.lower())
-    if other_length and value is not None and not literal:
-        values.pop(_existing_key(values, other_length), None)
+    first = dotted.lower().partition(".")[0]
+    if first in LENGTH_KEYS and value is not None and not literal:
+        for key in LENGTH_KEYS:
+            if key != first or "." in dotted:  # `tokens.per_parameter` also replaces a number of tokens
+                values.pop(_existing_key(values, key), None)
     _set_in_section(values, [], dotted.split("."), value, literal)
 
 

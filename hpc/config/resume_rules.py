@@ -10,10 +10,12 @@ from structlearn.hpc.config.input_paths import with_original_paths
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.pruning import has_phases
+from structlearn.hpc.config.sections.tokens import TokensPerParameter
 
 CHANGEABLE_KEYS: Final = (
     "epochs",
     "steps",
+    "tokens",
     "data.batch_size",
     "accumulate",
     "exchange",
@@ -96,7 +98,15 @@ def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Confi
             f"compute.shard: the run in {now.run_dir} has exchange.name: {before.exchange.name}, whose state cannot "
             f"be sharded; resume it once with sync or persyn first"
         )
-    if before.steps or now.steps:
+    if before.length_key != now.length_key:
+        kept = before.length_key
+        return (
+            f"{now.length_key}: the run in {now.run_dir} began with {kept}: {_format_length(before)}; give {kept}, or "
+            f"another run_dir"
+        )
+    if now.tokens is not None:
+        return _tokens_objection(ended_by, before, now)
+    if now.steps is not None:
         return _steps_objection(ended_by, steps_done, before, now)
     return _epochs_objection(ended_by, epochs_done, before, now)
 
@@ -120,12 +130,7 @@ def _epochs_objection(ended_by: str, epochs_done: int, before: Config, now: Conf
 
 def _steps_objection(ended_by: str, steps_done: int, before: Config, now: Config) -> str:
     """Return :func:`resume_objection` for a budget in steps."""
-    if before.steps is None or now.steps is None:
-        given, kept = ("steps", "epochs") if now.steps else ("epochs", "steps")
-        return (
-            f"{given}: the run in {now.run_dir} began with {kept}: {before.steps or before.epochs}; give {kept}, or "
-            f"another run_dir"
-        )
+    assert now.steps is not None
     has_levels, every = now.levels > 1, before.evaluation.every_steps
     if has_levels and (now.steps, now.evaluation.every_steps) != (before.steps, every):
         return (
@@ -141,6 +146,28 @@ def _steps_objection(ended_by: str, steps_done: int, before: Config, now: Config
             f"give {steps_done + 1} or more"
         )
     return _finished_objection(ended_by, "steps", steps_done, before, now)
+
+
+def _tokens_objection(ended_by: str, before: Config, now: Config) -> str:
+    """Return :func:`resume_objection` for a budget in tokens. Only the ranks can tell whether a step is left."""
+    old, new, changed = before.tokens, now.tokens, config_changes(before, now)
+    may_be_longer = True  # a number cannot be compared with a multiple of the parameters
+    if isinstance(old, int) and isinstance(new, int):
+        may_be_longer = new > old
+    elif isinstance(old, TokensPerParameter) and isinstance(new, TokensPerParameter):
+        may_be_longer = new.per_parameter > old.per_parameter
+    if not ended_by or may_be_longer or _removes_reason(ended_by, changed):
+        return ""
+    return (
+        f"run_dir: {now.run_dir} is done ({ended_by}), and nothing is left to train with {describe_changes(changed)}; "
+        f"to continue, raise tokens above {_format_length(before)}"
+    )
+
+
+def _format_length(config: Config) -> str:
+    if isinstance(config.tokens, TokensPerParameter):
+        return f"{{per_parameter: {config.tokens.per_parameter:g}}}"
+    return str(getattr(config, config.length_key))
 
 
 def _finished_objection(ended_by: str, unit: Literal["epochs", "steps"], done: int, before: Config, now: Config) -> str:

@@ -2,7 +2,7 @@
 
 from copy import copy
 from dataclasses import replace
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator
 
@@ -29,9 +29,14 @@ from structlearn.hpc.config.sections.pruning import (
 )
 from structlearn.hpc.config.sections.record import RecordConfig
 from structlearn.hpc.config.sections.regularization import PenaltyConfig, RegularizerConfig
+from structlearn.hpc.config.sections.tokens import Tokens
 from structlearn.hpc.config.sections.weight_averaging import Ema, Swa
 from structlearn.methods.facts import MethodFacts
 from structlearn.methods.options import Count, Natural, PathText, section
+
+LENGTH_KEYS: Final = ("epochs", "steps", "tokens")
+"""The keys that give a run's length. Each replaces the others."""
+_DEFAULT_EPOCHS: Final = 10
 
 
 @section
@@ -42,7 +47,7 @@ class Config:
     """The master seed: initial weights, splits, sample order and augmentation all follow from it."""
     run_dir: PathText = "runs/example"
     """Folder of the run. To resume a run, start it again with the same folder."""
-    epochs: Count = 10
+    epochs: Count = _DEFAULT_EPOCHS
     """Passes over the training samples; with `sparsity.name: ticket` or `pruning.sizes`, in each level or size. It may
     change on resume, except for a ticket. Three epochs and two more equal five, bit for bit, unless the schedule
     depends on `epochs`, as `cosine` does. Set it to the epochs that are done to finish a stopped run. A run that early
@@ -54,6 +59,13 @@ class Config:
     shorter. Raise ``steps`` to extend a finished run, which keeps its ``evaluation.every_steps``. With other ranks or
     another batch size, a run resumes at the same step. It cannot change between ``steps`` and ``epochs``. Asynchronous
     ranks count their mean number of steps, and may overshoot by a few."""
+    tokens: Annotated[Tokens | None, IfNull(reason="epochs or steps gives the length")] = None
+    """Number of training tokens, in place of ``steps``: a number such as `2e9`, or `{per_parameter: 20}`. It is for
+    the data `tokens` and `text`, whose tokens are characters. A step has `data.length` x `data.batch_size` x
+    `accumulate` tokens on each training rank. The run takes as many steps as reach the number, and all keys act as with
+    these `steps`. Raise `tokens` to extend a finished run; the default of `evaluation.every_steps` follows the new
+    length. With other ranks or another batch size, a run resumes at the same token, rounded down to a whole step. It
+    cannot change between `tokens` and another length. Not with a lottery ticket or `pruning.sizes`."""
     data: DataConfig = Digits()
     """The data set."""
     model: ModelConfig = Mlp()
@@ -82,7 +94,9 @@ class Config:
     measure the distance to the targets."""
     monitor: Annotated[MonitorConfig, IfNull(reason="there is no validation score")] = None
     """The validation score that selects the best model, and that early stopping, plateaus, pruning and halving watch;
-    null: the accuracy selects (in a regression, the loss), and early stopping and plateaus watch the loss.
+    null: the accuracy selects (in a regression, the loss), and early stopping and plateaus watch the loss. For a
+    language model the default is `valid_loss`: with the data `tokens` or `text`, the model `gpt` or `llama`, or one of
+    transformers with a language-modeling head.
     """
     early_stopping: Annotated[EarlyStopping | None, OFF] = None
     """Rule for ending the run before its last epoch; null: none. If ``pruning`` removes units, it applies only in
@@ -162,7 +176,9 @@ class Config:
     checksum or, where none is known, in the same place relative to `run_dir`. Give a pair if they do not."""
 
     def __post_init__(self) -> None:
-        """Divide a budget in steps into epochs."""
+        """Divide a budget in steps into epochs. One in tokens has none until its steps are known."""
+        if self.steps is None and self.tokens is not None:
+            object.__setattr__(self, "epochs", _DEFAULT_EPOCHS)
         if self.steps is not None:
             every = self.evaluation.every_steps or default_every_steps(self.steps)
             object.__setattr__(self, "evaluation", replace(self.evaluation, every_steps=every))
@@ -173,6 +189,20 @@ class Config:
         other = copy(self)
         object.__setattr__(other, "exchange", exchange)
         return other
+
+    def with_steps(self, steps: int | None) -> "Config":
+        """Return a copy with the steps that its `tokens` take, and the epochs that follow from these."""
+        other = copy(self)
+        object.__setattr__(other, "steps", steps)
+        other.__post_init__()
+        return other
+
+    @property
+    def length_key(self) -> str:
+        """Which of `LENGTH_KEYS` gives the run's length. With any but `epochs`, an epoch is a number of steps."""
+        if self.tokens is not None:
+            return "tokens"
+        return "epochs" if self.steps is None else "steps"
 
     @property
     def method_sections(self) -> dict[str, MethodFacts]:

@@ -1,8 +1,42 @@
 """The length of a run, and its division into epochs."""
 
+import math
 from dataclasses import dataclass
 
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import SequenceFiles
+from structlearn.hpc.config.sections.exchange import count_workers
+from structlearn.hpc.config.sections.tokens import TokensPerParameter
+
+
+def samples_per_step(config: Config, ranks: int) -> int:
+    """Return the training samples of all ranks in one step."""
+    return config.data.batch_size * config.accumulate * count_workers(config.exchange, ranks)
+
+
+def tokens_per_step(config: Config, ranks: int) -> int | None:
+    """Return the training tokens of all ranks in one step; None if the configuration does not fix them."""
+    return samples_per_step(config, ranks) * config.data.length if isinstance(config.data, SequenceFiles) else None
+
+
+def known_steps(config: Config, ranks: int, parameters: int | None = None) -> int | None:
+    """Return the steps that `steps` or `tokens` give a run on so many ranks. It needs neither torch nor the data.
+
+    The result is None for a length in epochs, and for `tokens.per_parameter` without the model's `parameters`.
+    """
+    tokens, per_step = config.tokens, tokens_per_step(config, ranks)
+    if tokens is None or per_step is None:
+        return config.steps
+    if isinstance(tokens, TokensPerParameter):
+        if parameters is None:
+            return None
+        tokens = math.ceil(tokens.per_parameter * parameters)
+    return -(-tokens // per_step)
+
+
+def with_known_steps(config: Config, ranks: int, parameters: int | None = None) -> Config:
+    """Return a configuration with the `steps` that its `tokens` take, if they are known. It is no run's identity."""
+    return config if config.tokens is None else config.with_steps(known_steps(config, ranks, parameters))
 
 
 @dataclass

@@ -135,6 +135,12 @@ def _check_model_fits_data(model: ModelConfig, example: Batch, data: DataSizes, 
     raise ConfigError(f"model.name: {model.name} {why}, or use a custom model")
 
 
+def build_plain_model(config: Config, data: DataSizes, example: Batch, task: Task) -> nn.Module:
+    """Build a run's model without its methods and its saved weights. Raises ConfigError if it does not fit the data."""
+    _check_model_fits_data(config.model, example, data, task)
+    return build_model.build_model(config.model, data, config.seed)
+
+
 def build_training(
     config: Config,
     methods: Mapping[str, Method],
@@ -146,6 +152,7 @@ def build_training(
     deviation: torch.Tensor | None = None,
     steps: int | None = None,
     find_call: Callable[[nn.Module, Batch], ModelCall] = ModelCall.from_signature,
+    model: nn.Module | None = None,
 ) -> TrainingCore:
     """Build a run's model and apply its methods, on the host. Used for training and for export.
 
@@ -160,9 +167,10 @@ def build_training(
         deviation: standard deviation by which regression targets were divided, if they were.
         steps: optimizer steps of the whole run, if it is built for training.
         find_call: returns how the model takes a batch.
+        model: the result of :func:`build_plain_model`, if the caller has needed it earlier.
     """
-    _check_model_fits_data(config.model, example, data, task)
-    model = build_model.build_model(config.model, data, config.seed)
+    if model is None:
+        model = build_plain_model(config, data, example, task)
     for layer in model.modules():
         if isinstance(layer, Recurrent):
             layer.carries = isinstance(config.data, SequenceFiles) and config.data.carry

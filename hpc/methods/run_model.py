@@ -17,13 +17,21 @@ from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.comm.shard_groups import ShardGroups
+from structlearn.hpc.config.checks.all_checks import check_length
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.run_length import RunLength
+from structlearn.hpc.config.run_length import RunLength, with_known_steps
+from structlearn.hpc.config.sections.tokens import TokensPerParameter
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
 from structlearn.hpc.methods.build_model import describe_modes, init_weights
 from structlearn.hpc.methods.build_optimizer import build_checked_optimizer
-from structlearn.hpc.methods.build_training import as_config_errors, begin_training, build_training, configured_methods
+from structlearn.hpc.methods.build_training import (
+    as_config_errors,
+    begin_training,
+    build_plain_model,
+    build_training,
+    configured_methods,
+)
 from structlearn.hpc.methods.code_change_probe import probe_model
 from structlearn.hpc.methods.custom_pruning import load_pruning_method
 from structlearn.hpc.methods.model_check import check_model, example_output
@@ -37,6 +45,7 @@ from structlearn.hpc.methods.used_values.of_model import model_choices
 from structlearn.hpc.methods.used_values.of_optimizer import optimizer_choices
 from structlearn.hpc.methods.used_values.of_scores import score_choices
 from structlearn.hpc.run_warnings import show_and_save
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -75,6 +84,8 @@ class RunModel(NamedTuple):
     probe: Tensor | None
     choices: dict[str, UsedValue]
     """What was chosen for the keys of the model, the optimizer, the methods and the scores."""
+    parameters: int | None
+    """The parameters that `tokens.per_parameter` counts; None without that key."""
 
 
 class _PlainModel(NamedTuple):
@@ -101,8 +112,8 @@ def build_run_model(
     groups: ShardGroups | None = None,
 ) -> RunModel:
     """Build, check and initialize a run's model, the same on all ranks, with all that trains it. Collective."""
-    example = dataset.example
-    warn, note = _warn_and_note(Path(config.run_dir), comm.rank, notify)
+    example, (warn, note) = dataset.example, _warn_and_note(Path(config.run_dir), comm.rank, notify)
+    config, counted, parameters = _resolve_tokens(config, dataset, comm.size)
     methods = {
         **configured_methods(config),
         "pruning.name": load_pruning_method(config),
@@ -137,7 +148,7 @@ def build_run_model(
         length = RunLength.of(config, loader.steps_per_epoch)
         training = build_training(
             config, methods, dataset, example, dataset.task, num_targets, init_model, deviation, length.total_steps,
-            find_call=lambda *_: plain[0].call,
+            find_call=lambda *_: plain[0].call, model=counted,
         )  # fmt: skip
         training.analysis = analysis
         model = _place_model(config, training, device, groups)
@@ -168,8 +179,28 @@ def build_run_model(
     return RunModel(
         training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe,
         of_optimizer | model_choices(config.model, dataset.input_shape, training.methods)
-        | method_choices(config, training) | score_choices(config, task, metrics, comm),
+        | method_choices(config, training) | score_choices(config, task, metrics, comm), parameters,
     )  # fmt: skip
+
+
+def _resolve_tokens(config: Config, dataset: DataSet, ranks: int) -> tuple[Config, nn.Module | None, int | None]:
+    """Return the configuration with the steps of its `tokens`, and for `per_parameter` the model and its parameters.
+
+    Raises:
+        ConfigError: the parameters cannot be counted, or other keys do not fit the steps.
+    """
+    if not isinstance(config.tokens, TokensPerParameter):
+        return with_known_steps(config, ranks), None, None
+    model = build_plain_model(config, dataset, dataset.example, dataset.task)
+    if any(map(nn.parameter.is_lazy, model.parameters())):
+        raise ConfigError(
+            "tokens.per_parameter: the model has lazy layers, whose parameters cannot be counted when it is built; "
+            "give these layers their sizes, or give tokens as a number"
+        )
+    parameters = sum(parameter.numel() for parameter in model.parameters())
+    config = with_known_steps(config, ranks, parameters)
+    check_length(config, ranks)
+    return config, model, parameters
 
 
 def _build_optimizer(

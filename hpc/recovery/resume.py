@@ -1,6 +1,7 @@
 """Resume a run: from a checkpoint written by any number of ranks, or on the surviving ranks after a loss."""
 
 import time
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from structlearn.hpc.config.frozen_config import load_previous_config
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.resume_rules import ConfigChange, config_changes, resume_objection
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import samples_per_step
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.trees.stream import SEED_ADVICE
 from structlearn.hpc.engine import Engine
@@ -67,10 +69,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     _restore_marks(state, before)
     state.costs.load_state_dict(shared.get("costs", {}))
     state.record.devices = state.record.devices or earlier_devices(Path(given.run_dir, RECORD_FILE))
-    epoch_steps = shared["epoch_steps"]
-    if before.evaluation.every_steps and changed and state.length.levels == 1:
-        epoch_steps = epoch_steps // before.evaluation.every_steps * state.steps_per_epoch
-        state.length.realign(progress.epoch, progress.step)
+    epoch_steps = _follow_new_epochs(state, components, before, shared["epoch_steps"], has_changes=bool(changed))
     # The teacher and the saved exchange were built for the uncut model; all that follows needs the saved shapes.
     components.training.cut_to(shared["pruning"])
     components.training.cuts.load_state_dict(shared["pruning"])
@@ -84,6 +83,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         state.done_at_other_world_size = True
     else:
         _load_merged_state(state, components, loaded, saved_exchange, epoch_steps)
+    _check_tokens_left(state, before, given)
     state.read_selected_weights(components)  # once the model has its weights
     if not state.progress.ended_by:
         state.record.exchange_choice = components.exchange_choice or {}
@@ -98,6 +98,34 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     for change in changed:
         state.record.changes.append(state.progress.epoch + 1, state.progress.step, *change)
     return changed
+
+
+def _follow_new_epochs(
+    state: RunState, components: Components, before: Config, epoch_steps: int, *, has_changes: bool
+) -> int | Fraction:
+    """Realign the epochs of a changed run whose length is not in epochs, and convert its checkpoint's ``epoch_steps``.
+
+    Returns:
+        The total steps of the checkpoint's ranks that stand for one of the present epochs: as many steps of each rank,
+        or with ``tokens`` as many tokens.
+    """
+    realigns = has_changes and before.length_key != "epochs" and state.length.levels == 1
+    if realigns:
+        state.length.realign(state.progress.epoch, state.progress.step)
+    if before.tokens is not None:
+        return Fraction(state.steps_per_epoch * components.samples_per_step, samples_per_step(before, ranks=1))
+    if realigns and before.evaluation.every_steps:
+        return epoch_steps // before.evaluation.every_steps * state.steps_per_epoch
+    return epoch_steps
+
+
+def _check_tokens_left(state: RunState, before: Config, now: Config) -> None:
+    """Raise ConfigError if changed ``tokens`` leave no step to take."""
+    if before.tokens != now.tokens and state.progress.step >= state.length.steps:
+        raise ConfigError(
+            f"tokens: they take {state.length.steps:,} steps, but {state.progress.step:,} are done in {now.run_dir}; "
+            f"give more"
+        )
 
 
 def _restore_marks(state: RunState, before: Config) -> None:
@@ -232,7 +260,9 @@ def _end_shortened_run(state: RunState, components: Components) -> None:
     state.progress.ended_by, state.last_saved = "epochs", None
 
 
-def _load_rank_state(state: RunState, components: Components, loaded: LoadedCheckpoint, epoch_steps: int) -> None:
+def _load_rank_state(
+    state: RunState, components: Components, loaded: LoadedCheckpoint, epoch_steps: int | Fraction
+) -> None:
     """Restore the state that this rank had when it wrote the checkpoint, with ``epoch_steps`` of all ranks an epoch."""
     per_rank = loaded.rank_state
     assert per_rank is not None
@@ -256,7 +286,11 @@ def _load_rank_state(state: RunState, components: Components, loaded: LoadedChec
 
 
 def _load_merged_state(
-    state: RunState, components: Components, loaded: LoadedCheckpoint, saved_exchange: Exchange, epoch_steps: int
+    state: RunState,
+    components: Components,
+    loaded: LoadedCheckpoint,
+    saved_exchange: Exchange,
+    epoch_steps: int | Fraction,
 ) -> None:
     """Resume from the consensus model of a checkpoint with a different number of ranks or a different strategy.
 
@@ -321,6 +355,8 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
         training.follow(agreement.cut)
     training.cuts.catch_up(agreement.cuts_made)
     components.exchange.consensus_errors += sorted(consensus_errors.items())
+    if components.config.tokens is not None:
+        epoch_steps = state.steps_per_epoch * components.exchange.num_workers  # a rank's step keeps its tokens
     redistribute_steps(state, components, agreement.steps, epoch_steps)
     training.cuts.fit_length(state.steps_per_epoch, state.length.steps, state.progress.step)
     components.loader.load_state_dict(position, state.steps_since_rewind(state.progress.step))
@@ -338,7 +374,7 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
     engine.replace_components(components)
 
 
-def redistribute_steps(state: RunState, components: Components, steps: int, before: int) -> None:
+def redistribute_steps(state: RunState, components: Components, steps: int, before: int | Fraction) -> None:
     """Convert the steps taken with a different number of ranks or batch size into steps of the current ranks.
 
     The same fraction of the epoch counts as done, rounded down to whole steps. So at least one step of the epoch
@@ -352,7 +388,7 @@ def redistribute_steps(state: RunState, components: Components, steps: int, befo
         state: the run's state, at the progress of the earlier ranks.
         components: the run's components, for the current ranks.
         steps: total steps taken by the earlier ranks.
-        before: total steps of the earlier ranks in one epoch.
+        before: total steps of the earlier ranks in one epoch; with ``tokens``, in the tokens of a current epoch.
     """
     state.recurrent_state.reset()  # the ranks now read other positions of the text
     progress, workers = state.progress, components.exchange.num_workers
@@ -362,3 +398,5 @@ def redistribute_steps(state: RunState, components: Components, steps: int, befo
     total = epochs * whole + max(0, steps - epochs * before) * whole // before
     state.local_steps = components.exchange.local_step_count(total)
     progress.step = total // workers
+    if components.config.tokens is not None:  # it continues at the same token, which may be another step
+        state.length.realign(progress.epoch, progress.step)

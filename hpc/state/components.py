@@ -12,7 +12,6 @@ from structlearn.hpc.callbacks.callback_list import CallbackList
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
-from structlearn.hpc.config.sections.exchange import AutoExchange
 from structlearn.hpc.data import BatchLoader
 from structlearn.hpc.data.calibration_batch import FixedBatches
 from structlearn.hpc.exchange import Exchange
@@ -38,7 +37,7 @@ class Components:
     """The components of a run on one rank; ``structlearn.hpc.run.build_components`` builds them."""
 
     config: Config
-    """The run, with the chosen exchange in place of ``auto``."""
+    """The run, with the chosen exchange in place of ``auto``, and with the ``steps`` that ``tokens`` take."""
     comm: Communicator
     device: torch.device
     training: TrainingCore
@@ -83,11 +82,15 @@ class Components:
     """A message for the user on how many samples each split has."""
     split_counts: dict[str, int] = field(default_factory=dict)
     """These numbers by split, before ``evaluation.samples`` limits them. A training stream has none."""
+    given: Config | None = None
+    """The configuration as it was given; None: it is ``config``."""
+    parameters: int | None = None
+    """The parameters that ``tokens.per_parameter`` counts; None without that key."""
 
     @property
     def given_config(self) -> Config:
         """The configuration as it was given, which is the run's identity."""
-        return self.config if self.exchange_choice is None else self.config.with_exchange(AutoExchange())
+        return self.given or self.config
 
     def connect_training(self, report: Callable[[int, str], object] | None = None) -> None:
         """Give the training core these ranks and their data, and a function that shows its messages."""

@@ -1,6 +1,7 @@
 """Run all checks of a configuration before any rank starts, and report their problems together."""
 
 from collections.abc import Iterator
+from typing import Final
 
 from structlearn.hpc.config.checks import method_checks, pruning_checks, training_checks
 from structlearn.hpc.config.checks.balance_checks import balance_problems
@@ -22,10 +23,14 @@ from structlearn.hpc.config.checks.training_checks import combination_problems, 
 from structlearn.hpc.config.exchange_choice.candidates import CANDIDATES, Candidate
 from structlearn.hpc.config.frozen_config import check_run_folder
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import known_steps
 from structlearn.hpc.config.sections.custom_code import missing_module_problem
 from structlearn.hpc.config.sections.exchange import AutoExchange, count_workers
 from structlearn.hpc.config.sections.loggers import logger_problems
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
+
+_ENDLESS_STEPS: Final = 10**15
+"""Stands for steps that only the built model tells. No key is too long for these; the ranks check again."""
 
 
 def check_config(
@@ -54,6 +59,18 @@ def check_config(
         raise ConfigError(problems)
 
 
+def check_length(config: Config, world_size: int) -> None:
+    """Raise ConfigError if keys do not fit the steps that a rank has derived from `tokens`."""
+    problems = [
+        *combination_problems(config),
+        *binarization_problems(config, world_size),
+        *unit_pruning_problems(config, world_size),
+        *pruning_checks.size_problems(config),
+    ]
+    if problems:
+        raise ConfigError(problems)
+
+
 def _input_problems(config: Config, world_size: int, installed_here: bool) -> list[str]:
     return [
         *(custom_module_problems(config) if installed_here else ()),
@@ -65,6 +82,8 @@ def _input_problems(config: Config, world_size: int, installed_here: bool) -> li
 
 def _option_problems(config: Config, local_ranks: int | None, world_size: int) -> list[str]:
     """Return the problems that need no look at any file. All checks that concern the exchange belong here."""
+    if config.tokens is not None:
+        config = config.with_steps(known_steps(config, world_size) or _ENDLESS_STEPS)
     return [
         *combination_problems(config),
         *method_checks.method_problems(config, world_size),

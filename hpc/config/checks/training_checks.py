@@ -3,8 +3,10 @@
 from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.exchange import Sync, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, PlateauSchedule, StepSchedule, WsdSchedule
+from structlearn.methods.unit_pruning import prunes_by_epochs
 
 
 def auto_strength_keys(config: Config) -> Iterator[str]:
@@ -31,12 +33,32 @@ def combination_problems(config: Config) -> Iterator[str]:
     if config.swa is not None and config.early_stopping is not None:
         yield "early_stopping: it could end the run before the mean of swa begins; leave one of them out"
     yield from _length_problems(config)
+    if config.tokens is not None:
+        yield from _token_problems(config)
+
+
+def _token_problems(config: Config) -> Iterator[str]:
+    """Check that a length in tokens can be converted to steps, and that nothing else needs them earlier."""
+    if not isinstance(config.data, SequenceFiles):
+        yield (
+            f"tokens: it is for data.name: tokens or text, whose steps all have the same number of tokens, but the "
+            f"data are {config.data.name}; give steps in place of tokens"
+        )
+    if config.levels > 1:
+        key = "pruning.sizes" if config.sparsity is None else "sparsity.name: ticket"
+        yield f"tokens: with {key} a run trains several times for the same steps; give steps in place of tokens"
+    pruning = config.pruning
+    if prunes_by_epochs(pruning) and pruning.fine_tuning and pruning.until_epoch is None:
+        yield (
+            "pruning.until_epoch: its default is a share of the epochs, which tokens leaves open; give it, or steps in "
+            "place of tokens"
+        )
 
 
 def _length_problems(config: Config) -> Iterator[str]:
     """Check the schedule and the interval of evaluations against the run's length."""
     schedule, every = config.schedule, config.evaluation.every_steps
-    if every is not None and config.steps is None:
+    if every is not None and config.length_key == "epochs":
         yield (
             f"evaluation.every_steps: got {every}, but the run's length is given in epochs, at whose ends it is "
             f"evaluated; give steps in place of epochs, or take evaluation.every_epochs"

@@ -12,6 +12,7 @@ from structlearn.hpc.config.derived_defaults import derive_defaults
 from structlearn.hpc.config.dotted_keys import FoundSection, iter_sections
 from structlearn.hpc.config.identity import is_overridden
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY
 from structlearn.hpc.config.sections.exchange import AutoExchange
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
@@ -25,7 +26,7 @@ class UsedValues:
 
     Args:
         given: the run as its file gives it.
-        config: the same, with the exchange that `auto` has chosen.
+        config: the same, with the exchange that `auto` has chosen and the steps of `tokens`.
         fixed: the choices that were made when the run was built.
         current: returns the choices that a checkpoint or the training may still change.
     """
@@ -37,6 +38,10 @@ class UsedValues:
         if isinstance(given.exchange, AutoExchange):
             chosen = {key: value for key, value in self._settings.items() if key.startswith("exchange.")}
             self._fixed |= {key: {"value": value} for key, value in chosen.items() if key not in self._fixed}
+        if given.tokens is not None:
+            self._fixed["steps"] = {"value": config.steps}
+            if given.evaluation.every_steps is None:
+                self._fixed[EVERY_STEPS_KEY] = {"value": config.evaluation.every_steps}
         self._stored: Entries = {}
         self._keeps_stored = False
 

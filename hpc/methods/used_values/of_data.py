@@ -33,7 +33,7 @@ def data_choices(config: Config, dataset: DataSet, loader: BatchLoader) -> dict[
     if config.evaluation.samples is None:
         entries["evaluation.subset"] = {"reason": "all samples are scored"}
     if config.steps is not None:
-        entries["epochs"] = {"reason": "steps gives the length"}
+        entries["epochs"] = {"reason": f"{config.length_key} gives the length"}
         if config.evaluation.every_epochs == 1:
             entries["evaluation.every_epochs"] = {"reason": "evaluation.every_steps gives the interval"}
     return entries

@@ -244,14 +244,15 @@ def _normalize_and_draw(
         )
     variants = {name: given or {} for name, given in sweep.variants.items()}
     with_seeds = varied if sweep.seeds is None else varied | {"seed": []}
-    problems = [problem for name in variants for problem in variant_problems(name, variants[name], with_seeds)]
+    find_problems = partial(variant_problems, is_script=isinstance(kind, ScriptKind))
+    problems = [problem for name in variants for problem in find_problems(name, variants[name], with_seeds)]
     columns = dict(varied)
     for name, search in searches.items():
         own_columns = search.columns()
         check_distinct_keys(own_columns, {**values, **variants[name]})
         joined = search.zip.keys() & together.keys()
         others = {key: column for key, column in with_seeds.items() if key not in joined}
-        problems += variant_problems(name, own_columns, others)
+        problems += find_problems(name, own_columns, others)
         for key, column in own_columns.items():
             columns[key] = [*columns.get(key, ()), *column]
     if problems:

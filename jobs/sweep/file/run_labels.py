@@ -2,9 +2,11 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run, variant_name
+from structlearn.jobs.sweep.file.script_runs import ScriptRun
 from structlearn.jobs.sweep.file.variants import comparable_key
 
 
@@ -24,8 +26,9 @@ def make_labels(combinations: Sequence[Mapping[str, Any]], *, complete: bool = T
 
 def label_on_proxy(trial: Run, proxy: Mapping[str, Any]) -> str:
     """Return a trial's label by what it trains: without the values that the proxy replaces, and with the proxy's."""
-    replaced = tuple(f"{comparable_key(key)}." for key in proxy)
-    own = {key: value for key, value in trial.shown.items() if not f"{comparable_key(key)}.".startswith(replaced)}
+    spell = partial(comparable_key, is_script=isinstance(trial, ScriptRun))
+    replaced = tuple(f"{spell(key)}." for key in proxy)
+    own = {key: value for key, value in trial.shown.items() if not f"{spell(key)}.".startswith(replaced)}
     given = {key: "null" if value is EXPLICIT_NULL else value for key, value in proxy.items()}
     own_label, proxy_label = make_labels([own, given], complete=False)
     return f"{variant_name(trial)} {own_label}, on the proxy {proxy_label}"

@@ -24,6 +24,7 @@ from structlearn.hpc.config.loading import load_raw_values, resolve_config, vali
 from structlearn.hpc.config.moved_inputs import describe_moves, find_original_path, follow_moved_inputs
 from structlearn.hpc.config.overrides import items_last, set_dotted_key
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import with_known_steps
 from structlearn.hpc.config.sections.lr_schedule import PlateauSchedule
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, MetricConfig
 from structlearn.hpc.config.sections.pruning import has_phases
@@ -86,8 +87,14 @@ class SweepRun:
 
     @property
     def epochs(self) -> int:
-        """The planned number of epochs."""
-        return self.config.epochs
+        """The planned number of epochs; 0 if only the built model tells it."""
+        config = self.config_with_steps
+        return 0 if config.tokens and config.steps is None else config.epochs
+
+    @property
+    def config_with_steps(self) -> Config:
+        """The configuration with the steps that its `tokens` take, where these are known."""
+        return with_known_steps(self.config, self.resources.ranks)
 
     @property
     def survives_lost_ranks(self) -> bool:

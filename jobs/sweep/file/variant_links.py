@@ -7,6 +7,7 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final
 
 from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.run_config import LENGTH_KEYS
 from structlearn.hpc.config.user_input import fold_spelling
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL
@@ -15,7 +16,6 @@ from structlearn.jobs.sweep.file.variants import normalize_name
 
 WEIGHTS_KEY: Final = "model.weights"
 _SOURCE_KEY: Final = f"{WEIGHTS_KEY}.variant"
-_OTHER_LENGTH: Final = {"steps": "epochs", "epochs": "steps"}
 
 
 def link_variants(
@@ -83,8 +83,8 @@ class _Replacements:
             section, _, word = key.rpartition(".")
             if word == "name" and fold_spelling(str(before.get(key, value))) != fold_spelling(str(value)):
                 self._keys.add(section)  # another name starts its section afresh
-            if key in _OTHER_LENGTH:
-                self._keys.add(_OTHER_LENGTH[key])
+            if key.partition(".")[0] in LENGTH_KEYS:
+                self._keys.update(LENGTH_KEYS)
 
     def __contains__(self, key: str) -> bool:
         return _lies_in(self._spell(key), map(self._spell, self._keys))

@@ -1,8 +1,10 @@
 """Read and check the named variants of a sweep. Names are no part of a run's identity, so they may change."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
+from structlearn.hpc.config.run_config import LENGTH_KEYS
 from structlearn.hpc.config.user_input import fold_spelling
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, RunKind
@@ -34,20 +36,23 @@ def normalize_overrides(
     return kind.spell_keys([overrides], [], values)[0]
 
 
-def variant_problems(name: str, overrides: Mapping[str, Any], varied: Mapping[str, Sequence[Any]]) -> Iterator[str]:
+def variant_problems(
+    name: str, overrides: Mapping[str, Any], varied: Mapping[str, Sequence[Any]], *, is_script: bool
+) -> Iterator[str]:
     """Yield a message for each key that a variant must not set. `varied` has the values of the sweep's other parts."""
-    taken = {comparable_key(key): key for key in varied}
+    spell = partial(comparable_key, is_script=is_script)
+    taken = {spell(key): key for key in varied}
     for key, column in varied.items():
         for value in column:
-            taken |= {comparable_key(inner): key for inner, _ in _dotted_items({key: value})}
+            taken |= {spell(inner): key for inner, _ in _dotted_items({key: value})}
     for key in overrides:
         if key == "resources":
             yield f"sweep.variants.{name}: resources needs keys, as in resources: {{ranks: 2}}"
         elif key.partition(".")[0] in {"run_dir", "sweep"}:
             yield f"sweep.variants.{name}: {key} cannot vary over the runs of a sweep; leave it out"
-        elif comparable_key(key) in taken:
+        elif spell(key) in taken:
             yield (
-                f"sweep.variants.{name}: it sets {key}, but the sweep also varies {taken[comparable_key(key)]} for all "
+                f"sweep.variants.{name}: it sets {key}, but the sweep also varies {taken[spell(key)]} for all "
                 f"variants; remove one of them"
             )
 
@@ -88,6 +93,7 @@ def _dotted_items(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple
             yield prefix + key, value
 
 
-def comparable_key(key: str) -> str:
-    """Return one spelling for keys that replace each other."""
-    return "epochs" if key == "steps" else fold_spelling(key)
+def comparable_key(key: str, *, is_script: bool = False) -> str:
+    """Return one spelling for keys that replace each other. A script's `tokens` is a key like any other."""
+    is_length = key == "steps" if is_script else key.partition(".")[0] in LENGTH_KEYS
+    return "epochs" if is_length else fold_spelling(key)
