@@ -70,7 +70,7 @@ class Engine:
         elif self.components.config.compute.compile and self._compiled is None:
             with self.state.costs.preparing_to_compile():
                 torch.compiler.reset()  # graphs of earlier shapes hold memory, and count towards torch's limit of eight
-                self._compiled = torch.compile(self.components.model)
+                self._compiled = self.components.task.compile(self.components.model)
 
     @property
     def _forward(self) -> ForwardFn:

@@ -22,6 +22,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.files.record import Record
+from structlearn.hpc.task.compiled_model import apart_from_loss
 from structlearn.hpc.task.task import Task
 from structlearn.tasks.batch_tree import map_tensors
 from structlearn.torch_utils.model_traits import model_traits
@@ -54,7 +55,9 @@ class GradientNoiseCallback(RecordingCallback):
         self._ranks, every = exchange.comm.size, config.record.noise_every
         self._every = (MULTI_RANK_INTERVAL if self._ranks > 1 else SINGLE_RANK_INTERVAL) if every == "auto" else every
         self._batch = config.data.batch_size * config.accumulate * self._ranks
-        unasked = every == "auto" and config.uses_custom_code  # an extra call may change state that is not restored
+        # An extra call of custom code may change state that is not restored. And the extra pass stores the logits
+        # several times, for which a language model that is compiled with its loss may have no room.
+        unasked = every == "auto" and (config.uses_custom_code or (config.compute.compile and task.kind == "sequence"))
         if self._ranks == 1 and (unasked or config.data.batch_size == 1):
             self._every = None
         self._trained: Trained | None = None
@@ -78,7 +81,7 @@ class GradientNoiseCallback(RecordingCallback):
             return
 
         def compute() -> tuple[Tensor, Tensor]:
-            found = self._task.batch_loss(context.forward, map_tensors(torch.clone, context.batch))
+            found = self._task.batch_loss(apart_from_loss(context.forward), map_tensors(torch.clone, context.batch))
             if found.outputs is None:
                 raise RuntimeError("its output has no logits")
             return found.loss, found.outputs

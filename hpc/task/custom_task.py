@@ -4,6 +4,7 @@ import math
 import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from numbers import Real
 from typing import Any
 
@@ -17,7 +18,7 @@ from structlearn.hpc.task.task import BatchReduction, Observer, Task, require_lo
 from structlearn.tasks.attribute_mover import AttributeMover
 from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, split_batch
 from structlearn.tasks.model_call import ForwardFn
-from structlearn.tasks.objective import BatchLoss
+from structlearn.tasks.objective import BatchLoss, Objective
 from structlearn.tasks.target_kinds import TARGET_KINDS, TOP_K
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 
@@ -44,11 +45,17 @@ class ModelLossTask(Task):
         """Whether there is a top-5 accuracy."""
         return self.has_predictions and self.kind == "classification" and self.outputs > TOP_K
 
+    @property
+    def compiles_loss(self) -> bool:
+        """Always. The model computes the loss itself, so this only keeps its logits inside the graph."""
+        return True
+
     def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
         """Run the forward pass on a training batch, and return its loss."""
-        output = self.forward(model, batch)
         weight = self._count(batch) / self.typical_count if self.batch_reduction == "weighted" else None
-        return self.objective.of_own_loss(_loss_of(output), find_logits(output), split_batch(batch)[1], weight)
+        return self.forward_to_loss(
+            model, batch, partial(_training_loss, self.objective, split_batch(batch)[1], weight)
+        )
 
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
         """Return the model's logits for a batch, in float32, and the targets that they predict."""
@@ -84,6 +91,10 @@ class ModelLossTask(Task):
         if self.kind not in TARGET_KINDS:
             return torch.full((), count_samples(batch), dtype=torch.float64, device=self.device)
         return self.objective.count(split_batch(batch)[1]).double()
+
+
+def _training_loss(objective: Objective, labels: Any, weight: Tensor | None, output: Any) -> BatchLoss:
+    return objective.of_own_loss(_loss_of(output), find_logits(output), labels, weight)
 
 
 def _loss_of(output: Any) -> Tensor:

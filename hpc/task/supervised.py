@@ -19,7 +19,7 @@ from structlearn.hpc.task.task import BatchReduction, Observer, Task, require_lo
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, split_batch
 from structlearn.tasks.model_call import ForwardFn
-from structlearn.tasks.objective import BatchLoss, Criterion, Objective
+from structlearn.tasks.objective import BatchLoss, Criterion, Objective, StepTargets
 from structlearn.tasks.target_kinds import TOP_K, RegressionKind, TargetShapeError
 from structlearn.torch_utils.model_traits import ModelTraits, model_traits
 from structlearn.torch_utils.reductions import upcast
@@ -85,6 +85,11 @@ class SupervisedTask(Task):
         """Whether there is a top-5 accuracy."""
         return self.classes > TOP_K
 
+    @property
+    def compiles_loss(self) -> bool:
+        """Whether the loss is that of the kind."""
+        return self.criterion is None and self.mixture is None
+
     # --- the forward pass ------------------------------------------------------------------------------
 
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
@@ -119,7 +124,10 @@ class SupervisedTask(Task):
         """Run the forward pass on a training batch, and return its loss."""
         objective = self.objective
         targets = objective.step_targets(split_batch(batch)[1])  # first: label noise and dropout share one generator
-        logits = require_logits(self.forward(model, batch))
+        return self.forward_to_loss(model, batch, partial(self._training_loss, objective, targets))
+
+    def _training_loss(self, objective: Objective, targets: StepTargets, output: Any) -> BatchLoss:
+        logits = require_logits(output)
         self._check_outputs(logits, targets.changed)
         if self.criterion is not None:
             self.regularizers.observe_criterion(partial(self._loss_of_output, targets=targets.changed))

@@ -4,13 +4,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Literal
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.task.compiled_model import CompiledModel, LossOfOutput
 from structlearn.hpc.task.score import Score
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
@@ -74,6 +75,15 @@ class Task(ABC):
         """Whether there is a top-5 accuracy."""
         return False
 
+    @property
+    def compiles_loss(self) -> bool:
+        """Whether the loss is compiled with the model. A user's code is not: it may have state, or wait for values."""
+        return False
+
+    def compile(self, model: nn.Module) -> ForwardFn:
+        """Return the compiled form of a model, to pass to the other methods."""
+        return CompiledModel(model) if self.compiles_loss else torch.compile(model)
+
     @abstractmethod
     def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
         """Run the forward pass on a training batch, and return its loss."""
@@ -87,6 +97,13 @@ class Task(ABC):
         """Return what the model returns for a batch, in the task's precision."""
         with self.autocast():
             return self.call(model, batch)
+
+    def forward_to_loss(self, model: ForwardFn, batch: Batch, loss_of: LossOfOutput) -> BatchLoss:
+        """Return the loss of what the model returns for a batch. A model from :meth:`compile` does both in a graph."""
+        if isinstance(model, CompiledModel) and not model.has_hooks:
+            found: BatchLoss = self.forward(partial(model.call_with_loss, loss_of), batch)
+            return found
+        return loss_of(self.forward(model, batch))
 
     def logits(self, output: Any) -> Tensor:
         """Return the logits of a model's output that have a target. Raises RunError if it has no logits."""

@@ -252,10 +252,12 @@ def test_a_budget_above_the_uncut_model_cuts_nothing_and_says_so(runs, tmp_path)
 def test_the_model_is_compiled_only_at_its_final_size(runs, tmp_path, monkeypatch):
     sizes = set()
 
-    def compile_model(model):
-        return lambda *inputs: sizes.add(runs.count_parameters(model)) or model(*inputs)
+    def note_size(call, *inputs):
+        model = call if isinstance(call, torch.nn.Module) else inputs[0]
+        sizes.add(runs.count_parameters(model))
+        return call(*inputs)
 
-    monkeypatch.setattr(torch, "compile", compile_model)
+    monkeypatch.setattr(torch, "compile", lambda call: partial(note_size, call))
     monkeypatch.setattr(torch.compiler, "reset", lambda: None)
     run = runs.BudgetRun(tmp_path, epochs=1, compute={"compile": True, "threads": 1}).train()
     assert sizes == {runs.count_parameters(run.answer)}
