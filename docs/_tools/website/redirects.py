@@ -49,7 +49,28 @@ MOVED = {
         "numbers": "reference/formats.html#numbers-in-the-csv-file",
         "the-file": "reference/formats.html#published-values",
     },
-    "guides/paper.html": {"tune-each-method": "guides/paper.html#name-the-variants"},
+    "guides/paper.html": {
+        "tune-each-method": "guides/paper.html#name-the-variants",
+        "climbs-proxies-and-variants-that-build-on-others": (
+            "rules/paper.html#climbs-proxies-and-variants-that-build-on-others"
+        ),
+        "what-tuning-is-worth": "rules/paper.html#what-tuning-is-worth",
+    },
+    "guides/tuning.html": {
+        "values-that-your-code-refuses": "rules/tuning.html#values-that-your-code-refuses",
+        "when-files-are-lost": "rules/tuning.html#when-files-are-lost",
+        "on-a-cluster": "rules/tuning.html#on-a-cluster",
+        "limits": "rules/tuning.html#limits",
+    },
+    "guides/analysis.html": {"what-counts-as-secret": "rules/sharing.html#what-counts-as-secret"},
+    "guides/use-a-model.html": {"scores-that-cannot-be-compared": "rules/paper.html#scores-that-cannot-be-compared"},
+    "guides/editing-code.html": {"what-the-results-say": "rules/code-copy.html#what-the-results-say"},
+    "guides/custom-optimizer.html": {
+        "what-the-trial-leaves-behind": "rules/optimizers.html#what-the-trial-leaves-behind",
+        "what-a-checkpoint-holds": "rules/optimizers.html#what-a-checkpoint-holds",
+        "what-the-closure-does": "rules/optimizers.html#what-the-closure-does",
+    },
+    "guides/custom-exchange.html": {"beside-other-features": "rules/exchanges.html#beside-other-features"},
     "tutorial.html": {
         "train-a-model": "tutorial.html#write-your-method",
         "shrink-it-on-two-ranks": "tutorial.html#prune-a-model-on-two-ranks",

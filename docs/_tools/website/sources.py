@@ -27,7 +27,11 @@ NAVIGATION = {
         for name in ("run", "learning-rate", "pruning", "alrao", "scalp", "shade", "exchange", "comparisons", "doubts")
     ),
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
-    "Reference": tuple(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
+    "Reference": (
+        *(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
+        *(f"rules/{name}" for name in ("tuning", "paper", "sharing", "scripts")),
+        *(f"rules/{name}" for name in ("optimizers", "exchanges", "code-copy", "disk-space")),
+    ),
     "Project": ("CHANGELOG", "upgrading", "compatibility", "ARCHITECTURE", "CONTRIBUTING", "assumptions"),
 }
 """The sidebar. A page of ``docs/`` that is not in it fails the build."""
