@@ -165,7 +165,7 @@ atomically.
 
 Exit codes: 0, every run is done or paused, and its record is in the file. Runs that a search no longer needs, and
 trials that you have cancelled by their ids, do not count. 1, a run or a record is missing, a TPE search has settings
-left to draw, a tuned cell has no winner, or the file cannot be written. 2, bad usage.
+left to draw, a tuned variant lacks a winner, or the file cannot be written. 2, bad usage.
 
 `--json` prints `file`, `bytes`, the counts `runs` and `records`, `missing` (each with `id`, `label`, `state`, `record`
 and `reason`), and `unknown`: folders that the sweep does not list, which are left out. With TPE it adds `undrawn`, and

@@ -2,8 +2,9 @@
 
 ### Tuning
 
-`sweep/tuning.json` is a JSON object. The following tables have its keys, those of a cell that its sweep file decides,
-those that follow from results, those of a trial, and those of an entry of `edge_facts`, `scores` and `models`.
+`sweep/tuning.json` is a JSON object. Its key `cells` has an *entry* for each variant that is tuned or builds on
+another, at each point of the grid. The following tables have the file's keys, those of an entry that its sweep file
+decides, those that follow from results, those of a trial, and those of an item of `edge_facts`, `scores` and `models`.
 """
 
 import json
@@ -25,7 +26,7 @@ class RunScore:
 
     Attributes:
         run: the run's id.
-        rule: the `rule` of the cell that has read it. Under another one, it does not count.
+        rule: the `rule` of the entry that has read it. Under another one, it does not count.
         objective: the name of its score.
         mode: `min` or `max`; empty if that is not known.
         score: null if it has diverged, or has none.
@@ -73,7 +74,7 @@ class Trial:
 
     Attributes:
         values: its value for each tuned key.
-        combination: the position of its first run among the combinations of the cell's sweep file.
+        combination: the position of its first run among the combinations of the entry's sweep file.
         runs: the ids of its runs, one for each seed.
         state: as it was last read: `open`, `failed`, `cancelled` (by a run's id), `diverged` or `done`. A finished
             trial without a score counts as diverged.
@@ -123,7 +124,7 @@ class CellDefinition:
     Attributes:
         variant: the variant's name.
         label: that name, and the point.
-        point: the values of the keys that tell the variant's cells apart.
+        point: the values of the keys that tell the variant's entries apart.
         space: the variant's `tune`, which may be empty. A key without a range has its options under `climb`.
         objective: the score by which trials are compared; for a script without a monitor, empty until one has ended.
         mode: `min` or `max`; empty until it is known.
@@ -215,12 +216,12 @@ class TuningFile:
     """The state of a study.
 
     Attributes:
-        cells: those of the last sweep file, and the finished ones of the variants that it no longer has.
-        files: the submitted sweep files of these cells, from which jobs create the runs of winners.
+        cells: the entries of the last sweep file, and the finished ones of the variants that it no longer has.
+        files: the submitted sweep files of these entries, from which jobs create the runs of winners.
         untuned: the ids of the runs of the variants without `tune`.
         created: the runs that waited for a job in version 0.3, which had no backlog yet.
         climb_version: the rule by which the study's climbs choose their trials; 1 where it is missing.
-        scores: the results of the trials' finished runs, also of those that no cell has any more.
+        scores: the results of the trials' finished runs, also of those that no entry has any more.
         models: the models that runs start from.
     """
 

@@ -308,7 +308,7 @@ class Llama(TransformerModel):
     """Number of heads for keys and values, a divisor of `heads`; null: as many as `heads`. With fewer, a group of query
     heads shares each of them (grouped-query attention)."""
     tied: Flag = False
-    """Share one weight between the token embedding and the output layer."""
+    """Share one weight between the token embedding and the output layer. Not with `variational`."""
 
 
 TokenModel = Lstm | Gpt | Llama

@@ -32,15 +32,16 @@ FIRST_TRIAL_SEED: Final = 1_000_000
 class Tuning:
     """How the values under a variant's `tune` are tried.
 
-    A *cell* is a variant at one point of the sweep's and its own `grid`, `zip` and `random`. A *trial* is one
-    combination of the tuned values in a cell. When a cell's trials have ended, the best one trains with `sweep.seeds`.
+    A tuned variant has a *search* at each point of the sweep's and its own `grid`, `zip` and `random`. A *trial* is one
+    combination of the tuned values in a search. When its trials have ended, the best one trains with `sweep.seeds`.
+    [The rules of tuning](../../rules/tuning.md) describe the climb, edits of the file, and lost files.
 
     - Trials are compared by `monitor`, or else by `valid_accuracy` (`valid_loss` for a regression). A script without a
       monitor is judged by a logged validation score whose name implies a direction, a maximized one first.
     - A run counts with its selected model, and a trial with the mean over its seeds. Ties go to the lower `valid_loss`,
       unless the loss is tuned, and then to the earlier trial.
     - A trial with a run that diverged or has no score cannot win. One with a cancelled run is left out. One with a
-      failed run holds its cell until that is retried or cancelled.
+      failed run holds up its search until that is retried or cancelled.
     - A key without a range *climbs*: `tune: [KEY]`, or `tune: {KEY: {start: 0.01, factor: 2, min: 0.001, max: 1}}`
       with any of the four. It starts at `start`, or else at the winner of the variant that it extends, the variant's
       own value, or the method's default. A round tries the neighbors of the best trial, which differ by `factor`.
@@ -55,11 +56,12 @@ class Tuning:
     """Number of seeds for each trial. They start at 1,000,000."""
     proxy: dict[Text, Any] = Field(default_factory=dict)
     """Keys that only the trials get, such as a shorter `steps`, a narrower model or a part of the data. They are
-    nested or dotted, and replace the values of variants and grids. Cells that then have equal trials share them.
+    nested or dotted, and replace the values of variants and grids. Searches that then have equal trials share them.
     `submit` checks the trials like the final runs. It refuses a proxy that sets a tuned key, has one rank while a key
-    of `exchange` is tuned, or has fewer steps than `schedule.warmup_steps` or `decay_steps`. It warns of one that
-    changes the total batch, leaves an exchange a single rank, or is all warm-up. A sweep that has begun with such ranks
-    or steps only gets a warning. Of a script's proxy, only the keys are checked."""
+    of `exchange` is tuned, has fewer steps than `schedule.warmup_steps` or `decay_steps`, or ends before the first
+    milestone of a step schedule whose `factor` or `milestones` are tuned. It warns of one that changes the total batch,
+    leaves an exchange a single rank, or is all warm-up. A sweep that has begun with such ranks or steps only gets a
+    warning. Of a script's proxy, only the keys are checked."""
     keep_models: bool = True
     """Whether finished trials keep their checkpoints. false: they keep only their records and logs. The winner's runs
     always keep theirs. Changing it trains nothing."""
@@ -92,9 +94,9 @@ class Sweep:
     has a placeholder for it. A variant's `zip` that has a key of `sweep.zip` goes row by row with that: it replaces the
     lists that both have, and adds its others.
 
-    `extends: NAME` gives a variant the fixed values, `grid`, `zip` and `random` of another one, and in each cell the
+    `extends: NAME` gives a variant the fixed values, `grid`, `zip` and `random` of another one, and at each point the
     values of that one's winner. Its own keys then act like overrides. `model.weights: {variant: NAME}` starts each run
-    from the selected model of that variant's run with the same cell and seed. A trial starts from the model of one of
+    from the selected model of that variant's run with the same point and seed. A trial starts from the model of one of
     those seeds, and keeps that run's split of the data. Such variants wait for the others, and follow a new winner.
 
     **Random search.** `log_uniform` and `log_integer` draw each order of magnitude equally often. Integer bounds are
