@@ -8,10 +8,12 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
 import types
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -205,6 +207,29 @@ def _signals_as_before() -> Iterator[None]:
 def _handle_as_at_the_start() -> None:
     for number, handler in HANDLERS.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _path_as_before_the_module() -> Iterator[None]:
+    """What a fixture of a whole module adds to ``sys.path`` lasts until that module ends."""
+    with _restoring_path():
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _path_as_before_the_test() -> Iterator[None]:
+    """Loading a user's code adds the working folder to ``sys.path``, where later tests would find this one's files."""
+    with _restoring_path():
+        yield
+
+
+@contextmanager
+def _restoring_path() -> Iterator[None]:
+    """Restore ``sys.path``, but keep a library's own folder: setuptools adds one only when it is first imported."""
+    before = list(sys.path)
+    yield
+    added = [folder for folder in sys.path if folder not in before]
+    sys.path[:] = before + [folder for folder in added if Path(folder).is_relative_to(sysconfig.get_path("purelib"))]
 
 
 @pytest.fixture
