@@ -20,7 +20,6 @@ from structlearn.hpc.code_copy.overlay import overlaid, overlay_variables
 from structlearn.hpc.comm import pmi_relay
 from structlearn.hpc.comm.deadlines import Watchdog
 from structlearn.hpc.files.host_markers import marking_host
-from structlearn.hpc.run_folder import CODE_READS_LOG
 
 WAIT = "print(flush=True); input()\n"
 
@@ -75,13 +74,18 @@ def test_a_newer_file_that_a_run_overwrites_after_reading_the_copy_is_kept(proje
     assert [file.read_text() for file in Path("runs").glob("*/logs/overwritten/*")] == ["from another sweep"]
 
 
-def test_the_workers_of_each_epoch_do_not_note_the_data_again(project):
-    train = "import os\nfor epoch in range(5):\n"
+def test_a_runs_folder_does_not_grow_with_the_workers_of_each_epoch(project):
+    train = "import os, sys\nfor epoch in range(int(sys.argv[1])):\n"
     train += "    if not os.fork():\n        open('data/a.txt'); os._exit(0)\n    os.wait()"
     project.write({"train.py": train, "data/a.txt": ""})
-    project.submit("python train.py")
-    assert project.run().warnings == ""
-    assert next(Path("runs").glob(f"*/{CODE_READS_LOG}")).read_text().count("a.txt") == 1
+    for epochs in (1, 41):
+        project.submit(f"python train.py {epochs}")
+        assert project.run().warnings == ""
+    short, long = (
+        sum(file.stat().st_size for file in logs.parent.rglob("*") if file.is_file())
+        for logs in sorted(Path("runs").glob("*/logs"))
+    )
+    assert long - short < 40, "less than a byte for each epoch: only the ids of processes may be longer"
 
 
 @pytest.mark.parametrize("first_line", ["#!/bin/sh -", "#!/bin/bash --", "#!/usr/bin/env bash"])

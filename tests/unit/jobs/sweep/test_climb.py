@@ -180,11 +180,21 @@ def test_other_values_near_one_can_pass_it(key, start, high):
     assert octaves(climb([axis(start, key, high=high)], bowl(**{key: 3})).winner[key], 3) < 0.26
 
 
-def test_an_assumption_names_its_switch():
-    assert "max above 1" in axis(0.9).assumption
-    assert "max: 1" in axis(0.8).assumption
-    assert axis(0.8, high=1).scale == "fraction"
-    assert "start: 1.0" in axis(1).assumption
+@pytest.mark.parametrize(
+    ("start", "assumed", "switch", "other"),
+    [
+        (0.9, "fraction", {"high": 2}, "plain"),
+        (0.8, "plain", {"high": 1}, "fraction"),
+        (1, "integer", {"start": 1.0}, "plain"),
+    ],
+)
+def test_an_assumed_scale_is_reported_and_has_a_switch(start, assumed, switch, other):
+    assert axis(start, "my_key").scale == assumed
+    assert "my_key" in axis(start, "my_key").assumption
+    assert axis(**{"start": start} | switch).scale == other
+
+
+def test_a_small_start_assumes_nothing():
     assert not axis(0.1, high=1).assumption
 
 
