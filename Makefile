@@ -17,13 +17,16 @@ FOLDER := import sysconfig; print(sysconfig.get_path("purelib"))
 
 # More options for pytest: make test PYTEST="-m 'not slow'"
 PYTEST ?=
-# Which fifth of the other tests `test-share` and `test-recent` run: 1 to 5.
+# Which fifth of the other tests `test-share` and `test-change` run: 1 to 5.
 SHARE = 1
+# The commit after which the change under review begins. By default, tests/touched.py finds it.
+SINCE ?=
+TOUCHED := build/touched.txt
 # The part of the tests that a step runs: all, main or extended. ONLY_SHARE=N reduces that to a share.
 SUITE ?= all
 ONLY_SHARE ?=
 SELECTION = $(if $(ONLY_SHARE),--share $(ONLY_SHARE)) $(PYTEST)
-# A file of tests to add to the share. The steps that only repeat tests, on the device or in another lane, leave them out.
+# A list of test files and pages to add to the share. The steps that only repeat tests, on the device or in another lane, leave them out.
 ALSO_TESTS ?=
 WITH_ADDED = $(if $(ALSO_TESTS),--also=$(ALSO_TESTS)) $(SELECTION)
 # CI sets this, so that the device's tests cannot skip.
@@ -46,7 +49,7 @@ SURVIVAL := tests/parallel/test_survival.py
 # What `lowest` and `newest` run.
 VERSION_TESTS ?= -m "not slow" tests/unit $(foreach name,comm defaults stop_and_resume,tests/parallel/test_$(name).py)
 LANES := mpich-tcp openmpi-shm openmpi-tcp openmpi-device
-TEST_STEPS := main unit ranks slurm hosts shrink device likely $(LANES)
+TEST_STEPS := main unit ranks slurm hosts shrink device nearby $(LANES)
 # The arguments of gate.py run side by side, and the steps within an argument in turn.
 ALL_STEPS := "ranks slurm hosts shrink $(LANES)" "lint imports types device docs" unit
 
@@ -54,8 +57,8 @@ ALL_STEPS := "ranks slurm hosts shrink $(LANES)" "lint imports types device docs
 unexport PYTHONDONTWRITEBYTECODE
 $(TEST_STEPS) test-gpu coverage lowest newest: export OMP_NUM_THREADS = 1
 
-.PHONY: demo docs reference wheel test test-share test-recent test-all test-costs test-gpu quick coverage lowest newest
-.PHONY: lint types imports lanes format clean $(TEST_STEPS)
+.PHONY: demo docs reference wheel test test-share test-change test-all test-costs test-gpu quick coverage lowest newest
+.PHONY: touched $(TOUCHED) lint types imports lanes format clean $(TEST_STEPS)
 
 demo: $(DEMO_INSTALLED)
 	@rm -rf runs/demo
@@ -91,10 +94,17 @@ test-all: $(INSTALLED) $(OPENMPI)/.installed
 test-share: $(INSTALLED) $(OPENMPI)/.installed
 	SUITE=extended ONLY_SHARE=$(SHARE) $(BIN)/python tests/gate.py $(ALL_STEPS)
 
-# What the gate runs after `make test`: the same, and the costly tests and pages that recent changes touch.
-test-recent: $(INSTALLED) $(OPENMPI)/.installed
-	$(BIN)/python -m tests.recent $(SHARE) build/recent.txt
-	SUITE=extended ONLY_SHARE=$(SHARE) ALSO_TESTS=build/recent.txt $(BIN)/python tests/gate.py $(ALL_STEPS)
+# What the gate runs after `make test`: the same, and the costly tests that the change touches.
+test-change: $(TOUCHED) $(OPENMPI)/.installed
+	SUITE=extended ONLY_SHARE=$(SHARE) ALSO_TESTS=$(TOUCHED) $(BIN)/python tests/gate.py $(ALL_STEPS)
+
+# List those costly tests, and run none.
+touched: $(TOUCHED)
+	@test ! -s $(TOUCHED) || $(BIN)/pytest --collect-only --quiet --suite extended @$(TOUCHED) $(PYTEST) || test $$? = 5
+
+$(TOUCHED): $(INSTALLED)
+	@mkdir -p $(@D)
+	$(BIN)/python -m tests.touched $@ --since="$(SINCE)"
 
 # Measure what each case costs and which lines it runs, and write tests/costly.txt from that.
 test-costs: $(INSTALLED)
@@ -107,7 +117,7 @@ test-gpu: $(INSTALLED)
 
 # What to run all day: it starts no test after a minute.
 quick: $(INSTALLED)
-	$(BIN)/python tests/gate.py "lint imports" types likely
+	$(BIN)/python tests/gate.py "lint imports" types nearby
 
 # The lines that the main suite runs in pytest's own processes, also as pages in build/coverage.
 coverage: $(INSTALLED)
@@ -123,9 +133,9 @@ types: $(INSTALLED)
 imports: $(INSTALLED)
 	$(BIN)/lint-imports
 
-likely: $(INSTALLED)
-	files=$$($(BIN)/python tests/likely.py) && \
-	  $(BIN)/pytest $(PYTEST) -m "not slow and not parallel and not slurm" --within 60 $$files $(NONE)
+nearby: $(TOUCHED)
+	$(BIN)/pytest $(PYTEST) -m "not slow and not parallel and not slurm" --within 60 \
+	  @$(TOUCHED) tests/contract/test_import_rules.py $(NONE)
 
 main: $(INSTALLED)
 	$(BIN)/pytest --quiet $(MAIN_WORKERS) --suite main $(PYTEST) $(NONE)

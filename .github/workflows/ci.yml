@@ -99,6 +99,15 @@ jobs:
           path: ${{ matrix.path }}
           if-no-files-found: error
 
+  # The one check to require before a merge. GitHub counts a skipped check as passed, so this one always runs.
+  passed:
+    if: always()
+    needs: [tests, versions, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - run: test "${{ join(needs.*.result, ' ') }}" = "success success success"
+
   gpu:
     if: inputs.gpu
     runs-on: [self-hosted, linux, gpu]

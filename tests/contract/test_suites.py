@@ -128,9 +128,10 @@ def test_a_share_keeps_its_functions_after_an_edit_and_takes_those_that_are_adde
     first, _ = run_marked(source, "--share=1", "tests/test_marked.py")
     assert first == [str(number) for number in range(200) if suite_plugin.share_of(f"x.py::test_{number}") == 1]
     other = next(str(number) for number in range(200) if str(number) not in first)
-    (tmp_path / "also.txt").write_text(f"tests/test_marked.py::test_{other}\n")
-    edited, _ = run_marked(source.replace("...", "pass"), "--share=1", "--also=also.txt", "tests/test_marked.py")
-    assert set(edited) == {*first, other}
+    (tmp_path / "tests/test_added.py").write_text("".join(f"def test_{letter}(): ...\n" for letter in "abcdef"))
+    (tmp_path / "also.txt").write_text(f"tests/test_added.py\ntests/test_marked.py::test_{other}\n")
+    edited, _ = run_marked(source.replace("...", "pass"), "--share=1", "--also=also.txt", "--ignore=tests/slurm")
+    assert sorted(edited) == sorted([*first, other, *"abcdef"])
 
 
 def test_the_shares_are_about_equal_and_split_pages_but_not_functions():
@@ -146,6 +147,11 @@ def test_the_workflow_runs_the_main_suite_and_every_share():
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8"))
     targets = workflow["jobs"]["tests"]["strategy"]["matrix"]["target"]
     assert targets == ["test", *(f"test-share SHARE={share}" for share in suite_plugin.SHARES)]
+
+
+def test_the_check_for_a_merge_needs_every_job_of_a_pull_request():
+    jobs = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8"))["jobs"]
+    assert jobs["passed"]["needs"] == [name for name, job in jobs.items() if "if" not in job]
 
 
 def test_a_marker_that_names_no_case_fails_only_its_function(run_marked):

@@ -79,7 +79,9 @@ SUITES = {
 def pytest_addoption(parser):
     parser.addoption("--suite", choices=tuple(SUITES), help="default: all, or device with --device cuda")
     parser.addoption("--share", type=int, choices=SHARES, help="keep only the functions and pages of this share")
-    parser.addoption("--also", type=Path, metavar="FILE", help="with --share, also keep those that this file lists")
+    parser.addoption(
+        "--also", type=Path, metavar="FILE", help="with --share, also keep the test files and pages in FILE"
+    )
 
 
 def pytest_itemcollected(item):
@@ -118,7 +120,8 @@ def pytest_collection_modifyitems(config, items):
     also = set(also_file.read_text(encoding="utf-8").splitlines()) if also_file else set()
     selected, others = [], []
     for item in items:
-        is_in_share = share is None or share_of(item.nodeid) == share or group_of(item.nodeid) in also
+        is_added = item.nodeid in also or item.nodeid.partition("::")[0] in also
+        is_in_share = share is None or share_of(item.nodeid) == share or is_added
         is_selected = SUITES[suite](item) and is_in_share
         (selected if is_selected else others).append(item)
     config.hook.pytest_deselected(items=others)

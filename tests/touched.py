@@ -1,0 +1,113 @@
+"""Write the test files and pages that a change touches into a file, for ``pytest --also FILE`` and ``pytest @FILE``.
+
+A change touches the test files and pages that it edits, and the test files that mirror the source files that it edits.
+CONTRIBUTING.md says where a change begins.
+"""
+
+import argparse
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.importable.doc_pages import RUNNABLE, blocks, page_id
+from tests.support.importable.suite_plugin import PAGE_TEST
+
+ROOT = Path(__file__).parents[1]
+MAIN_BRANCHES = ("refs/heads/main", "refs/remotes/origin/main")
+PAGE_FIXTURES = Path("tests/docs/fixtures")
+
+
+def git(*words, root):
+    """Return the lines that git prints; none where it fails, or is not installed."""
+    command = ["git", "-c", "core.quotePath=false", *words]
+    try:
+        done = subprocess.run(command, cwd=root, capture_output=True, encoding="utf-8", timeout=120, check=False)
+    except FileNotFoundError:
+        return []
+    return [] if done.returncode else done.stdout.splitlines()
+
+
+def find_commit(name, root):
+    """Return the hash of the commit with this name; empty if there is none."""
+    return "".join(git("rev-parse", "--verify", "--end-of-options", f"{name}^{{commit}}", root=root))
+
+
+def find_base(since, root):
+    """Return the commit after which the change begins, None without a history, and a description of the change."""
+    if since:
+        stated = find_commit(since, root)
+        if not stated:
+            sys.exit(
+                f"SINCE={since}: git finds no such commit here; give a commit, branch or tag that this clone has "
+                "(a shallow one needs `git fetch --unshallow`), or leave SINCE out"
+            )
+        base = "".join(git("merge-base", "HEAD", stated, root=root)) or stated
+        return base, f"all since {since}"
+    if not git("ls-tree", "HEAD", root=root):  # also for an untracked folder within another repository
+        return None, "taken to be empty, as git shows no history here"
+
+    branch = "".join(git("symbolic-ref", "HEAD", root=root))
+    mains = [name for name in MAIN_BRANCHES if find_commit(name, root)]
+    fork = "".join(git("merge-base", "HEAD", *mains, root=root))
+    if not mains:
+        reason = "this clone has no branch main"
+    elif not fork:
+        reason = "this clone shows no commit that HEAD shares with main"
+    elif branch == MAIN_BRANCHES[0] or (not branch and fork == find_commit("HEAD", root)):
+        reason = "HEAD is on main"
+    else:
+        return fork, "all since HEAD has branched from main"
+    if parent := find_commit("HEAD~1", root):
+        return parent, f"the last commit and what is uncommitted, as {reason}"
+    return find_commit("HEAD", root), "only what is uncommitted, as this clone has no commit before HEAD"
+
+
+def changed_files(base, root):
+    """Return the files that differ from a commit, or are new. A renamed file counts with both names."""
+    edited = git("diff", "--name-only", "--no-renames", "--relative", base, "--", root=root)
+    return [Path(name) for name in edited + git("ls-files", "--others", "--exclude-standard", root=root)]
+
+
+def find_tests(root):
+    return sorted(path.relative_to(root) for path in (root / "tests").rglob("test_*.py"))
+
+
+def module_of(file):
+    return file.parent if file.name == "__init__.py" else file.with_suffix("")
+
+
+def mirrors_of(file, tests):
+    """Return the tests whose names begin with the file's, in its folder of tests/unit or else the nearest one above."""
+    module, with_tests = module_of(file), {test.parent for test in tests}
+    own_folder = Path("tests/unit") / module.parent
+    folder = next((place for place in (own_folder, *own_folder.parents) if place in with_tests), own_folder)
+    stems = (f"test_{module.name}", f"test_{folder.name}_{module.name}")
+    return [test for test in tests if test.parent == folder and test.stem.startswith(stems)]
+
+
+def touched_tests(files, tests, pages):
+    """Return pytest's ids of the test files and pages that a change of these files touches. The edited come first."""
+    edited = [str(file) for file in files if file in tests]
+    edited_pages = [page for page in pages if page in files or PAGE_FIXTURES / f"{page_id(page)}.py" in files]
+    edited += [f"{PAGE_TEST}[{page_id(page)}]" for page in edited_pages]
+    sources = [file for file in files if file.suffix != ".md" and file.parts[0] != "tests"]
+    mirrors = [str(test) for file in sources for test in mirrors_of(file, tests)]
+    return list(dict.fromkeys(edited + mirrors))
+
+
+def main(output, since, root=ROOT):
+    base, description = find_base(since, root)
+    files = changed_files(base, root) if base else []
+    pages = [page.relative_to(ROOT) for page in RUNNABLE if blocks(page)]
+    touched = touched_tests(files, find_tests(root), pages)
+    output.write_text("".join(f"{test}\n" for test in touched), encoding="utf-8")
+    print(f"--- the change is {description}")
+    if base:
+        print(f"--- {len(files)} file(s) differ from {base[:8]}, and touch {len(touched)} test file(s) or page(s)")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("output", type=Path, metavar="FILE")
+    parser.add_argument("--since", default="", metavar="COMMIT")
+    main(**vars(parser.parse_args()))
