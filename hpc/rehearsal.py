@@ -43,6 +43,7 @@ class RehearsalEngine(Engine):
         self._costs = LaunchCosts(
             steps_per_pass=components.loader.steps_per_epoch if "train" in counts else None,
             split_counts={part: counts[part] for part in ("valid", "test")},
+            parameters=sum(parameter.numel() for parameter in components.model.parameters()),
             max_cuts=pruner.schedule.max_cuts if isinstance(pruner, StepPruner) else 0,
             is_asynchronous=isinstance(components.exchange, AsynchronousExchange) and components.comm.size > 1,
         )

@@ -267,11 +267,12 @@ def stem_of_pretrained_weights(config: Config, _given: Collection[str]) -> Mappi
 @_rule
 def judge_language_models_by_loss(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Select a language model by its validation loss (`monitor`), and not by the accuracy of its likeliest token."""
-    applies = config.monitor is None and config.data.validation > 0 and _is_language_model(config)
+    applies = config.monitor is None and config.data.validation > 0 and is_language_model(config)
     return {"monitor": Monitor(name="valid_loss")} if applies else {}
 
 
-def _is_language_model(config: Config) -> bool:
+def is_language_model(config: Config) -> bool:
+    """Return whether the data or the model make it certain that a run trains a language model."""
     if isinstance(config.data, SequenceFiles) or isinstance(config.model, Gpt | Llama):
         return True
     module, _, attribute = config.model.name.partition(":")

@@ -22,6 +22,8 @@ class LaunchCosts:
     """Steps in a pass over all training samples; None for a stream."""
     split_counts: dict[str, int]
     """Samples of ``valid`` and ``test``, before ``evaluation.samples`` limits them."""
+    parameters: int = 0
+    """Parameters of the model before any pruning, from which `tokens.per_parameter` is estimated."""
     max_cuts: int = 0
     """Cuts on the way to one size, in a long run."""
     step_s: list[float] = field(default_factory=list)

@@ -29,7 +29,7 @@ While it runs:
 |---|---|
 | `doing` | `starting`, `training`, `bringing messages to rest`, `writing a checkpoint` or `evaluating` |
 | `steps_planned` | planned steps |
-| `total_steps` | the same if the configuration gives `steps`; it stays when the run ends |
+| `total_steps` | the same with the key `steps` or `tokens`; it stays when the run ends |
 | `samples_per_second`, `seconds_left` | throughput of all ranks in this attempt, and the estimate; null at first |
 
 At the end it gains the keys of [the summary](#summary), except `run_dir` and `steps`. After a failure it keeps its last

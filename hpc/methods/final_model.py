@@ -194,10 +194,12 @@ def _read_final_state(
     shared = upgrade_shared_state(stored)
     if not shared["place"]["ended_by"]:
         damaged = "".join(f"\n  {text}" for text in passed_over)
+        position = f"epoch {shared['place']['epoch']} of {config.total_epochs}"
+        if config.length_key != "epochs":
+            position = f"step {shared['place']['step']}"
         raise RunError(
-            f"{run_dir}: the run has not ended (its checkpoint is of epoch {shared['place']['epoch']} of "
-            f"{config.total_epochs}), so there is no network that it ended with; run the same structlearn train again "
-            f"to resume{damaged}"
+            f"{run_dir}: the run has not ended (its checkpoint is of {position}), so there is no network that it ended "
+            f"with; run the same structlearn train again to resume{damaged}"
         )
     return shared, passed_over
 

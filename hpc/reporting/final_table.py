@@ -60,13 +60,13 @@ def print_final_tables(summary: dict[str, Any], config: Config, out: TextIO | No
             markup=False,
             emoji=False,
         )
-        by_steps, custom_loss = bool(config.steps), bool(config.loss or config.task)
+        by_steps, custom_loss = config.length_key != "epochs", bool(config.loss or config.task)
         console.print(build_final_table(summary, by_steps=by_steps, custom_loss=custom_loss))
         if summary.get("sizes"):
             console.print(build_sizes_table(summary, by_steps=by_steps, custom_loss=custom_loss))
         against_auto = list(keys_against_auto(config))
         if text := learning_failure_advice(
-            summary.get("failed", ""), summary["epochs"], config.optimizer, against_auto
+            summary.get("failed", ""), summary["epochs"], config.optimizer, against_auto, config.length_key
         ):
             console.print(text)
 
@@ -86,6 +86,7 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False, custom
     monitor = summary.get("monitor", "")
     reason = reason.format(score=monitor or "the validation loss")
     metrics = ({monitor: summary[monitor]} if monitor.endswith("_loss") else {}) | metric_scores(summary)
+    valid_loss = metrics.pop("valid_loss", None)
     length, selected = format_count(summary["steps"], "step"), summary.get("answer_epoch")
     if by_steps:
         position = f"evaluation {selected} of {summary['epochs']}"
@@ -97,6 +98,7 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False, custom
     rows = {
         "state": f"{summary['state']}{reason}{failed}",
         "trained": f"{length} in {format_duration(max(1, summary['seconds']))}",
+        "tokens": _format_tokens(summary) if "tokens" in summary else None,
         "phase": phases.get(summary.get("phase", "")),
         "selected": f"the network of {position}" if selected else None,
         "ranks": f"{summary['world_size']}",
@@ -104,6 +106,7 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False, custom
         "parameters": f"{summary['parameters']:,}",
         "FLOPs for one sample": _format_integer(summary.get("flops")),
         "weights kept": f"{summary['weights_kept']:,} of {summary['weights']:,}" if "weights" in summary else None,
+        "valid loss": None if valid_loss is None else format_loss(valid_loss),
         "valid accuracy": _format_percent(summary["valid_accuracy"]),
         "valid accuracy, top 5": _format_percent(summary.get("valid_top5_accuracy")),
         "test accuracy": _format_percent(summary["test_accuracy"]),
@@ -147,6 +150,10 @@ def build_sizes_table(summary: dict[str, Any], *, by_steps: bool = False, custom
     for row in summary["sizes"]:
         table.add_row(*(None if row.get(key) is None else write(row[key]) for key, (_, write) in shown.items()))
     return table
+
+
+def _format_tokens(summary: dict[str, Any]) -> str:
+    return f"{summary['tokens']:,} at {summary['tokens_per_second']:,.0f} tokens/s, without evaluations"
 
 
 def _format_integer(count: int | None) -> str | None:

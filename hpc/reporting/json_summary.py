@@ -18,6 +18,7 @@ These are present only if they apply:
 | key | when |
 |---|---|
 | `failed` | the run has failed to learn: `diverged` or `chance` |
+| `tokens`, `tokens_per_second` | for sequences: the training tokens of all ranks, and these over `train_seconds` |
 | `answer_epoch` | the selected model is not that of the last epoch |
 | `monitor`, `valid_NAME`, `test_NAME` | with a monitor or metrics, such as the `rmse` and `r2` of a regression |
 | `valid_top5_accuracy`, `test_top5_accuracy` | with more than 20 classes |
@@ -78,6 +79,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         "epochs": progress.epoch,
         **({"phase": phase} if (phase := state.record.structure.phase) else {}),
         "steps": progress.step,
+        **_summarize_tokens(state),
         "parameters": size["parameters"],
         "flops": _count_or_none(size["flops"]),
         **({"weights": sum(sparse.weights.values()), "weights_kept": sparse.kept} if len(sparse) else {}),
@@ -108,8 +110,16 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
 
 
 def summarize_length(components: Components, state: RunState) -> dict[str, int]:
-    """Return the status entry of a run whose length is given in steps."""
+    """Return the status entry of a run whose length is given in steps or tokens."""
     return {"total_steps": state.length.total_steps} if components.config.steps else {}
+
+
+def _summarize_tokens(state: RunState) -> dict[str, float]:
+    """Return the tokens that a run has trained on, and their rate; nothing if they are not counted."""
+    costs = state.costs.state_dict()
+    if not (costs["tokens"] > 0 and costs["train_seconds"] > 0):  # also for nan
+        return {}
+    return {"tokens": int(costs["tokens"]), "tokens_per_second": round(costs["tokens"] / costs["train_seconds"], 1)}
 
 
 def _scores(components: Components, row: Mapping[str, float]) -> dict[str, Any]:

@@ -64,7 +64,11 @@ def _beats_constant(loss: float, constant: Mapping[str, Any]) -> bool:
 
 
 def learning_failure_advice(
-    failed: LearningFailure, epochs: int, optimizer: OptimizerConfig, against_auto: Sequence[str] = ()
+    failed: LearningFailure,
+    epochs: int,
+    optimizer: OptimizerConfig,
+    against_auto: Sequence[str] = (),
+    length_key: str = "epochs",
 ) -> str:
     """Return what has happened and what to do about it; empty if the run has not failed to learn.
 
@@ -73,9 +77,11 @@ def learning_failure_advice(
         epochs: number of epochs trained.
         optimizer: the section ``optimizer``.
         against_auto: the run's keys that do not suit `auto`.
+        length_key: the key that gives its length. With any but `epochs`, an epoch is no pass over the data.
     """
     rate = "optimizer.lr_max" if optimizer.has_unit_rates else "optimizer.lr"
-    calmer = f"another {rate} (mostly a lower one), a warm-up (schedule.warmup_epochs)"
+    warmup = "schedule.warmup_epochs" if length_key == "epochs" else "schedule.warmup_steps"
+    calmer = f"another {rate} (mostly a lower one), a warm-up ({warmup})"
     if optimizer.name == "auto":
         calmer = "a lower optimizer.lr_scale (a factor on the rates of auto)"
     if failed == "diverged":
@@ -88,7 +94,7 @@ def learning_failure_advice(
                 f"from divergence. Or try {calmer} or optimizer.clip_norm."
             )
         return f"The run has diverged: a loss was not finite any more. {advice}"
-    if failed == "chance" and epochs == 1:
+    if failed == "chance" and epochs == 1 and length_key == "epochs":
         return (
             f"After one epoch the network is no better than a constant prediction. Perhaps the run is just "
             f"short: resume it with more epochs. If that does not help, try {calmer}."
@@ -96,6 +102,6 @@ def learning_failure_advice(
     if failed == "chance":
         return (
             f"The run has learned nothing: its network is no better than a constant prediction. Try {calmer} "
-            f"or more epochs. If the training loss did fall, the inputs may say nothing of the targets."
+            f"or more {length_key}. If the training loss did fall, the inputs may say nothing of the targets."
         )
     return ""

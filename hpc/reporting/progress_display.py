@@ -96,18 +96,19 @@ class RateEstimator:
     """Estimates samples per second since the last reading, and the time left; nan until there are enough steps.
 
     A first reading after only a few steps restarts the clock: loading libraries and choosing kernels made these steps
-    many times slower than later ones.
+    many times slower than later ones. With `tokens_per_step`, the rate counts tokens in place of samples.
     """
 
-    def __init__(self, steps: int, samples_per_step: int, first_step: int) -> None:
-        self.steps, self._samples = steps, samples_per_step
+    def __init__(self, steps: int, samples_per_step: int, first_step: int, tokens_per_step: int | None = None) -> None:
+        self.steps, self._per_step = steps, tokens_per_step or samples_per_step
+        self.unit = "tokens" if tokens_per_step else "samples"
         self._start = self._last_time = time.monotonic()
         self._first = self._last_step = first_step
         self._read = False
         self._rate = math.nan
 
     def read(self, step: int) -> tuple[float, float]:
-        """Return (samples per second since the last reading, seconds left at the average speed so far)."""
+        """Return (the rate per second since the last reading, seconds left at the average speed so far)."""
         now = time.monotonic()
         if not self._read and step > self._first:
             self._read = True
@@ -115,7 +116,7 @@ class RateEstimator:
                 self._start = self._last_time = now
                 self._first = self._last_step = step
         if step > self._last_step and now > self._last_time:
-            self._rate = (step - self._last_step) * self._samples / (now - self._last_time)
+            self._rate = (step - self._last_step) * self._per_step / (now - self._last_time)
             self._last_time, self._last_step = now, step
         steps, seconds = step - self._first, now - self._start
         enough = steps >= MIN_STEPS_FOR_ETA or (steps > 0 and seconds >= MIN_SECONDS_FOR_ETA)
@@ -182,14 +183,18 @@ class LineDisplay(ThrottledDisplay):
         rate, left = self._rate.read(step)
         position = f"epoch {epoch}/{self._epochs}  step {step}" if self._epochs else f"step {step}/{self._rate.steps}"
         line = f"{position}  loss {format_loss(loss)}"
-        pace = "" if math.isnan(rate) else f"  {rate:,.0f} samples/s"
-        self.message(f"{line}{pace}{_format_time_left(left)}")
+        self.message(f"{line}{self._format_rate(rate)}{_format_time_left(left)}")
 
     def epoch(self, line: str, epoch: int, step: int) -> None:
         """Print the epoch's line, or withhold it."""
-        _, left = self._rate.read(step)
+        rate, left = self._rate.read(step)
+        if self._rate.unit == "tokens":
+            line += self._format_rate(rate)
         last = epoch >= self._epochs if self._epochs else step >= self._rate.steps
         super().epoch(line if last else f"{line}{_format_time_left(left)}", epoch, step)
+
+    def _format_rate(self, rate: float) -> str:
+        return "" if math.isnan(rate) else f"  {rate:,.0f} {self._rate.unit}/s"
 
     def _print(self, text: str) -> None:
         if text:
@@ -222,7 +227,7 @@ class BarDisplay(ThrottledDisplay):
             "share": TextColumn("{task.percentage:>3.0f}%"),
             "step": TextColumn("step {task.completed:.0f}"),
             "loss": TextColumn("loss {task.fields[loss]}"),
-            "rate": TextColumn("{task.fields[rate]} samples/s"),
+            "rate": TextColumn(f"{{task.fields[rate]}} {rate.unit}/s"),
             "elapsed": TimeElapsedColumn(),
             "left": TextColumn("{task.fields[left]} left"),
         }
@@ -298,7 +303,14 @@ def _terminal_width(device: str) -> int:
 
 
 def open_display(
-    style: str, *, epochs: int | None, steps: int, first_step: int, samples_per_step: int, out: TextIO | None
+    style: str,
+    *,
+    epochs: int | None,
+    steps: int,
+    first_step: int,
+    samples_per_step: int,
+    out: TextIO | None,
+    tokens_per_step: int | None = None,
 ) -> ProgressDisplay:
     """Return the display for rank 0 of a run.
 
@@ -309,13 +321,14 @@ def open_display(
         first_step: number of steps already made.
         samples_per_step: samples of all ranks together.
         out: the stream to write to; None if there is none.
+        tokens_per_step: tokens of all ranks together; None if they are not fixed.
     """
     if style == "none" or out is None:
         return SilentDisplay()
     width, _, device = os.environ.get(TERMINAL_VARIABLE, "").partition(" ")
     theirs = "OMPI_COMM_WORLD_SIZE" in os.environ  # Open MPI's own launcher: isatty() of a rank says nothing
     on_terminal = width != "0" if width else out.isatty() and not theirs
-    rate = RateEstimator(steps, samples_per_step, first_step)
+    rate = RateEstimator(steps, samples_per_step, first_step, tokens_per_step)
     if style == "bar" or (style == "auto" and on_terminal):
         from rich.console import Console
 

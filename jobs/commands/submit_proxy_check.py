@@ -10,7 +10,8 @@ from structlearn.hpc.config.checks.exchange_warnings import single_rank_warnings
 from structlearn.hpc.config.data_files.dataset_metadata import read_dataset_metadata
 from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
-from structlearn.hpc.config.sections.exchange import count_workers
+from structlearn.hpc.config.run_config import LENGTH_KEYS
+from structlearn.hpc.config.run_length import samples_per_step
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, StepSchedule, goes_by_step
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.combinations import Combination
@@ -21,7 +22,7 @@ from structlearn.jobs.sweep.search.proposed import Submitted
 from structlearn.jobs.sweep.search.tuning.cell import stored_text
 from structlearn.jobs.sweep.search.tuning.state import Study
 
-_LENGTH_KEYS: Final = ("epochs", "steps", "schedule", "data", "accumulate", "evaluation", "resources")
+_LENGTH_KEYS: Final = (*LENGTH_KEYS, "schedule", "data", "accumulate", "evaluation", "resources")
 """The top-level keys that decide how many steps a run and its warm-up have."""
 
 
@@ -128,8 +129,8 @@ def _milestone_findings(cell: _Cell, tuned: Sequence[str]) -> Iterator[_Finding]
 
 def _ends_before_milestones(run: SweepRun) -> bool:
     """Return whether a run has a step schedule that is known never to lower its rate."""
-    config, schedule = run.config, run.config.schedule
-    if not isinstance(schedule, StepSchedule):
+    config, schedule = run.config_with_steps, run.config.schedule
+    if not isinstance(schedule, StepSchedule) or not run.epochs:
         return False
     length: float | None = config.epochs
     if goes_by_step(schedule, budget_in_steps=config.steps is not None):
@@ -165,7 +166,7 @@ def _length_findings(cell: _Cell) -> Iterator[_Finding]:
         if not too_long and _is_all_warmup(trial, steps) and not _is_all_warmup(cell.final, _count_steps(cell.final)):
             yield _Finding(f"its trials are all warm-up, so they favor too high a learning rate; {advice} warm-up")
     warmup = cell.trial.config.schedule.warmup_steps
-    if warmup and _count_steps(cell.trial) is None and cell.trial.config.epochs < cell.final.config.epochs:
+    if warmup and _count_steps(cell.trial) is None and 0 < cell.trial.epochs < cell.final.epochs:
         yield _Finding(
             f"only a run can count its trials' steps, which must exceed schedule.warmup_steps: {warmup:,}; to be sure, "
             f"give the proxy steps in place of epochs"
@@ -178,15 +179,14 @@ def _has_warmup_or_decay(run: SweepRun) -> bool:
 
 
 def _total_batch(run: SweepRun) -> int:
-    config = run.config
-    return config.data.batch_size * config.accumulate * count_workers(config.exchange, run.resources.ranks)
+    return samples_per_step(run.config, run.resources.ranks)
 
 
 def _steps_per_epoch(run: SweepRun) -> int | None:
     """Return the steps of an epoch; None if only reading the data would tell."""
     data = run.config.data
-    if run.config.evaluation.every_steps:
-        return run.config.evaluation.every_steps
+    if run.config.length_key != "epochs":
+        return run.config_with_steps.evaluation.every_steps
     try:
         sizes = read_dataset_metadata(data, locate_data_files(data)).samples
         samples = data.train_size if sizes is None else split_sizes(data, *sizes)[0]
@@ -196,9 +196,9 @@ def _steps_per_epoch(run: SweepRun) -> int | None:
 
 
 def _count_steps(run: SweepRun) -> int | None:
-    """Return the steps of a run; None if only reading the data would tell."""
-    if run.config.steps is not None:
-        return run.config.steps
+    """Return the steps of a run; None if only reading the data or building the model would tell."""
+    if run.config.length_key != "epochs":
+        return run.config_with_steps.steps
     per_epoch = _steps_per_epoch(run)
     return None if per_epoch is None else run.config.epochs * per_epoch
 
@@ -206,7 +206,7 @@ def _count_steps(run: SweepRun) -> int | None:
 def _is_all_warmup(run: SweepRun, steps: int | None) -> bool:
     """Return whether a run of so many steps is known to end with its warm-up, or within it."""
     config, schedule = run.config, run.config.schedule
-    if schedule.warmup_epochs and config.steps is None:
+    if schedule.warmup_epochs and config.length_key == "epochs":
         return schedule.warmup_epochs >= config.epochs
     warmup = max(schedule.warmup_steps, vars(config.optimizer).get("warmup_steps") or 0)
     if schedule.warmup_epochs:

@@ -174,7 +174,9 @@ def _report_done(config: Config, *, progress: str, as_json: bool) -> None:
 
     summary = summary_from_status(Path(config.run_dir)) | {"run_dir": config.run_dir}
     if progress != "none":
-        position = f"step {summary['steps']}" if config.steps else f"epoch {summary['epochs']}, step {summary['steps']}"
+        position = f"step {summary['steps']}"
+        if config.length_key == "epochs":
+            position = f"epoch {summary['epochs']}, {position}"
         print_line(f"{config.run_dir}: the run was done ({summary['ended_by']}) at {position}", message_stream(as_json))
     print_final_report(summary, config, progress=progress, as_json=as_json)
 

@@ -9,7 +9,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files.model_files import DiskUsage, list_model_files, measure_paths
 from structlearn.hpc.files.record_layout import TABLES
 from structlearn.hpc.run_folder import RECORD_FILE, REHEARSAL_LOG, complete_checkpoints
-from structlearn.jobs.rehearsal.estimate import count_checkpoints, count_steps, training_seconds
+from structlearn.jobs.rehearsal.estimate import count_checkpoints, count_steps, training_seconds, with_measured_steps
 from structlearn.jobs.rehearsal.short_runs import Kind
 from structlearn.jobs.sweep.file.expansion import ExpandedSweep, SweepSource
 from structlearn.jobs.sweep.file.resources import Resources
@@ -118,11 +118,12 @@ class DiskForecast:
         self._sizes, self._resources = dict[str, RunSize](), dict[str, Resources]()
         for kind in kinds:
             run_dir, by_length = scratch.run_dir(kind.short_run.id), dict[object, RunSize]()
+            launches = read_launch_costs(run_dir)
             for run in kind.runs:
-                config = run.config
+                config = with_measured_steps(run, launches)
                 length = config.total_epochs, config.steps, config.checkpoint
                 if length not in by_length:
-                    by_length[length] = estimate_run_size(run_dir, config, read_launch_costs(run_dir))
+                    by_length[length] = estimate_run_size(run_dir, config, launches)
                 self._sizes[run.id], self._resources[run.id] = by_length[length], run.resources
         # The sweep's lists and its jobs' logs grow with the number of runs; the copy of the code does not.
         lists = measure_paths([scratch.metadata / RUNS_FILE, scratch.metadata / SUBMISSIONS_FILE])

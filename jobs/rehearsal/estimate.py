@@ -8,8 +8,10 @@ from typing import Any
 
 from structlearn.hpc.config.rehearsal_log import LaunchCosts, read_launch_costs
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import with_known_steps
 from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.rehearsal.short_runs import STEPS, Kind
+from structlearn.jobs.sweep.file.training_runs import SweepRun
 from structlearn.jobs.sweep.state.attempts import read_attempts
 
 
@@ -26,13 +28,13 @@ def estimate_kind(kind: Kind, *, has_time_limit: bool) -> dict[str, Any]:
         "host_bytes": max(launch.host_bytes for launch in launches),
         "device_bytes": max(launch.device_bytes for launch in launches),
     }
-    if not launches[0].steps_per_pass and not all(run.config.steps for run in kind.runs):
+    if not launches[0].steps_per_pass and any(run.config.length_key == "epochs" for run in kind.runs):
         return found
     launch_s = [attempt.ended - attempt.began for attempt in read_attempts(run_dir) if attempt.job]
     start_s = max(0.0, launch_s[0] - launches[0].loop_s)
     hours = 0.0
     for run in kind.runs:
-        seconds = training_seconds(run.config, launches)
+        seconds = training_seconds(with_measured_steps(run, launches), launches)
         jobs = math.ceil(seconds / (60 * resources.timeout_min - resources.signal_s)) if has_time_limit else 1
         hours += (seconds + jobs * start_s) / 3600
     return found | {
@@ -40,6 +42,11 @@ def estimate_kind(kind: Kind, *, has_time_limit: bool) -> dict[str, Any]:
         "gpu_hours": hours * count_job_gpus(resources) / resources.side_by_side,
         "core_hours": hours * resources.ranks * resources.cpus_per_rank,
     }
+
+
+def with_measured_steps(run: SweepRun, launches: Sequence[LaunchCosts]) -> Config:
+    """Return a run's configuration with the steps that its `tokens` take, for the model of the short run."""
+    return with_known_steps(run.config, run.resources.ranks, launches[0].parameters)
 
 
 def training_seconds(config: Config, launches: Sequence[LaunchCosts]) -> float:

@@ -1,5 +1,6 @@
 """Warnings, shown when a run starts, about choices that are allowed but known to train worse than others."""
 
+import math
 from collections.abc import Iterator
 from typing import Final
 
@@ -7,13 +8,14 @@ from structlearn.arguments.method_defaults import SCALED_INIT_STD
 from structlearn.hpc.config.checks.method_checks import ignored_option_warnings
 from structlearn.hpc.config.checks.model_checks import has_scaled_layers
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
-from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS, init_std_has_effect
+from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS, init_std_has_effect, is_language_model
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, CustomSchedule, goes_by_step
 from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer, Sgd
 from structlearn.hpc.config.sections.pruning import has_phases
+from structlearn.hpc.runtime.console import format_count
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 
@@ -61,6 +63,16 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
             )
 
 
+def repeated_data_warnings(config: Config, steps_per_pass: int) -> Iterator[str]:
+    """Yield a warning if the steps of a language model, as given or from `tokens`, exceed one pass over its data."""
+    if config.steps is not None and config.steps > steps_per_pass and is_language_model(config):
+        passes = math.ceil(100 * config.steps / steps_per_pass) / 100
+        yield (
+            f"{config.length_key}: the run makes {passes:,g} passes over its training data, so it repeats tokens; one "
+            f"pass has {format_count(steps_per_pass, 'step')}. If that is not meant, give more data or a shorter run"
+        )
+
+
 def _auto_strength_warnings(config: Config, steps: int) -> Iterator[str]:
     """Yield a warning if automatic strengths will rarely be adjusted."""
     every_steps = config.evaluation.every_steps
@@ -91,7 +103,7 @@ def _scaled_layer_warnings(config: Config, steps: int) -> Iterator[str]:
             faster = f"give pruning.init_std: {SCALED_INIT_STD:g}, " * has_effect
             yield (
                 f"{steps} steps are few for {layers}, which start slowly with sgd; {faster}raise "
-                f"{'steps' if config.steps else 'epochs'}, or take optimizer.name: adam"
+                f"{config.length_key}, or take optimizer.name: adam"
             )
     if isinstance(optimizer, CustomOptimizer) and optimizer.lr is None:
         yield (

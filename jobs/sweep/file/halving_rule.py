@@ -28,8 +28,9 @@ class Halving:
     paused.
 
     It works with `grid`, `zip` and `random`, for up to 20,000 runs on one data set with validation samples. With
-    `steps`, an epoch is `evaluation.every_steps` steps, the same in all runs. A script without `epochs` has rungs until
-    it ends, and fails if it has not logged the metric by the first.
+    `steps`, an epoch is `evaluation.every_steps` steps, the same in all runs. With a number of `tokens`, it has the
+    same tokens in all runs, up to rounding to whole steps. A script without `epochs` has rungs until it ends, and fails
+    if it has not logged the metric by the first.
 
     - The seeds of a setting are promoted together. A setting with a diverged run ranks last.
     - A failed or cancelled run is not waited for: the other seeds stand for its setting. If a run is lost with its job,
@@ -79,8 +80,13 @@ class Halving:
             rung *= self.factor
         return found
 
-    def problems(self, configs: Sequence[Config]) -> Iterator[str]:
-        """Yield a message for each reason why these runs cannot be compared at rungs."""
+    def problems(self, configs: Sequence[Config], step_tokens: Sequence[int] = ()) -> Iterator[str]:
+        """Yield a message for each reason why these runs cannot be compared at rungs.
+
+        Args:
+            configs: the runs, with the steps of their `tokens` where these are known.
+            step_tokens: the tokens in a step of each, if all have their length in `tokens`.
+        """
         metric = str(self.for_runs(configs).metric)
         if self.metric is None and len({config.monitor for config in configs}) > 1:
             yield "sweep.halving.metric: monitor varies over the runs; name the score by which they are compared"
@@ -89,8 +95,6 @@ class Halving:
                 f"sweep.halving.metric: got {metric}; allowed: {', '.join(_ranking_scores(lacking))}. A built-in "
                 f"metric must be in metrics, and a custom one must be the monitor or have a mode"
             )
-        if self.from_epochs >= (most := max(config.epochs for config in configs)):
-            yield self.no_pause_message(most)
         if any(isinstance(config.sparsity, ticket) for config in configs):
             yield "sweep.halving: the runs of sparsity.name: ticket restart at each level; leave halving out"
         elif any(config.levels > 1 for config in configs):
@@ -106,7 +110,7 @@ class Halving:
             if len({getattr(config.data, key, None) for config in configs}) > 1:
                 yield f"sweep.halving: data.{key} varies, so scores cannot be compared; make a sweep for each value"
                 break
-        yield from self._interval_problems(configs)
+        yield from self._rung_problems(configs, step_tokens)
 
     def no_pause_message(self, epochs: int) -> str:
         """Return the error message for runs of at most `epochs` epochs, which end before the first rung."""
@@ -115,9 +119,23 @@ class Halving:
             f"{format_count(epochs, 'epoch')}, so none would pause; make it smaller than epochs"
         )
 
-    def _interval_problems(self, configs: Sequence[Config]) -> Iterator[str]:
-        """Check that all runs are evaluated at the rungs, after the same number of steps if that is their budget."""
-        if len({config.evaluation.every_steps for config in configs}) > 1:
+    def _rung_problems(self, configs: Sequence[Config], step_tokens: Sequence[int]) -> Iterator[str]:
+        """Check that all runs are evaluated at the rungs, after the same steps or tokens if these are their budget."""
+        if any(config.tokens and config.steps is None for config in configs):
+            yield "sweep.halving: its rungs need the runs' steps, which tokens.per_parameter leaves open; give a number"
+            return
+        if self.from_epochs >= (most := max(config.epochs for config in configs)):
+            yield self.no_pause_message(most)
+        if step_tokens:
+            pairs = zip(configs, step_tokens, strict=True)
+            intervals = [(config.evaluation.every_steps or 0) * tokens for config, tokens in pairs]
+            if max(intervals) - min(intervals) >= max(step_tokens):  # more than rounding to whole steps explains
+                yield (
+                    f"sweep.halving: the runs have from {min(intervals):,} to {max(intervals):,} tokens between two "
+                    f"evaluations, so they would be compared after different amounts of training; give each an "
+                    f"evaluation.every_steps that makes these equal"
+                )
+        elif len({config.evaluation.every_steps for config in configs}) > 1:
             yield (
                 "sweep.halving: evaluation.every_steps varies (its default follows steps), so runs would be compared "
                 "after different numbers of steps; give one value for all"
