@@ -27,7 +27,7 @@ from structlearn.jobs.sweep.file.sweep_section import MAX_RUNS, Sweep
 from structlearn.methods.options import add_field_descriptions
 
 GROUPS = {
-    "What to train": ("data", "model", "task", "loss"),
+    "What to train": ("data", "model", "task", "loss", "tokens"),
     "Optimization": ("optimizer", "schedule", "ema", "swa"),
     "Regularization": ("regularizers", "penalties"),
     "Model size": ("pruning", "sparsity"),
