@@ -43,7 +43,11 @@ def calibration_inputs(dataset: DataSet, loader: BatchLoader, seed: int) -> Tens
 
 def saliency_batch_indices(dataset: DataSet, batch_size: int, seed: int) -> list[npt.NDArray[np.int64]]:
     """Return the indices of ten training samples per class, in batches of nearly equal size, for any world size."""
-    train, order = dataset.train, make_generator(seed, "sparsity", 3).permutation(len(dataset.train))
+    train, generator = dataset.train, make_generator(seed, "sparsity", 3)
+    if train.is_large:
+        order = generator.choice(len(train), min(len(train), SAMPLES_WITHOUT_CLASSES), replace=False)
+    else:
+        order = generator.permutation(len(train))
     classes = train.strata if dataset.task == "classification" else None
     if classes is None:
         chosen = order[

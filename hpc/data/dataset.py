@@ -4,7 +4,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -24,6 +24,9 @@ Task = Literal["classification", "regression", "sequence", "multilabel", "segmen
 PartName = Literal["train", "valid", "test"]
 InputType = Literal["float32", "int64"]
 
+MAX_SURVEYED_TARGETS: Final = 1 << 24
+"""A part of a large corpus with more targets is represented by an eighth of this number."""
+
 
 @dataclass(frozen=True, eq=False)
 class TensorSamples(Samples):
@@ -34,11 +37,13 @@ class TensorSamples(Samples):
         targets: classes int64 (N,); for regression float (N, D) or with more axes; for text int64 (N, T), the next
             character at each position; multi-label float32 (N, K); masks int64 (N, H, W) or with other axes.
         is_fully_labelled: whether it is known without reading them that no target is ignored.
+        is_large: as for `Samples`.
     """
 
     inputs: Rows
     targets: Rows
     is_fully_labelled: bool = False
+    is_large: bool = False
 
     def __post_init__(self) -> None:
         assert len(self.inputs) == len(self.targets), "inputs and targets are of different lengths"
@@ -52,6 +57,13 @@ class TensorSamples(Samples):
     def select(self, index: Tensor) -> "TensorSamples":
         """Return the samples with these indices."""
         return replace(self, inputs=select_rows(self.inputs, index), targets=select_rows(self.targets, index))
+
+    def representatives(self) -> "TensorSamples":
+        """Return all samples, or evenly spaced ones if they are many and of a large corpus."""
+        if not self.is_large or self.target_count() <= MAX_SURVEYED_TARGETS:
+            return self
+        spacing = 8 * self.target_count() // MAX_SURVEYED_TARGETS
+        return self.select(torch.arange(0, len(self), spacing, device="cpu"))
 
     def to(self, device: torch.device) -> "TensorSamples":
         """Return the same samples on a device. Tensors that are already there are not copied."""
@@ -205,6 +217,7 @@ class DataSet:
         preprocessing: turns images into inputs of `input_shape`, if that takes more than `mean` and `std`.
         chosen: ``RawDataset.chosen``.
         published: those of "valid" and "test" that the data have, so that they were not held out.
+        order: where earlier trainings of the model's weights have ended in each order of samples (``order_name``).
     """
 
     name: str
@@ -227,6 +240,7 @@ class DataSet:
     preprocessing: ImagePreprocessing | None = None
     chosen: Mapping[str, Any] = field(default_factory=dict)
     published: tuple[str, ...] = ()
+    order: Mapping[str, Sequence[int]] = field(default_factory=dict)
 
     @property
     def example(self) -> Batch:
@@ -263,6 +277,7 @@ class DataSet:
             **self.details,
             **(self.preprocessing.metadata() if self.preprocessing else {}),
             **({"split": self.split.to_dict()} if self.split else {}),
+            **({"order": dict(self.order)} if self.order else {}),
             **({"targets": self.scaler.to_dict()} if self.scaler else {}),
         }
 
@@ -283,7 +298,7 @@ class DataSet:
             elif self.task == "multilabel":
                 if targets is not None:
                     found[name] = constant_baseline.label_frequency_scores(targets)
-            elif (counts := part.class_counts()) is not None:
+            elif (counts := part.representatives().class_counts()) is not None:
                 found[name] = constant_baseline.class_count_scores(counts)
         return found
 

@@ -49,7 +49,7 @@ from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedDat
 from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.split_overlap import mark_overlap
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
-from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset
+from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset, unknown_history_warning
 from structlearn.hpc.data.trees.batcher import sole_input, with_targets
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits, split_stream
@@ -89,8 +89,8 @@ def load_dataset(
         seed: the master seed; the same seed gives the same split on every rank and machine.
         prior: what the model has already been trained on.
         check_files: check a folder of images for damaged files. One rank does this for all.
-        comm: ranks that all call this, and share the hashing of image files and a ZCA whitening.
-        report: called with the progress of the hashing.
+        comm: ranks that all call this, and share the hashing of images, a ZCA whitening or the search of a corpus.
+        report: called with the progress of such work.
         limits: limits on reading custom trees and streams.
 
     Raises:
@@ -110,10 +110,20 @@ def load_dataset(
     build = _tree_dataset if source.train.is_tree else _pair_dataset
     published = tuple(name for name, part in (("valid", source.valid), ("test", source.test)) if part is not None)
     dataset = replace(build(source, partition, config, pretrained), chosen=source.chosen, published=published)
+    if pretrained is not None:
+        dataset = _with_earlier_training(dataset, pretrained)
     dataset = _with_preprocessing(dataset, ImageSteps.from_config(config), prior, comm)
     if not len(dataset.valid) and not len(dataset.test):
         return replace(dataset, notes=(*dataset.notes, _NO_SCORE_NOTE))
     return dataset
+
+
+def _with_earlier_training(dataset: DataSet, pretrained: PretrainedData) -> DataSet:
+    """Add where the weights' training has ended, and a warning if a large corpus is another than theirs."""
+    notes = dataset.notes
+    if dataset.train.is_large and pretrained.metadata.get("split", {}).get("checksum") != dataset.fingerprint():
+        notes += (unknown_history_warning(pretrained),)
+    return replace(dataset, notes=notes, order=pretrained.metadata.get("order", {}))
 
 
 def _with_preprocessing(
@@ -279,7 +289,7 @@ def read_dataset(  # noqa: PLR0911 - one for each kind of data
         case TokenFiles():
             from structlearn.hpc.data.published import token_ids
 
-            return token_ids.read_tokens(config, files)
+            return token_ids.read_tokens(config, files, prior.outputs, comm, report)
         case Tabular():
             from structlearn.hpc.data.tables import tabular_dataset
 

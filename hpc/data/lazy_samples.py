@@ -73,6 +73,8 @@ class Samples(ABC):
     """Whether batches reach the task as they are collated. Otherwise they are inputs of one shape, and targets."""
     is_stream: ClassVar[bool] = False
     """Whether the samples come in one order, without indices."""
+    is_large: bool = False
+    """Whether they are of a corpus so large that a start must neither read nor list all its samples."""
 
     @abstractmethod
     def __len__(self) -> int:
@@ -89,6 +91,10 @@ class Samples(ABC):
     @abstractmethod
     def sample_keys(self) -> npt.NDArray[np.uint64]:
         """Return a key for each sample, (N,), by which another run recognizes it. It ignores the target."""
+
+    def representatives(self) -> Self:
+        """Return the samples that stand for all in statistics and checksums: all, or a few of a large corpus."""
+        return self
 
     def update_checksum(self, digest: int) -> int:
         """Continue the CRC-32 of a dataset with this part."""

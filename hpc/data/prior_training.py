@@ -146,6 +146,7 @@ class PriorTraining:
         evaluated: ``DataSet.metadata`` of the training data of a model that is only evaluated. Unlike `pretrained`
             it is binding: inputs are encoded exactly as in training, and the classes may differ from part to part.
         zca: the whitening that the run has stored; None: it is inherited or fitted, if the data ask for one.
+        outputs: the number of the model's outputs, if it is known before the data are read.
     """
 
     pretrained: PretrainedData | None = None
@@ -153,11 +154,12 @@ class PriorTraining:
     classes: Collection[str] = ()
     evaluated: Mapping[str, Any] | None = None
     zca: Zca | None = None
+    outputs: int | None = None
 
     @classmethod
     def for_evaluation(cls, metadata: Mapping[str, Any]) -> Self:
         """Return the prior training of a finished model, given the metadata of its training data."""
-        return cls(classes=metadata["labels"], evaluated=metadata)
+        return cls(classes=metadata["labels"], evaluated=metadata, outputs=len(metadata["labels"]))
 
     @property
     def pretrained_metadata(self) -> Mapping[str, Any]:

@@ -37,8 +37,9 @@ def scored_samples_checksum(
     """
     if isinstance(config, Tabular):
         return f"rows:{_rows_checksum(name, positions, config)}"
-    keys = sample_keys(samples) if history is None else history.keys[positions]
-    kind = "trees" if samples.is_tree else "inputs"
+    some = samples.representatives()
+    keys = sample_keys(some) if history is None else history.keys[positions]
+    kind = "trees" if samples.is_tree else "inputs" if some is samples else "some inputs"
     if MOVED_KEY in details:  # the default depends on the model
         kind = f"moved {kind}"
     return f"{kind}:{keys_checksum(np.sort(keys))}"

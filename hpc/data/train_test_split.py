@@ -47,6 +47,8 @@ def split_dataset(
     Raises:
         ConfigError: the data have fewer samples than requested.
     """
+    if source.train.is_large:
+        return _large_split(source, config, seed, inherited)
     if isinstance(config, SequenceFiles) and config.train_size is None and inherited is None:
         return _published_split(source, config, seed)
     splitter = _Splitter(source, config)
@@ -79,8 +81,24 @@ def _published_split(source: RawDataset, config: DataConfig, seed: int) -> Parti
     return Partition((train, valid, test), Split(indices, len(positions), seed, seed, inherited=False), ())
 
 
+def _large_split(source: RawDataset, config: DataConfig, seed: int, inherited: PretrainedData | None) -> Partition:
+    """Return the given parts of a large corpus, and draw ``train_size`` without a list of all its samples."""
+    (train, *held), split, _ = _published_split(source, config, seed)
+    if inherited is not None:
+        earlier = inherited.metadata.get("split", {})
+        seed = earlier.get("seed", seed) if earlier.get("samples") == split.samples else seed
+        split = split._replace(seed=seed, inherited=True)
+    if config.train_size is not None:
+        count = split_sizes(config, len(train), *map(len, held))[0]
+        index = draw_subset(train, count, config, source.task, make_generator(seed, "subset"))
+        train, split = train.select(torch.from_numpy(index)), split._replace(indices=(index, *split.indices[1:]))
+    return Partition((train, *held), split, ())
+
+
 def draw_subset(part: Samples, count: int, config: DataConfig, task: Task, rng: np.random.Generator) -> Indices:
     """Draw indices that are stratified by class. For a text with carried state, draw one contiguous piece."""
+    if part.is_large and not _is_continuous(config):
+        return np.sort(rng.choice(len(part), count, replace=False))
     return _subset_indices(_strata_of(part, task), count, config, rng)
 
 
@@ -198,11 +216,7 @@ def _inherit_split(
     if roles.any() or earlier.get("samples") == splitter.samples:
         seed = earlier.get("seed", seed)
     if history is None:
-        warning = (
-            f"model.weights: it is not known which samples {inherited.source} was trained on. If some of them are "
-            f"among the validation or test samples of this split, the scores are too good"
-        )
-        return splitter.by_seed(seed), seed, [warning]
+        return splitter.by_seed(seed), seed, [unknown_history_warning(inherited)]
     related = bool(roles.any()) or splitter.labels == inherited.metadata["labels"]
     edited = _edited_samples(history, keys, roles, splitter.pool) if related else splitter.pool[:0]
     roles[edited] = history.roles[edited]
@@ -221,6 +235,14 @@ def _inherit_split(
             f"they are edited, rounded or resized copies of its training samples, the scores are too good"
         )
     return (train, valid, test), seed, warnings
+
+
+def unknown_history_warning(inherited: PretrainedData) -> str:
+    """Return the warning for weights whose training samples cannot be compared with the held-out ones."""
+    return (
+        f"model.weights: it is not known which samples {inherited.source} was trained on. If some of them are "
+        f"among the validation or test samples of this split, the scores are too good"
+    )
 
 
 def _edited_samples(history: SampleHistory, keys: Keys, roles: Roles, pool: Indices) -> Indices:

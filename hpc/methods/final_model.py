@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from structlearn._compat.data.metadata import stored_input_type
+from structlearn._compat.data.metadata import stored_input_type, stored_order_position
 from structlearn._compat.run_states import upgrade_shared_state, upgrade_split
 from structlearn.arguments.sizes import find_size
 from structlearn.folding.output_rescaling import rescale_outputs
@@ -21,6 +21,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, load_preprocessing
+from structlearn.hpc.data.loading.batch_loader import order_name
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model, without_load_report
@@ -85,6 +86,8 @@ class FinishedRun(NamedTuple):
     """The row of /epochs that belongs to this model."""
     is_rebuilt: bool = False
     """Whether the model comes from the last training state, because the run has stored another as its result."""
+    stream: Mapping[str, Any] | None = None
+    """The loader's state at the end of the run, if it has trained on a stream."""
 
     @property
     def has_trial_batch(self) -> bool:
@@ -133,7 +136,7 @@ def load_finished_run(
     stored_epoch, reported_epoch = stored_and_reported_epochs(run_dir, shared, size_index)
     epoch = shared["place"]["epoch"] if last_epoch else reported_epoch
     shared |= earlier
-    data = {**shared["data"], "split": _split_settings(config, shared)}
+    data = {**shared["data"], "split": _split_settings(config, shared), "order": _order_positions(config, shared)}
 
     objects = _find_objects(config, run_dir, like)
     with using_objects(objects):
@@ -174,7 +177,7 @@ def load_finished_run(
         config, model, example, data, passed_over, shared["samples"], scaler, keep_eval, shared.get("example_batch"),
         call, training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared) or data.get(WIDTHS_KEY)),
         objects, bool(earlier), size is None and _is_above_budget(config, shared), load_preprocessing(run_dir, data),
-        _recorded_row(shared, epoch), epoch != stored_epoch,
+        _recorded_row(shared, epoch), epoch != stored_epoch, shared.get("stream"),
     )  # fmt: skip
 
 
@@ -264,6 +267,14 @@ def _split_settings(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]
     settings = {key: value for key, value in vars(config.data).items() if key in {"test", "validation", "train_size"}}
     split = upgrade_split(shared["data"].get("split", {}), config.seed)
     return {**split, "settings": settings, "checksum": shared["samples"]}
+
+
+def _order_positions(config: Config, shared: Mapping[str, Any]) -> dict[str, list[int]]:
+    """Return how far a run, and those that its weights come from, have got in each order of samples."""
+    positions = dict(shared["data"].get("order", {}))
+    name = order_name(config.seed, shared["data"].get("split", {}).get("samples", 0))
+    positions[name] = max(stored_order_position(config, shared), positions.get(name, []))
+    return positions
 
 
 def _fold_to_plain(model: nn.Module, example: Any, run_dir: Path) -> nn.Module:

@@ -171,7 +171,7 @@ class TrainedModel:
         """Return the run's samples with their original split; None if ``config`` yields different samples."""
         inherited, labels = data_inheritance.load_inheritance(self.run_dir), self.about["labels"]
         zca = None if self.finished.preprocessing is None else self.finished.preprocessing.zca
-        prior = data.PriorTraining(inherited, resumed=True, classes=labels, zca=zca)
+        prior = data.PriorTraining(inherited, resumed=True, classes=labels, zca=zca, outputs=len(labels))
         with using_objects(self.finished.objects):
             found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
         return found if fingerprints_match(found.fingerprint(), self.fingerprint) else None

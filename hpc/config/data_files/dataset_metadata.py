@@ -93,10 +93,10 @@ def split_sequences(sizes: Mapping[str, int]) -> dict[str, tuple[str, range]]:
 
 def _window_metadata(config: TextFiles | TokenFiles, files: Mapping[str, Path]) -> DatasetMetadata:
     if isinstance(config, TokenFiles):
-        from structlearn.hpc.config.data_files.token_files import open_tokens
+        from structlearn.hpc.config.data_files.token_files import read_token_layout
 
         shards = shards_by_split(files)
-        sizes = {name: sum(len(open_tokens(path, config.dtype)) for path in shards[name]) for name in shards}
+        sizes = {name: sum(read_token_layout(path, config.dtype).tokens for path in shards[name]) for name in shards}
     else:
         sizes = {name: _count_characters(path) for name, path in files.items()}
     counts = {part: (len(span) - 1) // config.length for part, (_, span) in split_sequences(sizes).items()}

@@ -1,16 +1,17 @@
-"""Open a file of token ids: bare numbers as nanoGPT writes them, the same after llm.c's header, or an .npy file."""
+"""Find the ids in a file: bare numbers as nanoGPT writes them, the same after llm.c's header, or an .npy file."""
 
 from __future__ import annotations
 
 import re
 import struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from structlearn.hpc.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    import numpy as np
     import numpy.typing as npt
 
 _HEADER_BYTES: Final = 1024
@@ -31,15 +32,25 @@ _OTHER_FORMATS: Final = {
 """Patterns for a file's first bytes. Each spans at least two ids, so that tokens do not match by chance."""
 
 
-def open_tokens(path: Path, dtype: str | None) -> npt.NDArray[Any]:
-    """Map a file into memory, as one axis. Raises ConfigError if it holds no ids, or none of ``data.dtype``."""
+class TokenLayout(NamedTuple):
+    """Where a file has its token ids."""
+
+    path: Path
+    dtype: np.dtype[Any]
+    offset: int
+    """Bytes before the first id."""
+    tokens: int
+
+
+def read_token_layout(path: Path, dtype: str | None) -> TokenLayout:
+    """Read the beginning of a file. Raises ConfigError if it holds no ids, or none of ``data.dtype``."""
     import numpy as np  # a configuration loads without it
 
     try:
         with path.open("rb") as file:
             head = file.read(1 << 14)
         if not head.startswith(b"\x93NUMPY") and path.suffix.lower() != ".npy":
-            return _open_bin(path, head, dtype)
+            return _bin_layout(path, head, dtype)
         ids = np.lib.format.open_memmap(path, mode="r")
     except (OSError, ValueError) as error:
         raise ConfigError(f"{path}: cannot be read as token ids ({error}); write it again") from None
@@ -47,12 +58,14 @@ def open_tokens(path: Path, dtype: str | None) -> npt.NDArray[Any]:
         raise ConfigError(f"{path}: holds {ids.dtype} {ids.shape}, but token ids are integers in C order; convert it")
     if dtype not in {None, ids.dtype.name}:
         raise ConfigError(f"data.dtype: got {dtype}, but {path} holds {ids.dtype.name}; leave it out")
-    return np.asarray(ids).reshape(-1)
+    return TokenLayout(path, ids.dtype, ids.offset, ids.size)
 
 
-def _open_bin(path: Path, head: bytes, dtype: str | None) -> npt.NDArray[Any]:
+def _bin_layout(path: Path, head: bytes, dtype: str | None) -> TokenLayout:
     import numpy as np
 
+    if not head:
+        raise ConfigError(f"{path}: this is an empty file, without token ids; write it again")
     magic, version, count = struct.unpack_from("<3i", head.ljust(12))
     declared = _HEADER_DTYPES.get((magic, version))
     if not declared and not dtype and (other := _other_format(head) or _other_numbers(head)):
@@ -69,10 +82,10 @@ def _open_bin(path: Path, head: bytes, dtype: str | None) -> npt.NDArray[Any]:
             f"data.dtype: the {size:,} bytes of {path} are not {expected}, as {kind.name}; name the type that it was "
             f"written with, or replace the file if it is cut off"
         )
-    ids = np.asarray(np.memmap(path, kind, "r", offset))
-    if not declared and len(ids) >= 256:
-        _check_bare_ids(path, head, ids[: len(head)], is_guessed=dtype is None)
-    return ids
+    tokens = size // kind.itemsize
+    if not declared and tokens >= 256:
+        _check_bare_ids(path, head, np.fromfile(path, kind, min(tokens, len(head))), is_guessed=dtype is None)
+    return TokenLayout(path, kind, offset, tokens)
 
 
 def _other_format(head: bytes) -> str:

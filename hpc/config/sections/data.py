@@ -91,8 +91,8 @@ class SequenceFiles(DataSection):
 
     root: PathText
     length: Count = 50
-    """Characters or tokens in a sample. With more than 2,000,000 training samples, a run does not record them, so one
-    that starts from its weights cannot keep them out of its scores."""
+    """Characters or tokens in a sample. With more than 2,000,000 training samples, or a large corpus of tokens, a run
+    does not record them, so one that starts from its weights cannot keep them out of its scores."""
     carry: Flag = False
     """Carry the model's state from each sample to the next one in the text (truncated backpropagation through time). A
     batch then continues the previous one, at `batch_size` positions of the text. false: samples come in random order,
@@ -124,6 +124,18 @@ class TokenFiles(SequenceFiles):
     Consecutive windows of ``length`` tokens are the samples; the target of each token is the next one. A .bin file has
     bare little-endian numbers, as nanoGPT writes them, or begins with llm.c's header. The rows of an .npy file are
     joined. nanoGPT's `meta.pkl` is never opened, because a pickle can run code.
+
+    **A large corpus** has more than 2^26 tokens (67 million) in all its splits. A smaller one is read through at each
+    start, which finds every wrong id and every change. Of a large one, each rank reads only a few pieces of each file:
+
+    - Ids are checked when a batch is read. A wrong one ends the run, with its file and position.
+    - A resume and `evaluate` compare the sizes and the order of the files, and pieces of 1,024 ids: the beginning,
+      middle and end of each file, or about 256 in a split with few files. So the corpus may be copied or moved. They
+      do not see an edit between these pieces that keeps the file's size.
+    - The order of the samples is computed as needed. `placement: auto` leaves the tokens in their files.
+
+    During a run, a file that is written to or replaced is compared in the same way, and a change ends the run. A rank
+    keeps up to 768 files open, and at most a quarter of `ulimit -n`. It opens the others for each read.
     """
 
     name: Literal["tokens"] = "tokens"

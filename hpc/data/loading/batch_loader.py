@@ -7,6 +7,9 @@ resumed run needs no saved loader state. With ``exchange.balance``, the slices a
 
 An epoch has only whole global batches. The remaining samples, different ones in each epoch, are dropped: with a smaller
 last batch, the mean over ranks would not be the mean over samples.
+
+The permutation is a shuffled list. That of a large corpus would take seconds, so it is computed where it is needed.
+A run that starts from another's weights may begin where that one has ended, in place of the start of epoch 0.
 """
 
 import copy
@@ -19,6 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from structlearn.hpc.config.data_files.split_sizes import steps_per_epoch
+from structlearn.hpc.data.sample_hashing import splitmix64
 from structlearn.tasks.batch_tree import Batch as Batch  # noqa: PLC0414 - loaders import it from here
 from structlearn.tasks.batch_tree import split_batch
 from structlearn.torch_utils.seeding import make_generator
@@ -26,6 +30,7 @@ from structlearn.torch_utils.seeding import make_generator
 EVALUATION_BATCH = 256
 MIN_STRETCH_SAMPLES: Final = 64
 """Minimum number of samples in a stretch of text during evaluation."""
+_FEISTEL_ROUNDS: Final = 6
 
 
 class BatchLoader(ABC):
@@ -51,6 +56,10 @@ class BatchLoader(ABC):
     """
 
     _index_type: npt.DTypeLike = np.int64
+    _computes_order = False
+    _origin: Sequence[int] = (0, 0)
+    """The position of step 0: an epoch, and the samples of it that come before."""
+    _begins_whole_epoch = False
     placement = "host"
     reader_threads = 0
 
@@ -80,6 +89,26 @@ class BatchLoader(ABC):
         other.steps_per_epoch = steps_per_epoch(self._samples, self._batch_size, world_size, self._accumulation_steps)
         return other
 
+    def starting_at(self, position: Sequence[int], *, whole_epoch: bool) -> Self:
+        """Return a loader whose step 0 is the first step, or epoch, at or after a result of :meth:`position_after`."""
+        other = copy.copy(self)
+        other._origin, other._begins_whole_epoch = position, whole_epoch  # noqa: SLF001 - one of this class
+        return other
+
+    @property
+    def skipped_steps(self) -> int:
+        """The steps of the order that lie before step 0."""
+        epoch, samples = self._origin
+        steps = -(-samples // self._global_batch)
+        if self._begins_whole_epoch:
+            steps += -steps % self.steps_per_epoch
+        return epoch * self.steps_per_epoch + steps
+
+    def position_after(self, step: int) -> list[int]:
+        """Return the epoch that follows so many steps, and the samples of it that they have taken."""
+        epoch, start = divmod(self.skipped_steps + step, self.steps_per_epoch)
+        return [epoch, start * self._global_batch]
+
     def state_dict(self, step: int) -> dict[str, Any]:
         """Return what is needed to continue after `step` steps, with any number of ranks."""
         return {}
@@ -89,7 +118,7 @@ class BatchLoader(ABC):
 
     def training_batches(self, step: int) -> Iterator[Batch]:
         """Yield this rank's training batches endlessly, skipping the first ``step`` steps."""
-        epoch, start = divmod(step, self.steps_per_epoch)
+        epoch, start = divmod(self.skipped_steps + step, self.steps_per_epoch)
         while True:
             yield from self.epoch_batches(epoch, start)
             epoch, start = epoch + 1, 0
@@ -137,7 +166,7 @@ class BatchLoader(ABC):
 
     def unaugmented_batches(self, count: int) -> Iterator[Batch]:
         """Return this rank's first ``count`` training batches (one epoch at most), without augmentation."""
-        return self.indexed_batches(list(self._sample_order(0, 0)[:count]))
+        return self.indexed_batches(list(self._sample_order(0, 0, min(count, self.steps_per_epoch))[:count]))
 
     def example_inputs(self) -> Any:
         """Return the inputs of one validation batch, the same on every rank."""
@@ -147,12 +176,19 @@ class BatchLoader(ABC):
         """Return the first training batch of a single rank, the same on every rank."""
         return next(iter(self.for_rank(0, 1).epoch_batches(0)))
 
-    def _sample_order(self, epoch: int, start: int) -> npt.NDArray[np.int64]:
-        """Return this rank's sample indices from step ``start`` of an epoch on, (batches, batch_size)."""
+    def _sample_order(self, epoch: int, start: int, stop: int | None = None) -> npt.NDArray[np.int64]:
+        """Return this rank's sample indices in some steps of an epoch, (batches, batch_size); no `stop`: to its end."""
+        steps = range(self.steps_per_epoch)[start:stop]
+        share = self._share or self._equal_share()
+        if self._computes_order:
+            own = np.arange(share.start * self._batch_size, share.stop * self._batch_size)
+            places = self._global_batch * np.arange(steps.start, steps.stop)[:, None] + own
+            order = permute(places.reshape(-1), self._samples, make_generator(self._seed, "order", epoch))
+            return order.reshape(-1, self._batch_size)
         order = rank_batches(
             self._samples, self._batch_size, seed=self._seed, epoch=epoch, rank=0, world_size=1, dtype=self._index_type
         )
-        return self._own_batches(order.reshape(-1), start)
+        return self._own_batches(order.reshape(-1), start)[: len(steps) * len(share)]
 
     def _own_batches(self, values: npt.NDArray[Any], start: int) -> npt.NDArray[Any]:
         """Return this rank's (batches, batch_size, ...) from step ``start`` on, of values in the epoch's order."""
@@ -173,6 +209,30 @@ class BatchLoader(ABC):
         """Return the indices that this rank evaluates in a part; with ``whole``, all of them."""
         rank, ranks = (0, 1) if whole else (self._rank, self._world_size)
         return range(0) if rank is None else evaluation_shard(samples, rank, ranks)
+
+
+def order_name(seed: int, samples: int) -> str:
+    """Return what tells an order from others, given the master seed and the number of samples in all splits."""
+    return f"seed {seed}, {samples} samples"
+
+
+def permute(places: npt.NDArray[np.int64], samples: int, generator: np.random.Generator) -> npt.NDArray[np.int64]:
+    """Return the values at some places of a random permutation of ``range(samples)``, without making all of it.
+
+    A Feistel network permutes the numbers of some even number of bits. It is applied again to results that are too
+    large, which leaves a permutation of the others (cycle walking).
+    """
+    keys = generator.integers(1 << 63, size=_FEISTEL_ROUNDS).astype(np.uint64)
+    bits = (samples.bit_length() + 1) // 2
+    shift, mask = np.uint64(bits), np.uint64((1 << bits) - 1)
+    values, pending = places.astype(np.uint64), np.arange(len(places))
+    while len(pending):
+        left, right = values[pending] >> shift, values[pending] & mask
+        for key in keys:
+            left, right = right, left ^ (splitmix64(right ^ key) & mask)
+        values[pending] = (left << shift) | right
+        pending = pending[values[pending] >= samples]
+    return values.astype(np.int64)
 
 
 def rank_batches(
@@ -202,6 +262,7 @@ def rank_stretches(
     rank: int,
     world_size: int,
     dtype: Any = np.int64,
+    rows: slice = slice(None),
 ) -> npt.NDArray[np.int64]:
     """Return one rank's sample indices in one epoch, such that each batch continues the text of the previous one.
 
@@ -209,11 +270,11 @@ def rank_stretches(
     samples. The samples before the first stretch and after the last are dropped, different ones in each epoch.
 
     Returns:
-        The indices, (steps, batch_size).
+        The indices, (steps, batch_size), or some `rows` of these.
     """
     first = make_generator(seed, "order", epoch).integers(samples - world_size * batch_size * steps + 1)
     starts = first + steps * np.arange(rank * batch_size, (rank + 1) * batch_size)
-    return np.asarray(starts.astype(dtype) + np.arange(steps, dtype=dtype)[:, None])
+    return np.asarray(starts.astype(dtype) + np.arange(*rows.indices(steps), dtype=dtype)[:, None])
 
 
 def evaluation_stretches(samples: int, max_stretches: int, rank: int, world_size: int) -> list[npt.NDArray[np.int64]]:

@@ -41,6 +41,8 @@ _MAX_WIDE_VALUES: Final = 1 << 22
 """The limit where the batch size affects results: for the stretches of a text, and for typical inputs."""
 _TYPICAL_EMBEDDING: Final = 64
 _ROWS_AT_ONCE: Final = 64
+_STEPS_AT_ONCE: Final = 256
+"""Steps for which the order of a large corpus is computed in one go."""
 
 
 class InMemoryLoader(BatchLoader):
@@ -55,7 +57,7 @@ class InMemoryLoader(BatchLoader):
     single ``index_select``. On the CPU the limit is a quarter of the host's memory divided by ``world_size``, because
     all ranks may share the host, and at most 1 GiB, because a job may be allowed less than its host has. Otherwise each
     batch is normalized separately, with bit-identical results. Lazy rows stay in their file, unless they go to a GPU
-    or ``placement`` is ``device``.
+    or ``placement`` is ``device``. Only the latter moves a large corpus.
 
     Args:
         dataset: the samples.
@@ -102,7 +104,7 @@ class InMemoryLoader(BatchLoader):
         is_lazy = any(part.is_lazy for part in self._parts.values())
         if config.placement != "auto":
             self._resident = config.placement == "device"
-        elif device.type == "cpu":
+        elif device.type == "cpu" or dataset.train.is_large:
             self._resident = not is_lazy
         else:
             size = sum(part.nbytes for part in self._parts.values())
@@ -115,6 +117,7 @@ class InMemoryLoader(BatchLoader):
         self.evaluation_batch_size = self._wide_batch_size if self._carry else cheap
         if self._resident or not is_lazy:
             self._parts = {name: part.to(self._storage_device) for name, part in self._parts.items()}
+        self._computes_order = dataset.train.is_large
         if is_lazy and self._samples < 2**31:  # the order of an epoch is then most of what a rank holds
             self._index_type = np.int32
         self._copier = DeviceCopier(device)
@@ -124,9 +127,7 @@ class InMemoryLoader(BatchLoader):
 
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Return the epoch's training batches from step ``start`` on."""
-        order = torch.from_numpy(self._sample_order(epoch, start)).to(self._storage_device)
-        # Iterating over a tensor makes all its rows at once, and indexing it in each step is slow.
-        index = (row for first in range(0, len(order), _ROWS_AT_ONCE) for row in order[first : first + _ROWS_AT_ONCE])
+        index = self._index_rows(epoch, start)
         if self._normalized_train is not None:
             return self._select_normalized(*self._normalized_train, index)
         if self._augment is None:
@@ -138,6 +139,15 @@ class InMemoryLoader(BatchLoader):
         changes = draw_crops_and_flips(self._samples, self._augment.pad, self._augment.flip, rng, margins)
         shard = self._own_batches(changes, start)
         return self._gather_batches("train", index, torch.from_numpy(shard).to(self._device))
+
+    def _index_rows(self, epoch: int, start: int) -> Iterator[Tensor]:
+        """Yield the indices of each training batch of an epoch, from step ``start`` on."""
+        steps = _STEPS_AT_ONCE if self._computes_order else self.steps_per_epoch
+        for step in range(start, self.steps_per_epoch, steps):
+            order = torch.from_numpy(self._sample_order(epoch, step, step + steps)).to(self._storage_device)
+            # Iterating over a tensor makes all its rows at once, and indexing it in each step is slow.
+            for first in range(0, len(order), _ROWS_AT_ONCE):
+                yield from order[first : first + _ROWS_AT_ONCE]
 
     def evaluation_batches(
         self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
@@ -185,15 +195,16 @@ class InMemoryLoader(BatchLoader):
         first = torch.arange(min(len(self._parts["valid"]), self._wide_batch_size), device=self._storage_device)
         return next(self._gather_batches("valid", [first], repeat(None)))[0]
 
-    def _sample_order(self, epoch: int, start: int) -> npt.NDArray[np.int64]:
+    def _sample_order(self, epoch: int, start: int, stop: int | None = None) -> npt.NDArray[np.int64]:
         if not self._carry:
-            return super()._sample_order(epoch, start)
+            return super()._sample_order(epoch, start, stop)
         assert self._rank is not None, "a rank that does not train has no batches"
-        order = rank_stretches(
-            self._samples, self._batch_size, self.steps_per_epoch * self._accumulation_steps,
+        batches = self._accumulation_steps
+        return rank_stretches(
+            self._samples, self._batch_size, self.steps_per_epoch * batches,
             seed=self._seed, epoch=epoch, rank=self._rank, world_size=self._world_size, dtype=self._index_type,
+            rows=slice(start * batches, None if stop is None else stop * batches),
         )  # fmt: skip
-        return order[start * self._accumulation_steps :]
 
     def _select_normalized(self, inputs: Tensor, targets: Tensor, index: Iterable[Tensor]) -> Iterator[Batch]:
         """Yield batches of inputs that are already normalized and on the device."""

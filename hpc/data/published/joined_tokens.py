@@ -1,38 +1,180 @@
-"""The token ids of several files, read as those of one."""
+"""The token ids of several files, read as those of one.
 
-from collections.abc import Sequence
-from pathlib import Path
+Files are read with ``preadv``, and never mapped into memory: a mapped file that shrinks ends the process with SIGBUS.
+Such a read has no position of its own, so threads and forked processes share an open file without a lock.
+"""
+
+import os
+import resource
+import weakref
+import zlib
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import accumulate
+from typing import Any, Final
 
 import numpy as np
+import numpy.typing as npt
 
-from structlearn.hpc.config.data_files.token_files import open_tokens
+from structlearn.hpc.config.data_files.token_files import TokenLayout
+from structlearn.hpc.data.reading import lazy_rows
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.data.trees.tree_dataset import MAX_CLASSES
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+
+Ids = npt.NDArray[Any]
+
+MAX_OPEN_SHARDS: Final = 768
+"""Shards that a process keeps open. Later descriptors must stay below 1,024, which is all that ``select`` takes."""
+PIECE_TOKENS: Final = 1024
+PIECES_PER_SPLIT: Final = 256
+"""A split's files are recognized by about so many pieces, but each by at least its beginning, middle and end."""
+_OPEN_SHARDS: Final[weakref.WeakSet["Shard"]] = weakref.WeakSet()
+
+
+def _open_limit() -> int:
+    """Return how many shards may stay open: at most a quarter of ``ulimit -n``."""
+    allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return MAX_OPEN_SHARDS if allowed == resource.RLIM_INFINITY else min(MAX_OPEN_SHARDS, allowed // 4)
+
+
+class Shard:
+    """A file of token ids. It stays open while this object lives, unless too many others are.
+
+    Random reads gain nothing from replacing one open file by another, so the others are opened for each read.
+
+    Args:
+        layout: where the file has its ids.
+        pieces: how many evenly spaced pieces it is recognized by.
+        vocab_size: ids must be below this; None: below any size that a model may have.
+
+    Attributes:
+        digest: a checksum of the number and type of the ids, and of those pieces.
+    """
+
+    def __init__(self, layout: TokenLayout, pieces: int, vocab_size: int | None) -> None:
+        self.layout, self.vocab_size = layout, vocab_size
+        self._path = layout.path.absolute()
+        self._piece = min(PIECE_TOKENS, layout.tokens)
+        self._piece_starts = sorted({(layout.tokens - self._piece) * i // (pieces - 1) for i in range(pieces)})
+        self._descriptor: int | None = None
+        if len(_OPEN_SHARDS) < _open_limit():
+            with self._opened() as descriptor:
+                self._descriptor = os.dup(descriptor)
+            weakref.finalize(self, os.close, self._descriptor)
+            _OPEN_SHARDS.add(self)
+        with self._opened() as descriptor:
+            self._stamp = _stamp_of(descriptor)
+            self.digest = self._read_digest(descriptor)
+
+    def read(self, start: int, count: int) -> Ids:
+        """Return some ids, unchecked. Raises RunError if the file has changed."""
+        with self._opened() as descriptor:
+            ids = self._read_from(descriptor, start, count)
+            stamp = _stamp_of(descriptor)
+            if stamp != self._stamp:  # `touch`, or a copy of the same file, must not end a run
+                if stamp[0] != self._stamp[0] or self._read_digest(descriptor) != self.digest:
+                    raise RunError(f"{self._path}: has changed during the run; restore it, and resume")
+                self._stamp = stamp
+        return ids
+
+    def blocks(self, part: int = 0, parts: int = 1) -> Iterator[Ids]:
+        """Yield all ids in checked blocks, or one of several equal parts of them."""
+        first, end = (self.layout.tokens * number // parts for number in (part, part + 1))
+        for start in range(first, end, lazy_rows.BLOCK_VALUES):
+            block = self.read(start, min(lazy_rows.BLOCK_VALUES, end - start))
+            self.check_ids(block, start)
+            yield block
+
+    def check_ids(self, ids: Ids, start: int) -> None:
+        """Raise ConfigError if one of the ids from a position on is outside the vocabulary."""
+        limit = self.vocab_size or MAX_CLASSES
+        if not len(ids) or (ids.min() >= 0 and ids.max() < limit):
+            return
+        wrong = int(np.argmax((ids < 0) | (ids >= limit)))
+        advice = "raise data.vocab_size, or check" if self.vocab_size and ids[wrong] > 0 else "check"
+        raise ConfigError(
+            f"{self.layout.path}: token {start + wrong:,} is {ids[wrong]}, but the vocabulary has at most the ids 0 to "
+            f"{limit - 1}; {advice} that the file was written as {ids.dtype.name} (data.dtype)"
+        )
+
+    @contextmanager
+    def _opened(self) -> Iterator[int]:
+        try:
+            if self._descriptor is not None:
+                yield self._descriptor
+            else:
+                with self._path.open("rb", buffering=0) as file:
+                    yield file.fileno()
+        except OSError as error:
+            raise RunError(f"{self._path}: cannot be read ({error.strerror}); restore it, and resume") from None
+
+    def _read_from(self, descriptor: int, start: int, count: int) -> Ids:
+        ids = np.empty(count, self.layout.dtype)
+        missing, offset = ids.view(np.uint8).data, self.layout.offset + start * ids.itemsize
+        while len(missing):
+            size = os.preadv(descriptor, [missing], offset)
+            if not size:
+                raise RunError(f"{self._path}: has become shorter during the run; restore it, and resume")
+            missing, offset = missing[size:], offset + size
+        return ids
+
+    def _read_digest(self, descriptor: int) -> int:
+        digest = zlib.crc32(f"{self.layout.tokens} {self.layout.dtype.name}".encode())
+        for start in self._piece_starts:
+            piece = self._read_from(descriptor, start, self._piece)
+            self.check_ids(piece, start)
+            digest = zlib.crc32(piece.data, digest)
+        return digest
+
+
+def _stamp_of(descriptor: int) -> tuple[int, int, int]:
+    """Return a file's size, and what else changes when it is written or replaced."""
+    status = os.fstat(descriptor)
+    return status.st_size, status.st_mtime_ns, status.st_ino
 
 
 class JoinedTokens:
-    """Files of token ids, one after the other. None stays open: there may be more than a process can hold."""
+    """The shards of a split, one after the other. Small ones are held in memory, all together."""
 
-    def __init__(self, paths: Sequence[Path], dtype: str | None) -> None:
-        self._files, sizes = [], [0]
-        for path in paths:
-            ids = open_tokens(path, dtype)
-            self._files.append((path.absolute(), ids.dtype, path.stat().st_size - ids.nbytes))
-            sizes.append(len(ids))
-        self._starts = np.cumsum(sizes)
+    def __init__(self, layouts: Sequence[TokenLayout], vocab_size: int | None) -> None:
+        pieces = max(3, PIECES_PER_SPLIT // len(layouts))
+        self.shards = [Shard(layout, pieces, vocab_size) for layout in layouts]
+        self._starts = [0, *accumulate(layout.tokens for layout in layouts)]
+        self._held: Ids | None = None
+        if 0 < sum(layout.tokens * layout.dtype.itemsize for layout in layouts) <= lazy_rows.MAX_HELD_BYTES:
+            self._held = np.concatenate([block for shard in self.shards for block in shard.blocks()])
+
+    def __len__(self) -> int:
+        return self._starts[-1]
 
     def read_windows(self, length: int, starts: Indices) -> Indices:
-        """Return the windows [starts, length] that begin at these positions. One may span several files."""
-        windows = np.empty((len(starts), length), np.int64)
-        for window, start in zip(windows, starts.tolist(), strict=True):
-            filled = 0
-            while filled < length:
-                number = int(np.searchsorted(self._starts, start + filled, side="right")) - 1
-                path, dtype, header_bytes = self._files[number]
-                offset = header_bytes + int(start + filled - self._starts[number]) * dtype.itemsize
-                ids = np.fromfile(path, dtype, length - filled, offset=offset)
-                if not len(ids):
-                    raise RunError(f"{path}: has become shorter during the run; restore it")
-                window[filled : filled + len(ids)] = ids
-                filled += len(ids)
-        return windows
+        """Return the windows [starts, length] that begin at these positions. One may span several files.
+
+        Raises:
+            RunError: a file has changed, or an id is outside the vocabulary.
+        """
+        if self._held is not None:
+            windows: Indices = np.lib.stride_tricks.sliding_window_view(self._held, length)[starts].astype(np.int64)
+            return windows
+        # Windows that follow each other are read at once.
+        firsts = [0, *(1 + np.flatnonzero(np.diff(starts) != length)).tolist()]
+        pieces: list[tuple[Shard, int, Ids]] = []
+        for first, end in zip(firsts, [*firsts[1:], len(starts)], strict=True):
+            pieces += self._read_span(int(starts[first]), (end - first) * length)
+        joined = np.concatenate([ids for _, _, ids in pieces], dtype=np.int64, casting="unsafe")
+        if joined.min() < 0 or joined.max() >= (self.shards[0].vocab_size or MAX_CLASSES):
+            for shard, start, ids in pieces:
+                shard.check_ids(ids, start)
+        return joined.reshape(len(starts), length)
+
+    def _read_span(self, position: int, count: int) -> Iterator[tuple[Shard, int, Ids]]:
+        """Yield each shard that has some of the ids from a position on, with where they begin in it, and these ids."""
+        end = position + count
+        while position < end:
+            number = bisect_right(self._starts, position) - 1
+            shard, start = self.shards[number], position - self._starts[number]
+            ids = shard.read(start, min(end, self._starts[number + 1]) - position)
+            yield shard, start, ids
+            position += len(ids)

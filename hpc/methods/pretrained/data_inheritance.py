@@ -3,10 +3,10 @@
 import json
 import zipfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -15,6 +15,8 @@ from structlearn._compat.data.metadata import fingerprints_match, stored_split
 from structlearn.hpc import data
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
+from structlearn.hpc.data.dataset import DataSet
+from structlearn.hpc.data.loading.batch_loader import BatchLoader, order_name
 from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.standardization import TargetScaler
@@ -22,6 +24,11 @@ from structlearn.hpc.locks.atomic_write import open_atomically
 from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights
 from structlearn.hpc.run_folder import INHERITED_FILE, SAMPLES_FILE
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+
+_CONTINUES: Final = "model.weights: the order of {} continues, after {} (data.continue_order)"
+_UNKNOWN_END: Final = (
+    "model.weights: {} does not say where its training ended, so its batches may come again; give its run's folder"
+)
 
 
 def inherit_data_settings(pretrained: PretrainedWeights | None, config: DataConfig) -> PretrainedData | None:
@@ -60,7 +67,7 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
     candidates = [] if old is None else [old.data]
     if new.name == about["name"]:
         candidates.append(replace(new, **settings))
-    prior = data.PriorTraining(resumed=True, classes=about["labels"])
+    prior = data.PriorTraining(resumed=True, classes=about["labels"], outputs=len(about["labels"]))
     for candidate in candidates:
         unwhitened = replace(candidate, zca=False) if isinstance(candidate, InMemoryImages) else candidate  # faster
         try:
@@ -68,13 +75,64 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
         except (ConfigError, RunError):  # the files have been moved or changed
             continue
         if fingerprints_match(split["checksum"], dataset.fingerprint()):
-            return SampleHistory.from_dataset(dataset)
+            return None if dataset.train.is_large else SampleHistory.from_dataset(dataset)
     return None
 
 
-def save_inheritance(run_dir: Path, history: SampleHistory | None, inherited: PretrainedData | None) -> None:
-    """Write which samples a new run uses, for runs that start from its weights, and what it has inherited."""
-    _write_npz(run_dir / SAMPLES_FILE, _history_to_arrays(history))
+def continue_order(
+    loader: BatchLoader, config: Config, dataset: DataSet, pretrained: PretrainedWeights | None
+) -> tuple[BatchLoader, str]:
+    """Return a loader that begins where the training of ``model.weights`` has ended, and a note for a new run.
+
+    Args:
+        loader: one that begins at the start of the order.
+        config: the run.
+        dataset: its samples.
+        pretrained: the weights that it starts from; None if it has none, or resumes.
+    """
+    if not config.data.continue_order:
+        return loader, ""
+    if dataset.train.is_stream:  # a resumed run has its position in the checkpoint
+        return loader, "" if pretrained is None else _continue_stream(loader, dataset, pretrained)
+    assert dataset.split is not None
+    position = dataset.order.get(order_name(config.seed, dataset.split.samples))
+    if position is None:
+        return loader, "" if pretrained is None else _other_order_note(dataset, pretrained)
+    loader = loader.starting_at(position, whole_epoch=config.length_key == "epochs")
+    if pretrained is None:
+        return loader, ""
+    passes, samples = loader.position_after(0)
+    return loader, _CONTINUES.format(pretrained.source, f"{samples:,} samples of pass {passes + 1}")
+
+
+def _continue_stream(loader: BatchLoader, dataset: DataSet, pretrained: PretrainedWeights) -> str:
+    """Move the loader to where the weights' training has ended, if that read the same stream. Return a note."""
+    if (pretrained.about or {}).get("split", {}).get("checksum") != dataset.fingerprint():
+        return ""
+    if not pretrained.stream:
+        return _UNKNOWN_END.format(pretrained.source)
+    loader.load_state_dict(pretrained.stream, 0)
+    return _CONTINUES.format(pretrained.source, f"{pretrained.stream['position']:,} samples of the stream")
+
+
+def _other_order_note(dataset: DataSet, pretrained: PretrainedWeights) -> str:
+    """Return why a run on as many samples as its weights had does not continue their order, if that matters."""
+    assert dataset.split is not None
+    about = pretrained.about or {}
+    if about.get("split", {}).get("samples") != dataset.split.samples:
+        return ""
+    if "order" not in about:
+        return _UNKNOWN_END.format(pretrained.source)
+    if dataset.task != "sequence":  # other data are seen many times anyway
+        return ""
+    return f"model.weights: {pretrained.source} had another seed, so the samples that it has seen come again at random"
+
+
+def save_inheritance(
+    run_dir: Path, history: SampleHistory | None, inherited: PretrainedData | None, outputs: int = 0
+) -> None:
+    """Write which samples a new run uses, its model's number of outputs, and what it has inherited."""
+    _write_npz(run_dir / SAMPLES_FILE, _history_to_arrays(history) | {"outputs": outputs})
     if inherited is None:
         (run_dir / INHERITED_FILE).unlink(missing_ok=True)  # of a start that failed before its first checkpoint
         return
@@ -90,6 +148,13 @@ def load_history(run_dir: Path) -> SampleHistory | None:
     """Return the samples that a run has listed, if any. Raises RunError if the file is missing or damaged."""
     with _open_npz(run_dir / SAMPLES_FILE) as arrays:
         return _history_from_arrays(arrays)
+
+
+def load_outputs(run_dir: Path) -> int | None:
+    """Return the number of outputs that a run began with; None if its file lacks that, or is damaged."""
+    with suppress(RunError), _open_npz(run_dir / SAMPLES_FILE) as arrays:
+        return int(arrays["outputs"])
+    return None
 
 
 def load_inheritance(run_dir: Path) -> PretrainedData | None:

@@ -65,6 +65,8 @@ class PretrainedWeights(NamedTuple):
     """The configuration of their run, if they come from its folder."""
     output_scaler: TargetScaler | None = None
     """Converts the outputs of a regression to the targets' units, if the last layer does not."""
+    stream: Mapping[str, Any] | None = None
+    """Where their run has ended in its stream, if they come from its folder."""
 
 
 def read_configured_weights(config: Config, notify: Callable[[str], None]) -> PretrainedWeights | None:
@@ -307,7 +309,7 @@ def _read_run_weights(given: str, on_code_change: Callable[[str], None]) -> Pret
     merged = finished.model.state_dict()
     is_standardized = is_custom_task or (_take_scaler(trained) and _take_scaler(merged))
     scaler = finished.scaler if is_standardized else None  # more exact than the buffers
-    return PretrainedWeights(given, (trained, merged), finished.data, finished.config, scaler)
+    return PretrainedWeights(given, (trained, merged), finished.data, finished.config, scaler, finished.stream)
 
 
 def _take_scaler(tensors: dict[str, Tensor]) -> TargetScaler | None:

@@ -175,7 +175,11 @@ def _first_difference(theirs: list[Any], ours: list[Any]) -> str:
 
 def _held_out_seen(run_dir: Path, finished: FinishedRun, config: Config, dataset: DataSet) -> str:
     """Return how many validation and test samples a run has trained on, in words; empty if none, or not known."""
-    if dataset.split is None or fingerprints_match(finished.fingerprint, dataset.fingerprint()):
+    if (
+        dataset.split is None
+        or dataset.train.is_large
+        or fingerprints_match(finished.fingerprint, dataset.fingerprint())
+    ):
         return ""
     history = sample_history(run_dir, finished.data, finished.config, config.data)
     if history is None or not history.identifies_samples:

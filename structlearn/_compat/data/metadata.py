@@ -21,6 +21,16 @@ def stored_input_range(metadata: Mapping[str, Any], *, are_images: bool) -> str 
     return stored
 
 
+def stored_order_position(config: Any, shared: Mapping[str, Any]) -> list[int]:
+    """Return where a checkpoint stands in the order of samples. Where it was not stored, its steps show that."""
+    if "order" in shared:
+        return list(shared["order"])
+    if config.steps is None:
+        return [shared["place"]["epoch"], 0]
+    workers = shared["epoch_steps"] // config.evaluation.every_steps
+    return [0, shared["place"]["step"] * workers * config.accumulate * config.data.batch_size]
+
+
 def stored_spellings(numbers: Iterable[str], known: Iterable[str]) -> dict[str, str]:
     """Return a model's spelling of each numeric class. It may have stored 01 as 1, and 0.50 as 0.5."""
     by_value = {float(name): name for name in known}
