@@ -14,7 +14,7 @@ from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
 COMMAND = [str(Path(sys.executable).with_name("structlearn"))]
 MODULE = [sys.executable, "-m", "structlearn"]
 BROKEN = "raise SystemExit('a file of the working folder was imported')\n"
-TRAIN = ["train", "--epochs", "1", "--optimizer.name", "sgd", "--optimizer.lr", "0.1", "--progress", "none", "--json"]
+TRAIN = ["train", "--epochs", "1", "--optimizer.name", "sgd", "--optimizer.lr", "0.1", "--progress", "none"]
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def test_it_submits_the_runs_and_the_code_that_the_command_submits(tmp_path, col
 
 @pytest.mark.slow
 @pytest.mark.parallel
-def test_it_is_a_rank_under_mpiexec(run):
-    code, printed, errors = run(*mpiexec_command(find_mpiexec(), 2, [*MODULE, *TRAIN, "--run_dir", "run"]))
+def test_it_is_a_rank_under_mpiexec(run, tmp_path):
+    code, _, errors = run(*mpiexec_command(find_mpiexec(), 2, [*MODULE, *TRAIN, "--run_dir", "run"]))
     assert code == 0, errors
-    assert json.loads(printed)["ranks"] == 2
+    assert json.loads((tmp_path / "run/status.json").read_text())["world_size"] == 2
