@@ -16,12 +16,13 @@ from structlearn.hpc.callbacks.callback_list import ENDED_BY_CALLBACK
 from structlearn.hpc.closure_step import ClosureStep
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
+from structlearn.hpc.config.shared_beginning import last_shared_step
 from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.exchange import Pause
 from structlearn.hpc.files.checkpoints.sharded_tensors import split_shards
 from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.methods.sparsity_levels import begin_level_if_due
-from structlearn.hpc.methods.torch_state import state_checksum
+from structlearn.hpc.methods.torch_state import get_rng_states, state_checksum
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
 from structlearn.hpc.reporting.progress_display import ProgressDisplay
 from structlearn.hpc.reporting.reporter import Reporter
@@ -50,6 +51,7 @@ class Engine:
         data = components.config.data
         self._counter = BatchCounter(components.task.kind, data.batch_size, getattr(data, "collate", None))
         self._checkpoint_schedule = CheckpointSchedule(components.config.checkpoint)
+        self._last_shared_step = last_shared_step(components.config, components.length.steps)
         self._keep_eval = eval_modules(components.model)
         set_train_mode(components.model, self._keep_eval)
         self._narrow_convolutions = NarrowConvolutionGuard(components.model)
@@ -168,6 +170,7 @@ class Engine:
             self._compile_if_due()
             callbacks.before_epoch(progress.epoch + 1, self.state.local_steps)
             exchange.pause_schedule.next_cut = self.components.training.next_pause
+            exchange.pause_schedule.extra_save = self._last_shared_step if self.state.beginning_key else 0
             exchange.resume(progress.epoch, self.state.local_steps)
             if exchange.is_worker:
                 batches = batches or self._shares.training_batches()
@@ -349,6 +352,7 @@ class Engine:
         self._timer.enter("evaluate")
         train_loss = self.reporter.record_losses()
         lr = components.lr  # before the pruner's phase changes it
+        generators = get_rng_states(components.device) if state.beginning_key else {}
         frozen = [name for name, module in components.model.named_modules() if not module.training]
         components.model.eval()
         # Prune first, so that the score is that of the saved model.
@@ -382,8 +386,13 @@ class Engine:
         self.reporter.record_exchange()
         self.reporter.record_measured()
         state.record["profile"].append(**self._timer.take())
+        self._review_beginning(generators)
         schedule = self._checkpoint_schedule
-        if progress.ended_by or schedule.is_due(progress.epoch, components.checkpoints, components.comm):
+        if (
+            progress.ended_by
+            or self._ends_beginning
+            or schedule.is_due(progress.epoch, components.checkpoints, components.comm)
+        ):
             with schedule.saving():
                 self._save_checkpoint(wait=bool(progress.ended_by))
             state.record["profile"].columns["checkpoint"][-1] += self._timer.take()["checkpoint"]
@@ -497,6 +506,10 @@ class Engine:
         self._timer.enter("checkpoint")
         state.progress.seconds = self.reporter.seconds()
         state.costs.gather(self.components.comm)
+        if self._ends_beginning:
+            self._review_beginning({})
+        if self._ends_beginning:
+            checkpoints.mark_beginning(state.progress.step, state.beginning_key)
         shared, per_rank = state.checkpoint_state(self.components)
         if self.components.exchange.replicated:
             self._check_replicas_equal(shared)
@@ -513,6 +526,27 @@ class Engine:
         save(*position, shared, per_rank, resized=revision, repeats=repeats)
         state.last_saved = position
         self._timer.enter("")
+
+    @property
+    def _ends_beginning(self) -> bool:
+        """Whether this is the step from which longer runs can resume."""
+        return bool(self.state.beginning_key) and self.state.progress.step == self._last_shared_step
+
+    def _review_beginning(self, generators: dict[str, torch.Tensor]) -> None:
+        """Stop sharing the beginning if a run with evaluations at other steps could have other weights. Collective.
+
+        Args:
+            generators: the states of the random generators before the evaluation that has just ended, if any.
+        """
+        state, components = self.state, self.components
+        if not state.beginning_key:
+            return
+        now = get_rng_states(components.device)
+        has_drawn = not all(torch.equal(before, now[name]) for name, before in generators.items())
+        has_diverged = state.progress.ended_by == "diverged" or not state.losses.all_finite()
+        differs = has_drawn or has_diverged or components.training.rate_control.recoveries > 0
+        if any(components.comm.all_gather(differs, "agree on whether the beginning can be shared")):
+            state.beginning_key = ""
 
     def _check_same_calls(self, call_order: int) -> None:
         """Check that no shards were mixed up. FSDP does not notice that if the layers have the same size."""

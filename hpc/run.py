@@ -28,7 +28,7 @@ from structlearn.hpc.code_copy.run_code import RunCode, begin_run_code, update_r
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.comm.shard_groups import ShardGroups, open_shard_groups, reporting_lost_ranks
 from structlearn.hpc.config.checks.exchange_warnings import single_rank_warnings
-from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
+from structlearn.hpc.config.checks.weak_choices import repeated_data_warnings, weak_choice_warnings
 from structlearn.hpc.config.default_optimizer import describe_optimizer
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import (
@@ -45,7 +45,7 @@ from structlearn.hpc.config.moved_inputs import describe_moves
 from structlearn.hpc.config.rehearsal_log import is_rehearsal
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.run_length import RunLength, with_known_steps
+from structlearn.hpc.config.run_length import RunLength, tokens_per_step, with_known_steps
 from structlearn.hpc.config.sections.data import DataConfig, SequenceFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.exchange import AutoExchange, Gossip, count_workers
@@ -77,6 +77,7 @@ from structlearn.hpc.methods.used_values.of_scores import monitor_choice
 from structlearn.hpc.recovery.abort import abort_all_ranks
 from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
 from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkpoint
+from structlearn.hpc.recovery.shorter_runs import find_beginning_key, resume_shorter_run
 from structlearn.hpc.rehearsal import RehearsalEngine
 from structlearn.hpc.reporting.final_table import print_final_report, print_final_tables
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
@@ -153,15 +154,7 @@ def _start_engine(
     """Build the engine and the display, ready for the first step."""
     _check_configs_equal(config, comm)
     if comm.rank == 0:
-        if has_results(Path(config.run_dir)):  # checked again under the lock: another process may have come first
-            check_same_experiment(config)
-            check_can_resume(config)
-        if not is_resumable(Path(config.run_dir)):
-            check_no_complete_record(Path(config.run_dir))
-        freeze_config(config)
-        if not is_resumable(Path(config.run_dir)):
-            clear_warnings(Path(config.run_dir), "run")
-            clear_warnings(Path(config.run_dir), "notes")
+        _prepare_run_folder(config)
     comm.barrier("make the run folder")
 
     def notify(text: str) -> None:
@@ -171,13 +164,14 @@ def _start_engine(
 
     components = build_components(config, comm, stop, notify)
     engine = RehearsalEngine(components) if is_rehearsal(Path(config.run_dir)) else Engine(components)
+    engine.state.beginning_key = find_beginning_key(components)
     loaded = components.checkpoints.load(partial(reason_not_resumable, config), LAZY_PARTS)
     changed: list[ConfigChange] = []
     if loaded is not None:
         changed = restore_checkpoint(engine, loaded)
         for text in loaded.skipped:
             notify(text)
-    else:
+    elif not resume_shorter_run(engine, notify):
         engine.prepare_to_train()  # before a rank can be lost, and before the model's size is shown
     display = _open_display(engine, progress, as_json)
     engine.state.progress.seconds += 0.0 if engine.state.progress.ended_by else components.measuring_s
@@ -188,6 +182,19 @@ def _start_engine(
         _resume_used_values(engine, components.used_values, resumes=loaded is not None)
         _note_code(engine, resumes=loaded is not None)
     return engine, display
+
+
+def _prepare_run_folder(config: Config) -> None:
+    run_dir = Path(config.run_dir)
+    if has_results(run_dir):  # checked again under the lock: another process may have come first
+        check_same_experiment(config)
+        check_can_resume(config)
+    if not is_resumable(run_dir):
+        check_no_complete_record(run_dir)
+    freeze_config(config)
+    if not is_resumable(run_dir):
+        clear_warnings(run_dir, "run")
+        clear_warnings(run_dir, "notes")
 
 
 def _resume_used_values(engine: Engine, used_values: UsedValues, *, resumes: bool) -> None:
@@ -239,6 +246,8 @@ def _show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigCha
     if not position.ended_by:
         warnings = list(weak_choice_warnings(config, components.comm.size, components.length.steps))
         warnings += single_rank_warnings(config, components.comm.size)
+        if "train" in components.split_counts:  # a stream may be endless
+            warnings += repeated_data_warnings(config, components.loader.steps_per_epoch)
         clear_warnings(Path(config.run_dir), "attempt")
         save_warnings(Path(config.run_dir), warnings, "attempt")
         for text in (*warnings, *engine.reporter.pruning.start_messages(config.epochs)):
@@ -257,6 +266,7 @@ def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDispl
     open_on = partial(
         open_display, epochs=epochs, steps=steps, first_step=engine.state.progress.step,
         samples_per_step=components.samples_per_step,
+        tokens_per_step=tokens_per_step(components.config, components.comm.size),
     )  # fmt: skip
     log = OutputLog.unless_captured(Path(components.config.run_dir))
     return TeeDisplay(open_on(progress, out=message_stream(as_json)), open_on("plain", out=log))
@@ -303,6 +313,9 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
         cores=device_setup.cores_per_rank(comm),
         keep=not config.uses_custom_code,
     ).with_accumulation(config.accumulate)
+    loader, order_note = data_inheritance.continue_order(loader, config, dataset, pretrained)
+    if order_note:
+        show_and_save(Path(config.run_dir), comm.rank, notify, "notes", order_note)
     built = build_run_model(config, dataset, loader, pretrained, device, comm, notify, groups)
     if built.training.shards is not None:
         built.training.shards.reshard()  # after the trials of the task
@@ -412,7 +425,9 @@ def _load_data_and_weights(
     earlier_version = resumes and not (run_dir / SAMPLES_FILE).exists()  # those took a target of -100 for a class
     classes = (str(IGNORE_INDEX),) if earlier_version else ()
     zca = load_zca(run_dir) if resumes and ImageSteps.from_config(config.data).zca else None
-    prior = data.PriorTraining(inherited, resumed=has_results(run_dir), classes=classes, zca=zca)
+    # All ranks must agree on whether they search a corpus for its vocabulary.
+    outputs = comm.all_gather(data_inheritance.load_outputs(run_dir), "hear the vocabulary")[0] if resumes else None
+    prior = data.PriorTraining(inherited, resumed=has_results(run_dir), classes=classes, zca=zca, outputs=outputs)
     limits = data.ReadLimits(
         config.compute.deadline_s,
         config.evaluation.samples,
@@ -429,9 +444,10 @@ def _load_data_and_weights(
         if dataset.preprocessing is not None and dataset.preprocessing.zca is not None:
             save_zca(dataset.preprocessing.zca, run_dir)
         history = None
-        if not isinstance(config.data, SequenceFiles) or len(dataset.train) <= MAX_RECORDED_WINDOWS:
+        has_many_windows = isinstance(config.data, SequenceFiles) and len(dataset.train) > MAX_RECORDED_WINDOWS
+        if not has_many_windows and not dataset.train.is_large:
             history = SampleHistory.from_dataset(dataset, inherited.history if inherited else None)
-        data_inheritance.save_inheritance(run_dir, history, inherited)
+        data_inheritance.save_inheritance(run_dir, history, inherited, dataset.outputs)
         for warning in overlap_warnings(dataset, history):
             warn(warning)
     return dataset, pretrained

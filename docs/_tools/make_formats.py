@@ -27,6 +27,7 @@ SOURCES: Final = (
     "hpc/files/checkpoints/repeats.py",
     "hpc/files/checkpoints/sharded_tensors.py",
     "hpc/state/run_state.py",
+    "hpc/config/shared_beginning.py",
     "jobs/sweep/state/sweep_folder.py",
     "jobs/sweep/state/sweep_folder.py:Submission",
     "structlearn/arguments/tuning_file.py",

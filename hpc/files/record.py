@@ -123,6 +123,8 @@ class Record:
         """What ``exchange.name: auto`` has chosen; empty if it has not."""
         self.devices: list[str] = []
         """Each kind of device on which a rank has trained."""
+        self.shared_beginning: dict[str, Any] = {}
+        """The shorter run whose first steps this one has taken over, and their costs; empty if there is none."""
 
     def declare_metrics(self, modes: Mapping[str, str | None], monitor: str) -> None:
         """Give /epochs the columns `valid_NAME` and `test_NAME` of some metrics, and note the monitor."""
@@ -175,6 +177,7 @@ class Record:
             **({"series": {"names": list(self.series)}} if self.series else {}),
             **({"exchange_choice": self.exchange_choice} if self.exchange_choice else {}),
             **({"devices": {"names": list(self.devices)}} if self.devices else {}),
+            **({"shared_beginning": self.shared_beginning} if self.shared_beginning else {}),
         }
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
@@ -196,6 +199,7 @@ class Record:
         self.selected_epoch = int(state["answer"]["epoch"])
         self.exchange_choice = dict(state.get("exchange_choice", {}))
         self.devices = list(state.get("devices", {}).get("names", ()))
+        self.shared_beginning = dict(state.get("shared_beginning", {}))
 
     def contents(self, attributes: Mapping[str, Any]) -> RecordContents:
         """Return a snapshot of the file's contents, which later rows do not change."""
@@ -212,6 +216,8 @@ class Record:
             attributes = {**attributes, "exchange_choice": json.dumps(self.exchange_choice)}
         if self.devices:
             attributes = {**attributes, "devices": json.dumps(self.devices)}
+        if self.shared_beginning:
+            attributes = {**attributes, "shared_beginning": json.dumps(self.shared_beginning)}
         return RecordContents(
             {"schema_version": SCHEMA_VERSION, **attributes, "answer_epoch": self.selected_row().get("epoch", 0)},
             {name: table.arrays() for name, table in groups.items() if len(table) or name in always},

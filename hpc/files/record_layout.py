@@ -138,6 +138,11 @@ ATTRIBUTES: Final = {
     "optimizer_account": Field(
         str, "Only with `optimizer.name: auto`. The text of `optimizer.explain()`: each parameter's rate, and why."
     ),
+    "shared_beginning": Field(
+        str,
+        "Only if the run has resumed from the checkpoint of a shorter one. JSON: that one's folder name as `run`, the "
+        "`step`, and the `costs` until then, by the names of their columns. The columns include these costs.",
+    ),
     "exchange_choice": Field(
         str,
         "Only if `exchange.name: auto` has chosen. JSON: `exchange` (the section), `label`, `reason`, and `measured` "

@@ -276,7 +276,7 @@ class LRSchedule:
             case CosineSchedule() | LinearSchedule():
                 return _anneal(config.name, position - start, self._length - start, config.floor)
             case WsdSchedule():
-                start = max(start, self._length - (config.decay_steps or round(config.decay_fraction * self._length)))
+                start = max(start, config.decay_start(self._length))
                 return _anneal(config.decay, position - start, self._length - start, config.floor)
             case CustomSchedule():
                 assert self._custom is not None

@@ -95,6 +95,8 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         changed += [ConfigChange(f"code of {module}", "", "changed") for module in edited] + dropped
     if state.progress.epoch >= state.length.total_epochs and not state.progress.ended_by:
         _end_shortened_run(state, components)
+    if changed or shared.get("beginning") != state.beginning_key:  # a new run would not have trained like this
+        state.beginning_key = ""
     for change in changed:
         state.record.changes.append(state.progress.epoch + 1, state.progress.step, *change)
     return changed

@@ -19,6 +19,7 @@ In `shared.h5`:
 | `epoch_steps` | steps in an epoch, summed over the training ranks |
 | `auto_strength` | with a strength that is `auto`: the strengths, and what the losses so far have shown |
 | `extra_epochs` | after a resume with other `steps`: epochs beyond those that fit into its steps |
+| `beginning` | while the run can share its beginning with longer ones: a hash of all that decides it |
 | `probe` | of a custom model: outputs for fixed inputs and weights, which reveal changes of its code |
 | `sources` | a checksum of each custom module, without its comments |
 | `schedule`, `patience` | state of the learning rate schedule, and of early stopping |
@@ -137,6 +138,8 @@ class RunState:
     """
     rollback: tuple[dict[str, Any], dict[str, Any], list[tuple[int, float]]] | None = None
     """Under fault tolerance: the state before the last epoch's end, and consensus errors not yet recorded."""
+    beginning_key: str = ""
+    """What longer runs must agree in to resume from this one; empty if it has no beginning to share."""
 
     @classmethod
     def new(cls, components: Components) -> "RunState":
@@ -327,6 +330,8 @@ class RunState:
             states = [regularizer.state_dict() for regularizer in custom_regularizers(components.training)]
             if any(states):
                 per_rank["custom_regularizers"] = states
+        if self.beginning_key:
+            shared["beginning"] = self.beginning_key
         if self.length.extra_epochs:
             shared["extra_epochs"] = self.length.extra_epochs
         optional = {

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import IO
 
-from structlearn.hpc.code_copy.run_code import ATTEMPT_VARIABLE, prepare_attempt
+from structlearn.hpc.code_copy.run_code import prepare_attempt
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR, OUTPUT_LOG
@@ -24,6 +24,7 @@ from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.planning.drop_models import drop_trial_models
+from structlearn.jobs.sweep.planning.shared_beginnings import name_shorter_runs
 from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.state.disk_room import stop_if_disk_is_full
 from structlearn.jobs.sweep.state.provenance import code_version
@@ -54,8 +55,8 @@ def _run_training(run_dir: Path, resources: Resources, rung: int) -> tuple[int, 
     """Train a run, on one rank in this process; return (the exit code, the first line of an error)."""
     from structlearn.jobs.ranks.start_training import run_training
 
-    os.environ[RUNG_VARIABLE] = str(rung)
-    os.environ.update(prepare_attempt(run_dir))
+    variables = {RUNG_VARIABLE: str(rung)} | name_shorter_runs(run_dir) | prepare_attempt(run_dir)
+    os.environ.update(variables)
     ranks = resources.ranks if resources.ranks > 1 else None
     try:
         return run_training(run_dir / CONFIG_FILE, ["--run_dir", str(run_dir)], ranks=ranks, progress="auto"), ""
@@ -63,7 +64,8 @@ def _run_training(run_dir: Path, resources: Resources, rung: int) -> tuple[int, 
         print_notice(str(error))
         return error.exit_code, str(error).partition("\n")[0]
     finally:
-        del os.environ[RUNG_VARIABLE], os.environ[ATTEMPT_VARIABLE]
+        for name in variables:
+            del os.environ[name]
 
 
 def _run_script(run_dir: Path, resources: Resources, rung: int) -> tuple[int, str]:

@@ -86,7 +86,7 @@ def _continue_without(folder: SweepFolder, runs: Collection[str]) -> None:
         last = folder.submissions()[-1:]
         with in_submission_directory(last):
             submit_promoted(folder, cast("ClusterName", last[0].cluster))
-        print_line("a cell has no open trial left, so its winner is chosen and trained", sys.stdout)
+        print_line("the runs that have waited for these continue without them", sys.stdout)
 
 
 def _is_debugged(folder: SweepFolder) -> bool:

@@ -129,7 +129,10 @@ def _clean_run(
             reason = needed.why_model_is_needed(run.id) or (_SHARED if is_shared else "")
             drops_model = needed.may_drop_model(run.id)
             keeps_newest = bool(paused or reason) or not (everything or drops_model)
-            cleaned = _remove_checkpoints(run_dir, run, still_held, everything=not keeps_newest, dry_run=dry_run)
+            spared = needed.list_needed_beginnings(run.id)
+            cleaned = _remove_checkpoints(
+                run_dir, run, still_held, spared, everything=not keeps_newest, dry_run=dry_run
+            )
             if drops_model and not (keeps_newest or cleaned.problem):
                 cleaned = _remove_dropped_files(run_dir, needed, cleaned, dry_run=dry_run)
             return replace(cleaned, paused=paused, needed=reason if cleaned.kept else "")
@@ -170,7 +173,13 @@ def _has_ended(run_dir: Path, run: PlannedRun, needed: NeededFiles) -> bool:
 
 
 def _remove_checkpoints(
-    run_dir: Path, run: PlannedRun, still_held: Callable[[], bool], *, everything: bool, dry_run: bool
+    run_dir: Path,
+    run: PlannedRun,
+    still_held: Callable[[], bool],
+    spared: Sequence[Path],
+    *,
+    everything: bool,
+    dry_run: bool,
 ) -> CleanResult:
     """Remove the checkpoints that are not kept, oldest first. The caller must hold the lock of the run's folder."""
     checkpoints = list_checkpoints(run_dir)
@@ -182,10 +191,10 @@ def _remove_checkpoints(
         return CleanResult(run.id, run.label, kept=kept.name, problem=problem)
     removed, freed, problem = [], 0, ""
     counted = set[int]()
-    if kept is not None:
-        measure_paths([kept], counted)  # what it shares with the others is not freed
+    staying = [path for path in checkpoints if path == kept or path in spared]
+    measure_paths(staying, counted)  # what they share with the others is not freed
     for path in checkpoints:
-        if path == kept:
+        if path in staying:
             continue
         size = measure_paths([path], counted).bytes
         if not dry_run:

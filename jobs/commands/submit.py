@@ -24,6 +24,7 @@ from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.commands.submit_code_check import check_custom_code
 from structlearn.jobs.commands.submit_jobs import submit_runs, warn_of_several_arrays
 from structlearn.jobs.commands.submit_proxy_check import review_proxy
+from structlearn.jobs.commands.submit_savings import describe_shared_beginnings
 from structlearn.jobs.commands.submit_summary import preview_lines, print_summary, site_presets, submission_summary
 from structlearn.jobs.sweep.file.expansion import ExpandedSweep, SweepSource, load_sweep_source
 from structlearn.jobs.sweep.file.run_kind import Run
@@ -124,7 +125,7 @@ def _print_preview(
     summary = submission_summary(revision, cluster) | {"copied_files": sorted(code.current.contents)}
     print_summary(summary, as_json=as_json)
     if not as_json:
-        for text in (*preview, *list_copy(code.current)):
+        for text in (*describe_shared_beginnings(file), *preview, *list_copy(code.current)):
             print_line(text, sys.stdout)
 
 

@@ -14,6 +14,7 @@ from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_
 from structlearn.jobs.clusters.slurm import array_sizes
 from structlearn.jobs.clusters.slurm_cli import QueueFullError
 from structlearn.jobs.sweep.file.resources import Resources, group_by_resources
+from structlearn.jobs.sweep.planning.shared_beginnings import SharedBeginnings
 from structlearn.jobs.sweep.state.backlog import Backlog
 from structlearn.jobs.sweep.state.disk_room import reserve_room
 from structlearn.jobs.sweep.state.provenance import collect_provenance
@@ -48,11 +49,15 @@ def send_jobs(
 def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: ClusterName) -> list[str]:
     """Submit runs for the user; return the job names. The caller must hold the sweep's lock.
 
+    A run that waits for a shorter one gets no job yet.
+
     Raises:
         RunError: the disk is full, or the cluster rejects some. If its queue is full, they wait in the backlog.
     """
     if runs:
         reserve_room(folder)
+        waiting = _hold_longer_runs(folder, [run for run, _ in runs])
+        runs = [(run, resources) for run, resources in runs if run not in waiting]
     submitted: list[str] = []
     left = dict(runs)
     try:
@@ -72,6 +77,29 @@ def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], clus
         before = f"; {accepted} already accepted: submit again for the rest" if submitted else ""
         raise RunError(f"{error}{before}") from None
     return submitted
+
+
+def _hold_longer_runs(folder: SweepFolder, runs: Sequence[str]) -> Collection[str]:
+    """Put those runs into the backlog that share their beginning with a shorter one that will train; return them."""
+    beginnings = SharedBeginnings(folder, folder.runs())
+    candidates = beginnings.find_waiting(runs, lambda _: True)
+    if not candidates:
+        return ()
+    # They are saved before the states are read. A job that ends a shorter run afterwards then finds the backlog.
+    backlog = Backlog.read(folder)
+    backlog.add(candidates)
+    backlog.after |= candidates
+    backlog.save()
+    coming = {*runs, *backlog.pending}
+    if not coming.issuperset(candidates.values()):
+        coming.update(state.id for state in query_run_states(folder) if state.is_active and state.job)
+    waiting = beginnings.find_waiting(candidates, coming.__contains__)
+    backlog.after |= waiting
+    backlog.discard(candidates.keys() - waiting.keys())
+    backlog.save()
+    if waiting:
+        print_notice(f"waiting for a shorter run with the same beginning: {format_count(len(waiting), 'run')}")
+    return waiting
 
 
 def _queue_full_advice(folder: SweepFolder, left: Collection[str]) -> str:

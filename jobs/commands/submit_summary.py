@@ -65,13 +65,13 @@ def _print_stages(stages: dict[str, int]) -> None:
     which = "which" if stages["final_to_come"] == stages["final"] else f"of which {stages['final_to_come']:,}"
     later = f", {which} will follow the trials" if stages["final_to_come"] else ""
     _print_line(
-        f"tuning: {format_count(stages['tuning'], 'run')} in {format_count(stages['cells'], 'cell')}; "
+        f"tuning: {format_count(stages['tuning'], 'run')} to choose {format_count(stages['cells'], 'winner')}; "
         f"final: {format_count(stages['final'], 'run')}{later}"
     )
     if stages.get("tuning_to_come"):
         _print_line(
             f"further trials follow in rounds: at most {format_count(stages['tuning_to_come'], 'more run')}, "
-            f"with a limit of {format_count(stages['trial_limit'], 'trial')} in a cell"
+            f"with a limit of {format_count(stages['trial_limit'], 'trial')} in a search"
         )
 
 
@@ -102,7 +102,9 @@ def print_summary(about: dict[str, Any], *, as_json: bool) -> None:
         )
         return
     needs = format_count(about["ranks"], "rank")
-    if "jobs" in about:
+    if about.get("jobs") == []:
+        _print_line(f"submitted {format_count(about['submitted'], 'run')}, {needs}: the sweep's present jobs take them")
+    elif "jobs" in about:
         first, last = about["jobs"][0], about["jobs"][-1]
         names = first if first == last else f"{first} to {last}"
         runs, jobs = format_count(about["submitted"], "run"), format_count(len(about["jobs"]), "job")

@@ -39,6 +39,7 @@ from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.scripts.outcome import ENDED_BY_REQUEST
 from structlearn.jobs.sweep.planning.drop_models import drop_trial_models
 from structlearn.jobs.sweep.planning.run_queue import RunQueue
+from structlearn.jobs.sweep.planning.shared_beginnings import name_shorter_runs
 from structlearn.jobs.sweep.state.attempts import (
     CONFIG_ERROR_CODE,
     RETRIED,
@@ -237,6 +238,7 @@ class JobController:
             **(os.environ if self._env is None else self._env),
             RUNG_VARIABLE: str(rung),
             CAPTURED_VARIABLE: run_dir.name,
+            **name_shorter_runs(run_dir),
             **prepare_attempt(run_dir),
         }
         step = RunProcess(run_dir, began, self._command(run_dir), env)

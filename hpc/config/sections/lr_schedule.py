@@ -84,6 +84,10 @@ class WsdSchedule(ScheduleSection):
     floor: Fraction = 0.0
     """Factor on the learning rate that is approached at the end of the run."""
 
+    def decay_start(self, steps: int) -> int:
+        """Return how many of a run's steps come before the decay, unless the warm-up takes more."""
+        return steps - (self.decay_steps or round(self.decay_fraction * steps))
+
 
 @section
 class ExponentialSchedule(ScheduleSection):

@@ -39,11 +39,15 @@ class PauseSchedule:
         self.next_cut: int | None = None
         """Steps per rank after which a cut or a rewind point is due. It takes effect with :meth:`resume`."""
         self._cut_at: int | None = None
+        self.extra_save = 0
+        """Steps per rank after which a further checkpoint is due; 0: none. It takes effect with :meth:`resume`."""
 
     def resume(self, epoch: int, total: int) -> None:
         """Resume in epoch ``epoch`` (from 0), after ``total`` steps. Every epoch gets at least one step."""
         self._epoch_end = max(self._epoch_start(epoch + 1) * self._size, total + 1)
         self._next_save = (total // self._save_every + 1) * self._save_every if self._save_every else None
+        if total < self.extra_save * self._size:
+            self._next_save = min(self._next_save or self._epoch_end, self.extra_save * self._size)
         self._cut_at = None if self.next_cut is None else max(self.next_cut * self._size, total + 1)
 
     def steps_left(self, total: int) -> int:

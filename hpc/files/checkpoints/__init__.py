@@ -13,7 +13,8 @@ checkpoints/
 ```
 
 Names sort in the order of writing. After a resume with other ranks or changed keys, they begin with `step-r` and a
-number that grows each time. The newest `checkpoint.keep` are kept. A run loads the newest one that is intact on every
+number that grows each time. The newest `checkpoint.keep` are kept, and so is a [shared beginning](#shared-beginnings),
+whose manifest has the entry `beginning`. A run loads the newest one that is intact on every
 rank. It reports those that it skips, and renames them to `damaged-step-...`.
 
 Each rank copies its state to host memory, and a thread writes the copy while training continues. A file of more than

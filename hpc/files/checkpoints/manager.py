@@ -36,6 +36,7 @@ from typing import Any, Final, Protocol
 
 from torch import Tensor
 
+from structlearn.hpc.config.shared_beginning import MANIFEST_KEY, list_beginnings
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
 from structlearn.hpc.files.checkpoints.repeats import Repeats, find_repeats, frozen_file
 from structlearn.hpc.files.checkpoints.snapshot import Snapshot, copy_arrays, dtype_names, flatten_storable
@@ -120,6 +121,11 @@ class CheckpointManager:
         self._pending: _PendingSave | None = None
         self._copies: dict[str, dict[str, Any]] = {}
         """The arrays of the last save by their files, whose memory the next one takes."""
+        self._beginnings: dict[int, str] = {}
+
+    def mark_beginning(self, step: int, key: str) -> None:
+        """Let the coming checkpoint of a step be kept for longer runs with the same key. Not collective."""
+        self._beginnings[step] = key
 
     @property
     def failed(self) -> bool:
@@ -253,6 +259,10 @@ class CheckpointManager:
         self._quarantine_damaged("", names)
         return None
 
+    def load_from_other_run(self, folder: Path, lazy: Collection[str] = ()) -> LoadedCheckpoint | None:
+        """Load this rank's part of one checkpoint of another run; None if it is damaged or gone. Not collective."""
+        return self._try_load(folder, lazy, is_own=False)[0]
+
     def read_shared(self, lazy: Collection[str] = ()) -> tuple[Any, tuple[str, ...]] | None:
         """Read the shared state from the newest checkpoint in which it is intact; None if there is no checkpoint.
 
@@ -380,6 +390,8 @@ class CheckpointManager:
             "step": step,
             "files": files,
         }
+        if step in self._beginnings:
+            manifest[MANIFEST_KEY] = self._beginnings[step]
         text = json.dumps(manifest, sort_keys=True)
         write_atomically(folder / MANIFEST_FILE, f'{{"crc32": {zlib.crc32(text.encode())}, "manifest": {text}}}\n')
         sync_folder(self._folder)
@@ -388,11 +400,14 @@ class CheckpointManager:
         except OSError as error:  # an OSError would count as a failed write, and discard the new checkpoint
             raise RunError(f"{self._folder}: an old checkpoint cannot be removed ({error}); remove it") from error
 
-    def _try_load(self, folder: Path, lazy: Collection[str]) -> tuple[LoadedCheckpoint | None, str | None]:
+    def _try_load(
+        self, folder: Path, lazy: Collection[str], *, is_own: bool = True
+    ) -> tuple[LoadedCheckpoint | None, str | None]:
         """Return (checkpoint, None), or (None, the damage to this rank's part). Raises RunError for another run's."""
         try:
             manifest = _read_manifest(folder / MANIFEST_FILE)
-            self._check_run_id(manifest, folder)
+            if is_own:
+                self._check_run_id(manifest, folder)
             before, files = manifest["world_size"], manifest["files"]
 
             def read(rank: int) -> Mapping[str, Any]:
@@ -422,8 +437,11 @@ class CheckpointManager:
         return _list_manifests(self._folder)
 
     def _remove_old(self) -> None:
-        """Remove all but the newest checkpoints, each manifest first: a half-removed one then counts as incomplete."""
+        """Remove all but the newest checkpoints and a beginning. Manifests go first, so no rest counts as complete."""
+        beginnings = {each.folder for each in list_beginnings(self._folder.parent)}
         for manifest in self._manifests()[: -self._keep]:
+            if manifest.parent in beginnings:
+                continue
             confirm_ownership()
             manifest.unlink(missing_ok=True)
             shutil.rmtree(manifest.parent, ignore_errors=True)

@@ -40,6 +40,8 @@ class Training(NamedTuple):
         steering: for each part of the training that follows the monitor, the score that it follows.
         metrics: those that the sweep's file asks for, as a user would write them.
         recorded: those that the run records. It keeps the ones that it was first submitted with.
+        beginning: a hash of all but its length, if longer runs can resume from it.
+        length: its epochs, steps or tokens then.
     """
 
     key: Annotated[str, "key"]
@@ -47,6 +49,8 @@ class Training(NamedTuple):
     steering: Annotated[Mapping[str, str], "steering"] = {}
     metrics: Annotated[Sequence[Any], "metrics"] = []
     recorded: Annotated[Sequence[Any], "recorded"] = []
+    beginning: Annotated[str, "beginning"] = ""
+    length: Annotated[float, "length"] = 0
 
     @property
     def view(self) -> tuple[Rule, list[Any]]:

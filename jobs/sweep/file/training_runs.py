@@ -24,10 +24,11 @@ from structlearn.hpc.config.loading import load_raw_values, resolve_config, vali
 from structlearn.hpc.config.moved_inputs import describe_moves, find_original_path, follow_moved_inputs
 from structlearn.hpc.config.overrides import items_last, set_dotted_key
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.run_length import with_known_steps
+from structlearn.hpc.config.run_length import tokens_per_step, with_known_steps
 from structlearn.hpc.config.sections.lr_schedule import PlateauSchedule
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, MetricConfig
 from structlearn.hpc.config.sections.pruning import has_phases
+from structlearn.hpc.config.shared_beginning import find_length_dependence, given_length, identity_without_length
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.run_folder import has_finished, has_results
@@ -170,7 +171,11 @@ def describe_training(config: Config, identity: Mapping[str, Any], ranks: int) -
     if config.monitor:
         rule = Rule(config.answer, config.monitor.name, config.monitor.mode or "")
     metrics = list(map(write_metric, config.metrics))
-    return Training(hash_run(of_weights, ranks), rule, _find_steering(config), metrics, recorded=metrics)
+    training = Training(hash_run(of_weights, ranks), rule, _find_steering(config), metrics, recorded=metrics)
+    if any(find_length_dependence(config)):
+        return training
+    beginning = hash_run(identity_without_length(config, identity), ranks)
+    return training._replace(beginning=beginning, length=given_length(config)[1])
 
 
 def _find_steering(config: Config) -> dict[str, str]:
@@ -348,8 +353,10 @@ class TrainingKind:
 
     def apply_halving(self, rule: Halving, runs: Sequence[SweepRun]) -> tuple[Halving, Sequence[SweepRun]]:
         """Check the runs' configurations against the rule. The runs do not depend on it."""
-        configs = [run.config for run in runs]
-        problems = list(rule.problems(configs))
+        configs, step_tokens = [run.config_with_steps for run in runs], []
+        if all(config.tokens for config in configs):
+            step_tokens = [tokens_per_step(run.config, run.resources.ranks) or 0 for run in runs]
+        problems = list(rule.problems(configs, step_tokens))
         if rule.mode:
             problems.append("sweep.halving.mode: it is for scripts; leave it out, or give a custom metric its mode")
         if problems:
@@ -370,7 +377,7 @@ class TrainingKind:
             for root, copy in self._are_copies
         ]
         warnings += mixed_optimizer_warnings((run.config, run.values) for run in runs)
-        warnings += stopping_rule_warnings([(run.variant.name, run.config) for run in runs if run.variant])
+        warnings += stopping_rule_warnings([(run.variant.name, run.config_with_steps) for run in runs if run.variant])
         for run in runs:
             warnings += describe_moves(run.config)
             warnings += single_rank_warnings(run.config, run.resources.ranks)

@@ -6,9 +6,11 @@ from functools import cached_property
 from pathlib import Path
 
 from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.config.shared_beginning import list_beginnings
 from structlearn.hpc.files.model_files import list_model_files
-from structlearn.hpc.run_folder import is_resumable, read_status
+from structlearn.hpc.run_folder import has_results, is_resumable, read_status
 from structlearn.jobs.scripts.launch_file import is_script_run
+from structlearn.jobs.sweep.planning.shared_beginnings import SharedBeginnings
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.attempts import is_cancelled_by_name, read_attempts
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
@@ -30,7 +32,16 @@ class NeededFiles:
             return f"{variant} has yet to start from its model"
         if run in self._named_by_path and self._has_runs_to_train:
             return "the sweep's file names its folder, and has yet to finish"
+        if self.list_needed_beginnings(run):
+            return "a longer run has yet to start from its beginning"
         return self._why_it_may_resume(run)
+
+    def list_needed_beginnings(self, run: str) -> list[Path]:
+        """Return the checkpoints of a run from which a longer one has yet to resume."""
+        for longer in self._beginnings.longer_runs(run):
+            if self._why_it_may_resume(longer) and not has_results(self._folder.run_dir(longer)):
+                return [each.folder for each in list_beginnings(self._folder.run_dir(run))]
+        return []
 
     def _why_it_may_resume(self, run: str) -> str:
         run_dir, entry = self._folder.run_dir(run), self._listed.get(run)
@@ -63,6 +74,10 @@ class NeededFiles:
     @cached_property
     def _listed(self) -> dict[str, PlannedRun]:
         return self._folder.runs()
+
+    @cached_property
+    def _beginnings(self) -> SharedBeginnings:
+        return SharedBeginnings(self._folder, self._listed)
 
     @cached_property
     def _named_by_path(self) -> set[str]:

@@ -5,10 +5,10 @@ Every command and every job asks the plan, and nothing else reads the state of a
 - A run is **wanted** if the submitted file lists it, or if the file's search has chosen it by the results on disk.
   Wanted runs without a job are in the backlog, or in the hands of the search, or they wait for ``retry``.
 - What **waits for others** is no run yet, or a paused one: the seeds of a cell without a winner, the settings that TPE
-  has yet to draw, and the runs at a rung.
+  has yet to draw, and the runs at a rung. A run can also wait for a shorter one with the same beginning.
 - A run is **obsolete** if it was wanted once. Its folder stays, but nothing starts it, advises it or waits for it.
 
-``submit`` revises the plan for a file (``search/revision.py``). In between, the results advance it. There is no daemon:
+``submit`` revises the plan for a file (``revision.py``). In between, the results advance it. There is no daemon:
 whoever has news locks the sweep, reads the plan, tells it, and saves it.
 """
 
@@ -16,11 +16,14 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 from structlearn.jobs.sweep.file.resources import Resources, group_by_resources
+from structlearn.jobs.sweep.planning.shared_beginnings import SharedBeginnings
 from structlearn.jobs.sweep.search.interface import Outstanding, Room
+from structlearn.jobs.sweep.search.results import read_progress
 from structlearn.jobs.sweep.search.stored import has_search, open_search
 from structlearn.jobs.sweep.state.backlog import Backlog
 from structlearn.jobs.sweep.state.run_states import SUBMITTABLE_STATES, RunStatus, newest_jobs
@@ -67,7 +70,7 @@ class Plan:
 
         A waiting run is pending if a job will take it. An obsolete run is left out, unless it has a job or a result.
         """
-        waiting, shown = set(self.backlog.runs if live else ()), []
+        waiting, shown = set(self.backlog.pending if live else ()), []
         for state in self.search.adjust_states(states, live=live):
             if state.id in waiting and state.kind in {*SUBMITTABLE_STATES, "failed"} and not state.cancelled:
                 shown.append(replace(state, kind="pending", job="", error=""))
@@ -87,7 +90,31 @@ class Plan:
 
     def advance(self, ended: str, stopping: Callable[[], bool]) -> None:
         """Take note of the run that a job has `ended`, if any, and create the runs that follow from it."""
+        waited = set(self.backlog.since)
         self.search.advance(ended, stopping)
+        self._order_by_length([ended], added=self.backlog.since.keys() - waited)
+
+    def _order_by_length(self, ended: Collection[str], added: Collection[str]) -> None:
+        """Let the backlog's runs wait for their shorter ones, or release them, after some have ended or were added."""
+        backlog = self.backlog
+        if not (added or backlog.after):
+            return
+        listed = self.folder.runs()
+        beginnings = SharedBeginnings(self.folder, listed)
+        affected = {*added, *(longer for run in added for longer in beginnings.longer_runs(run))}
+        for run, shorter in backlog.after.items():
+            if shorter in ended or shorter not in listed or listed[shorter].obsolete:
+                affected.add(run)
+        jobs = cache(lambda: newest_jobs(self.folder.submissions()))
+
+        def will_train(run: str) -> bool:
+            if run in backlog.since:
+                return True
+            return run in jobs() and read_progress(self.folder.run_dir(run)).state == "open" and self.search.is_due(run)
+
+        waiting = beginnings.find_waiting(affected & backlog.since.keys(), will_train)
+        backlog.release(affected - waiting.keys())
+        backlog.after |= waiting
 
     def take_backlog(self, cluster: str, job: str, resources: Resources | None, count: int) -> list[str]:
         """Give a job up to `count` runs of the backlog that need its resources; None stands for any."""
@@ -141,7 +168,7 @@ class Plan:
         """Return the `failed` runs, or else the wanted ones that have no job."""
         if failed:
             return [state for state in states if state.kind == "failed"]
-        waiting = set(self.backlog.runs)
+        waiting = set(self.backlog.pending)
         return [
             state for state in states if state.kind in SUBMITTABLE_STATES or (state.id in waiting and state.is_idle)
         ]
@@ -161,6 +188,7 @@ class Plan:
     def note_cancelled(self, runs: Collection[str]) -> bool:
         """Go on without the runs that the user has cancelled by their ids. Return whether others now wait for jobs."""
         self.backlog.discard(runs)
-        waited = set(self.backlog.since)
+        waited, held = set(self.backlog.since), set(self.backlog.after)
         self.search.note_cancelled(runs)
-        return not waited.issuperset(self.backlog.since)
+        self._order_by_length(runs, added=self.backlog.since.keys() - waited)
+        return not (waited - held).issuperset(self.backlog.since.keys() - self.backlog.after.keys())

@@ -1,6 +1,7 @@
 """The runs that the plan wants trained, and that no job has: a winner's seeds, or those that a full queue has refused.
 
-A job that has ended its own runs takes them one by one, and asks for further jobs while any are left.
+A job that has ended its own runs takes them one by one, and asks for further jobs while any are left. A run that
+shares its beginning with a shorter one is here too, but no job takes it before that one has ended.
 """
 
 import itertools
@@ -25,11 +26,13 @@ class Backlog:
         folder: the sweep's folder.
         since: for each run, the number of submissions when it began to wait. Any later one with this run ends the wait,
             so a process that dies after its sbatch leaves no run waiting that has a job.
+        after: for each of them that waits for a shorter run, that one's id.
         requested_at: the Unix time at which the cluster last got as many jobs as it would take; 0 if it has not yet.
     """
 
     folder: SweepFolder
     since: dict[str, int] = field(default_factory=dict)
+    after: dict[str, str] = field(default_factory=dict)
     requested_at: float = 0.0
     _is_stored: bool = False
 
@@ -41,6 +44,9 @@ class Backlog:
             values = json.loads(folder.waiting_file.read_bytes())
             backlog.requested_at = float(values["requested_at"])
             backlog.restore(values["since"])
+            backlog.after = {
+                run: shorter for run, shorter in dict(values.get("after", {})).items() if run in backlog.since
+            }
         except (OSError, ValueError, LookupError, TypeError):
             backlog.since = {}
         return backlog
@@ -55,9 +61,14 @@ class Backlog:
         self.since |= waiting
 
     @property
-    def runs(self) -> list[str]:
-        """The runs that a job may take, in order; none while the sweep is cancelled."""
+    def pending(self) -> list[str]:
+        """The runs that a job will take, in order; none while the sweep is cancelled."""
         return [] if not self.since or self.folder.is_halted else list(self.since)
+
+    @property
+    def runs(self) -> list[str]:
+        """Those that a job may take now."""
+        return [run for run in self.pending if run not in self.after]
 
     @property
     def is_request_due(self) -> bool:
@@ -74,6 +85,13 @@ class Backlog:
         """End the wait of runs that have got a job, or are no longer wanted."""
         for run in runs:
             self.since.pop(run, None)
+            self.after.pop(run, None)
+
+    def release(self, runs: Iterable[str]) -> None:
+        """Let jobs take runs that have waited for shorter ones."""
+        for run in runs:
+            if self.after.pop(run, None):
+                self.requested_at = 0.0
 
     def note_request(self) -> None:
         """Note that the cluster has just got as many jobs as it would take."""
@@ -83,6 +101,7 @@ class Backlog:
         """Write the file, or remove it if no run waits. The caller must hold the sweep's lock."""
         if self.since:
             values = {"since": self.since, "requested_at": self.requested_at}
+            values |= {"after": self.after} if self.after else {}
             write_atomically(self.folder.waiting_file, json.dumps(values, separators=(",", ":")) + "\n")
         elif self._is_stored:
             self.folder.waiting_file.unlink(missing_ok=True)

@@ -16,9 +16,9 @@
 | `sweep/evaluated.json` | the metrics that `evaluate` has added |
 | `sweep/halving.json` | the halving rule, and the runs' scores at its rungs |
 | `sweep/search.json` | with `sampler: tpe`, the settings so far and their results |
-| `sweep/tuning.json` | with `tune`, the [trials and the winner](#tuning) of each cell |
-| `sweep/former_tuning.json` | takes its place once no cell is left, and keeps the trials' scores for a later `tune` |
-| `sweep/waiting.json` | exists while runs wait for a job: the seeds of winners, or what a full queue has refused |
+| `sweep/tuning.json` | with `tune`, the [trials and the winner](#tuning) of each search |
+| `sweep/former_tuning.json` | takes its place once no search is left, and keeps their scores for a later `tune` |
+| `sweep/waiting.json` | exists while runs wait: the seeds of winners, longer runs, or what a full queue has refused |
 | `sweep/published.json` | the [published values](#published-values) |
 | `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, drawn or chosen as a winner |
 | `sweep/reserve` | room that a job frees on a full disk, so that it can note why it ends; safe to delete |
@@ -35,7 +35,7 @@ An entry of `runs.json` has:
 | `resources` | what its job asks for |
 | `file` | the hash of the last file that has wanted it |
 | `training` | the `key` of what changes its weights, its `rule`, what its monitor is `steering`, the `metrics` that \
-the file asks for, and those that are `recorded` |
+the file asks for, and those that are `recorded`; its `length`, and a hash of any `beginning` that it can share |
 | `obsolete` | true if the submitted file no longer needs it |
 
 Versions up to 0.4 wrote only `label`, `variant`, `resources` and `obsolete`.
