@@ -275,7 +275,7 @@ class Engine:
     def _step_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         """Yield the batches of one step, and tell the callbacks of the first."""
         components, state = self.components, self.state
-        if state.loader_step % components.loader.steps_per_epoch == 0:  # a pass over the data begins
+        if not components.loader.position_after(state.loader_step)[1]:  # a pass over the data begins
             state.recurrent_state.reset()
         for number in range(self._shares.own):
             self._timer.enter("data")

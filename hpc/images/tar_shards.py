@@ -28,6 +28,7 @@ from structlearn.hpc.images.split_folders import MAX_WRAPPERS, split_from_name
 from structlearn.hpc.images.tar_index import read_tar_index
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.kept_open import KeptOpen
 
 LABEL_ADVICE: Final = (
     "needed: beside each image KEY.jpg its class in KEY.cls, KEY.txt or KEY.json (under the key label, or the one that "
@@ -85,21 +86,21 @@ class TarShards:
             self.listing = ImageListing((), np.zeros(len(names), np.int32), {}, NameArray.from_names(names))
         offsets = [offset for index in indexes for offset in index.offsets]
         sizes = [size for index in indexes for size in index.sizes]
+        self._kept_open = [KeptOpen(file) for file in files]
         self._spans = np.array([shards, offsets, sizes], np.int64).T[np.asarray(order)]
 
     def read(self, index: int) -> bytes:
-        """Return an encoded image. The shard is opened each time: there may be more than a process can keep open."""
+        """Return an encoded image."""
         shard, offset, size = self._spans[index].tolist()
         try:
-            with self._files[shard].open("rb") as file:
-                unchanged = os.fstat(file.fileno()).st_size == self._file_sizes[shard]
-                file.seek(offset)
-                data = file.read(size)
+            with self._kept_open[shard].opened() as descriptor:
+                unchanged = os.fstat(descriptor).st_size == self._file_sizes[shard]
+                data = os.pread(descriptor, size, offset)
         except OSError as error:
             raise RunError(f"{self.describe(index)}: cannot be read ({error.strerror or error})") from error
         if not unchanged or len(data) < size:
             raise RunError(f"{self.describe(index)}: cannot be read: the shard has changed since it was indexed")
-        return bytes(data)
+        return data
 
     def describe(self, index: int) -> str:
         """Return the name of an image and of its shard, for messages."""

@@ -305,6 +305,7 @@ class RunState:
             "schedule": self.schedule.state_dict(),
             "patience": self.patience.state_dict() if self.patience else None,
             "samples": components.fingerprint,
+            "order": components.loader.position_after(self.steps_since_rewind(self.progress.step)),
             "data": components.data,
             "probe": components.probe,
             "sources": components.sources,

@@ -126,7 +126,7 @@ def constant_scores(task: SupervisedTask, config: Config, dataset: DataSet, plai
     if task.reduction is None or dataset.task not in {"classification", "sequence"}:
         return found
     for name, part in (("valid", dataset.valid), ("test", dataset.test)):
-        if name in found:
+        if name in found and part.known_targets() is not None:  # tokens may stay in their files
             classes = np.asarray(part.known_targets())
             found[name] = constant_baseline.majority_class_scores(classes[classes != task.reduction.ignored_class])
             if math.isfinite(lowest := _constant_loss(task, config, torch.from_numpy(classes).long())):

@@ -66,6 +66,7 @@ class BuiltinModel:
       hash of their inputs; edited ones by position if their number is unchanged; those of a `Dataset` above 20,000
       samples or 2^26 values by index. A custom data function is called with the earlier seed. An exported file has no
       hashes: with other data, the run warns that it cannot tell which samples were trained on.
+    - **The position in the order of the samples**, by `data.continue_order`.
     - **The input scaling**, unless `normalize` gives other fixed numbers than its default, the inputs have another
       shape, or unnamed inputs differ in magnitude by more than 20 times.
     - **A table's columns**: their order, categories and fill values. A new category gets no input. Renamed columns are

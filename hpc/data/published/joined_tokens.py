@@ -1,12 +1,9 @@
 """The token ids of several files, read as those of one.
 
 Files are read with ``preadv``, and never mapped into memory: a mapped file that shrinks ends the process with SIGBUS.
-Such a read has no position of its own, so threads and forked processes share an open file without a lock.
 """
 
 import os
-import resource
-import weakref
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -22,27 +19,17 @@ from structlearn.hpc.data.reading import lazy_rows
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.tree_dataset import MAX_CLASSES
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.kept_open import KeptOpen
 
 Ids = npt.NDArray[Any]
 
-MAX_OPEN_SHARDS: Final = 768
-"""Shards that a process keeps open. Later descriptors must stay below 1,024, which is all that ``select`` takes."""
 PIECE_TOKENS: Final = 1024
 PIECES_PER_SPLIT: Final = 256
 """A split's files are recognized by about so many pieces, but each by at least its beginning, middle and end."""
-_OPEN_SHARDS: Final[weakref.WeakSet["Shard"]] = weakref.WeakSet()
-
-
-def _open_limit() -> int:
-    """Return how many shards may stay open: at most a quarter of ``ulimit -n``."""
-    allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return MAX_OPEN_SHARDS if allowed == resource.RLIM_INFINITY else min(MAX_OPEN_SHARDS, allowed // 4)
 
 
 class Shard:
-    """A file of token ids. It stays open while this object lives, unless too many others are.
-
-    Random reads gain nothing from replacing one open file by another, so the others are opened for each read.
+    """A file of token ids.
 
     Args:
         layout: where the file has its ids.
@@ -55,15 +42,9 @@ class Shard:
 
     def __init__(self, layout: TokenLayout, pieces: int, vocab_size: int | None) -> None:
         self.layout, self.vocab_size = layout, vocab_size
-        self._path = layout.path.absolute()
+        self._file = KeptOpen(layout.path)
         self._piece = min(PIECE_TOKENS, layout.tokens)
         self._piece_starts = sorted({(layout.tokens - self._piece) * i // (pieces - 1) for i in range(pieces)})
-        self._descriptor: int | None = None
-        if len(_OPEN_SHARDS) < _open_limit():
-            with self._opened() as descriptor:
-                self._descriptor = os.dup(descriptor)
-            weakref.finalize(self, os.close, self._descriptor)
-            _OPEN_SHARDS.add(self)
         with self._opened() as descriptor:
             self._stamp = _stamp_of(descriptor)
             self.digest = self._read_digest(descriptor)
@@ -75,7 +56,7 @@ class Shard:
             stamp = _stamp_of(descriptor)
             if stamp != self._stamp:  # `touch`, or a copy of the same file, must not end a run
                 if stamp[0] != self._stamp[0] or self._read_digest(descriptor) != self.digest:
-                    raise RunError(f"{self._path}: has changed during the run; restore it, and resume")
+                    raise RunError(f"{self._file.path}: has changed during the run; restore it, and resume")
                 self._stamp = stamp
         return ids
 
@@ -102,13 +83,10 @@ class Shard:
     @contextmanager
     def _opened(self) -> Iterator[int]:
         try:
-            if self._descriptor is not None:
-                yield self._descriptor
-            else:
-                with self._path.open("rb", buffering=0) as file:
-                    yield file.fileno()
+            with self._file.opened() as descriptor:
+                yield descriptor
         except OSError as error:
-            raise RunError(f"{self._path}: cannot be read ({error.strerror}); restore it, and resume") from None
+            raise RunError(f"{self._file.path}: cannot be read ({error.strerror}); restore it, and resume") from None
 
     def _read_from(self, descriptor: int, start: int, count: int) -> Ids:
         ids = np.empty(count, self.layout.dtype)
@@ -116,7 +94,7 @@ class Shard:
         while len(missing):
             size = os.preadv(descriptor, [missing], offset)
             if not size:
-                raise RunError(f"{self._path}: has become shorter during the run; restore it, and resume")
+                raise RunError(f"{self._file.path}: has become shorter during the run; restore it, and resume")
             missing, offset = missing[size:], offset + size
         return ids
 

@@ -95,7 +95,7 @@ def continue_order(
     if dataset.train.is_stream:  # a resumed run has its position in the checkpoint
         return loader, "" if pretrained is None else _continue_stream(loader, dataset, pretrained)
     assert dataset.split is not None
-    position = dataset.order.get(order_name(config.seed, dataset.split.samples))
+    position = dataset.order.get(order_name(config.seed, dataset.split.samples, is_large=dataset.train.is_large))
     if position is None:
         return loader, "" if pretrained is None else _other_order_note(dataset, pretrained)
     loader = loader.starting_at(position, whole_epoch=config.length_key == "epochs")
@@ -125,11 +125,14 @@ def _other_order_note(dataset: DataSet, pretrained: PretrainedWeights) -> str:
         return _UNKNOWN_END.format(pretrained.source)
     if dataset.task != "sequence":  # other data are seen many times anyway
         return ""
-    return f"model.weights: {pretrained.source} had another seed, so the samples that it has seen come again at random"
+    return (
+        f"model.weights: {pretrained.source} had another order (by its seed or data.legacy_reader), so the samples "
+        f"that it has seen come again at random"
+    )
 
 
 def save_inheritance(
-    run_dir: Path, history: SampleHistory | None, inherited: PretrainedData | None, outputs: int = 0
+    run_dir: Path, history: SampleHistory | None, inherited: PretrainedData | None, outputs: int
 ) -> None:
     """Write which samples a new run uses, its model's number of outputs, and what it has inherited."""
     _write_npz(run_dir / SAMPLES_FILE, _history_to_arrays(history) | {"outputs": outputs})

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
@@ -15,9 +16,10 @@ from structlearn.hpc.config.sections.data import TokenFiles
 from structlearn.hpc.data import PriorTraining, build_loader, limit_evaluation_samples, load_dataset
 from structlearn.hpc.data.calibration_batch import saliency_batch_indices
 from structlearn.hpc.data.loading.batch_loader import permute
-from structlearn.hpc.data.published import joined_tokens, token_ids
+from structlearn.hpc.data.published import token_ids
 from structlearn.hpc.data.reading import lazy_rows
 from structlearn.hpc.data.scored_samples import scored_samples_checksum
+from structlearn.hpc.runtime import kept_open
 from structlearn.hpc.runtime.errors import RunError
 
 SHARD = 400_000
@@ -87,8 +89,8 @@ def test_a_start_on_40_gb_reads_a_few_megabytes(tmp_path, monkeypatch, name):
 
 
 def test_windows_span_shards_also_beyond_the_limit_of_open_files_and_in_threads(corpus, monkeypatch):
-    monkeypatch.setattr(joined_tokens, "_open_limit", lambda: 2)
-    monkeypatch.setattr(joined_tokens, "_OPEN_SHARDS", type(joined_tokens._OPEN_SHARDS)())
+    monkeypatch.setattr(kept_open, "_open_limit", lambda: 2)
+    monkeypatch.setattr(kept_open, "_OPEN_FILES", weakref.WeakSet())
     train = load(corpus).train
     index = torch.tensor([5, SHARD // 7, 0, 1, 2, 2 * SHARD // 7, len(train) - 1, 5])
     with ThreadPoolExecutor(4) as threads:
@@ -144,7 +146,7 @@ def test_the_legacy_reader_keeps_the_fingerprint_and_the_order(corpus, monkeypat
     [(lambda path: os.truncate(path, 10), "become shorter"), (lambda path: write_id(path, 0, IDS[0] ^ 1), "changed")],
 )
 def test_a_file_that_changes_during_a_run_is_reported(corpus, monkeypatch, limit, change, message):
-    monkeypatch.setattr(joined_tokens, "_open_limit", lambda: limit)
+    monkeypatch.setattr(kept_open, "_open_limit", lambda: limit)
     train, path, index = load(corpus).train, corpus / "train_0.bin", torch.tensor([1000])
     os.utime(path, (1, 1))
     assert train[index][0].tolist() == [IDS[7000:7007].tolist()]
