@@ -48,8 +48,8 @@ class CompiledModel(nn.Module):
 
     def call_with_loss(self, loss_of: LossOfOutput, /, *positional: Any, **keywords: Any) -> BatchLoss:
         """Return the loss of what the model returns, without `BatchLoss.outputs`. The model must not have hooks."""
-        found: BatchLoss = self._call(self.model, positional, keywords, loss_of)
-        return found
+        loss, regularizers, targets, weight, unscaled = self._call(self.model, positional, keywords, loss_of)
+        return BatchLoss(loss, regularizers, targets, weight, unscaled=unscaled)
 
 
 def apart_from_loss(model: ForwardFn) -> ForwardFn:
@@ -64,5 +64,6 @@ def _call_model(
     if loss_of is None:
         return output
     found = loss_of(output)
-    found.outputs = None  # as a result of the graph they would be stored, and get a gradient of zeros
-    return found
+    # As a result of the graph, the outputs would be stored, and get a gradient of zeros. Deleting them from `found`
+    # is not enough: torch keeps the arguments with which a returned object was created.
+    return found.loss, found.regularizers, found.targets, found.weight, found.unscaled

@@ -80,6 +80,10 @@ class Compute:
     """Compile the model with torch.compile. On the way to a size, it runs eagerly between cuts that are fewer than 500
     steps apart, as those of `budget` are in a run of under 30,000 steps.
 
+    A built-in loss is compiled with the model, which saves copies of a large vocabulary's logits. The model is compiled
+    alone with a custom `loss` or `task`, with Alrao, with `data.carry`, and while it has hooks on its outermost module,
+    as under SHADE, distillation and input noise.
+
     Under `sync`, the all-reduce then does not overlap with the backward pass, because a compiled graph returns all its
     gradients at once. torch splits the graph only for its own DDP. If the all-reduce takes longer than compiling saves,
     leave this off, or use local SGD with its defaults, whose messages travel during the next step."""

@@ -35,8 +35,9 @@ class RecordConfig:
     noise_every: Count | Literal["auto"] | None = "auto"
     """With `exchange.name: sync`, steps between two measurements of the gradient noise, from which the report estimates
     the critical batch size. auto: 100 with several ranks, whose gradients are compared; 500 with one rank. That needs
-    an extra pass, so a custom model, loss or regularizer is only measured if a number is given. null: never. Training
-    stays bit-identical, unless a call of your code changes more than the model's buffers and attributes.
+    an extra pass, so a custom model, loss or regularizer is only measured if a number is given. So is a language model
+    with `compute.compile`, because that pass needs more memory than a step. null: never. Training stays bit-identical,
+    unless a call of your code changes more than the model's buffers and attributes.
     """
     smoothness_every: Annotated[Count | None, OFF] = None
     """Steps between two measurements of how the loss and the gradient change along the gradient, for example 100; null:
