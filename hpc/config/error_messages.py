@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, get_args, get_origin
 
 from pydantic import ValidationError
 
+from structlearn.arguments.spellings import value_aliases
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.named_unions import (
@@ -31,6 +32,18 @@ _TIME_OR_COMMA_NUMBER: Final = re.compile(r"\d+(:\d+)+|[-+]?[\d.]+,\d+(e[-+]?\d+
 """Times, and numbers with a comma."""
 _USUAL_FLAGS: Final = {"learning_rate": "lr", "wd": "weight_decay"}
 """What training scripts often call these keys."""
+_WRITTEN_OTHERWISE: Final = {
+    "muon": (
+        "Muon is a group for the hidden matrices, beside AdamW for the rest. It needs torch 2.9 or newer, and in a "
+        "model of your own another match. Write optimizer: {name: adamw, groups: [{match: 'features.[1-9]*weight*', "
+        "ndim: 2, name: 'torch.optim:Muon', lr: 0.02}]}"
+    ),
+    "diloco": (
+        "DiLoCo is local SGD with an outer step, and its inner optimizer is adamw. Write exchange: {name: local_sgd, "
+        "tau: 500, outer_lr: 0.7, outer_momentum: 0.9}"
+    ),
+}
+"""Advice for well-known methods that have no name of their own. Each ends in YAML that can be pasted."""
 _MAX_SUGGESTIONS: Final = 3
 _NOT_AUTO: Final = {"expected": "'auto'"}
 
@@ -160,13 +173,23 @@ def _expected_form(problem: Any, key: str, known: list[str]) -> str | None:
 
 def _bad_choice_message(key: str, owner: Any, given: Any) -> str:
     """Return the message for a value that is not a section, or whose ``name`` is not one of the choices."""
+    name_key, name = (f"{key}.name", given.get("name")) if isinstance(given, dict) else (key, given)
+    if key in {"optimizer", "exchange"} and (advice := _advice_for_method(str(name))):
+        return f"{name_key}: got {_format_given(name)}; {advice}"
     if not isinstance(given, dict):
         return f"{key}: got {_format_given(given)}, but it is a section; write {key}: {{name: ...}}"
-    names = sorted(section_names(owner))
+    names = sorted([*section_names(owner), *value_aliases(name_key)])
     extra = ", or package.module:function of your own" if CUSTOM_TAG in dict(tagged_members(owner)) else ""
-    if extra and (dotted := re.fullmatch(r"([A-Za-z_][\w.]*)\.([A-Za-z_]\w*)", str(given.get("name")))):
-        return f"{key}.name: got {dotted[0]!r}; write package.module:function, as in {dotted[1]}:{dotted[2]}"
-    return f"{key}.name: got {_format_given(given.get('name'))}{_suggest_names(str(given.get('name')), names)}{extra}"
+    if extra and (dotted := re.fullmatch(r"([A-Za-z_][\w.]*)\.([A-Za-z_]\w*)", str(name))):
+        return f"{name_key}: got {dotted[0]!r}; write package.module:function, as in {dotted[1]}:{dotted[2]}"
+    return f"{name_key}: got {_format_given(name)}{_suggest_names(str(name), names)}{extra}"
+
+
+def _advice_for_method(name: str) -> str | None:
+    """Return how to write a method that has no name here, given as ``Di-LoCo`` or ``torch.optim.Muon``, say."""
+    letters = re.sub(r"[^a-z]", "", name.rpartition(".")[2].lower())
+    close = difflib.get_close_matches(letters, _WRITTEN_OTHERWISE, n=1, cutoff=0.7)
+    return _WRITTEN_OTHERWISE[close[0]] if close else None
 
 
 def _suggest_names(word: str, known: list[str]) -> str:

@@ -81,8 +81,9 @@ class OptimizerSection(MethodFacts):
     the loss. The default is true in a run that has both `clip_norm` and proximal steps."""
     groups: tuple[ParamGroup, ...] = ()
     """Parameters with options or an optimizer of their own, such as
-    ``[{match: "features.*", ndim: 2, name: "torch.optim:Muon", lr: 0.02}]``. A parameter is in the first group that
-    matches it. Clipping and the schedule apply to all groups; the record's `lr` is that of the parameters in no group.
+    ``[{match: "*.branch", ndim: 2, name: "torch.optim:Muon", lr: 0.02}]`` for the matrices in the blocks of `gpt` or
+    `llama`. A parameter is in the first group that matches it. Clipping and the schedule apply to all groups; the
+    record's `lr` is that of the parameters in no group.
     Not with Alrao. With `auto` and `prodigy`, a group takes only `weight_decay` and `decay`; with `schedule_free`, no
     `name`. Proximal steps need one rate for all parameters. In `optimizer.param_groups`, the groups come after the
     parameters in no group."""
@@ -410,7 +411,7 @@ def group_optimizer(config: OptimizerConfig, group: ParamGroup) -> OptimizerConf
         alias = value_aliases("optimizer.name").get(name.lower())
         if (kind := _GROUP_OPTIMIZERS.get(alias.released if alias else name.lower())) is None:
             names = ", ".join([*_GROUP_OPTIMIZERS, *value_aliases("optimizer.name")])
-            raise ValueError(f"name: got {name!r}; allowed: {names}, or package.module:Class")
+            raise ValueError(f"name: got {name!r}; allowed: {names}, or package.module:Class, such as torch.optim:Muon")
         config = kind(**alias.implies) if alias else kind()
     allowed = [each.name for each in fields(config) if each.name not in {*_SECTION_KEYS, "decoupled"}]
     if unknown := sorted(options.keys() - set(allowed)):

@@ -3,8 +3,9 @@
 from typing import Any
 
 import pytest
+import yaml
 
-from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.loading import resolve_config, validate_config
 from structlearn.hpc.runtime.errors import ConfigError
 
 
@@ -30,11 +31,12 @@ def told(values: dict[str, Any]) -> tuple[str, ...]:
         (
             {"optimizer": {"name": 3}},
             (
-                "optimizer.name: got 3; allowed: adagrad, adam, alrao, alrao-adam, auto, prodigy, rmsprop, "
+                "optimizer.name: got 3; allowed: adagrad, adam, adamw, alrao, alrao-adam, auto, prodigy, rmsprop, "
                 "schedule_free, sgd"
             ),
         ),
         ({"optimizer": {"name": None}}, "optimizer.name: got null; allowed: adagrad, adam, "),
+        ({"exchange": {"name": "localsgd"}}, "exchange.name: got 'localsgd'; did you mean local_sgd?"),
         ({"optimizer": "adam"}, "optimizer: got 'adam', but it is a section; write optimizer: {name: adam}"),
         ({"optimizer": 3}, "optimizer: got 3, but it is a section; write optimizer: {name: ...}"),
         ({"optimizer": None}, "optimizer: got null, but it is a section; write optimizer: {name: ...}"),
@@ -83,6 +85,33 @@ def told(values: dict[str, Any]) -> tuple[str, ...]:
 def test_a_problem_is_one_sentence(values: dict[str, Any], start: str) -> None:
     (problem,) = told(values)
     assert problem.startswith(start)
+
+
+@pytest.mark.parametrize(
+    ("section", "name", "written"),
+    [
+        *(("optimizer", name, "optimizer") for name in ("muon", "MUON", "torch.optim.Muon", "moun")),
+        *(("exchange", name, "exchange") for name in ("diloco", "DiLoCo", "di-lo-co", "open_diloco", "diloko")),
+        ("optimizer", "DiLoCo", "exchange"),
+    ],
+)
+def test_muon_and_diloco_get_yaml_that_can_be_pasted(section: str, name: str, written: str) -> None:
+    for given in ({"name": name}, name):
+        (problem,) = told({section: given})
+        pasted = yaml.safe_load(problem.partition(" Write ")[2])
+        assert list(pasted) == [written]
+        config = resolve_config(pasted)
+        if written == "exchange":
+            assert (config.exchange.name, config.exchange.has_outer_step) == ("persyn", True)
+        else:
+            assert [group.name for group in config.optimizer.groups] == ["torch.optim:Muon"]
+
+
+@pytest.mark.parametrize("name", ["lion", "soap", "momentum", "local", "ddp"])
+def test_other_unknown_names_get_the_allowed_ones(name: str) -> None:
+    for section in ("optimizer", "exchange"):
+        (problem,) = told({section: {"name": name}})
+        assert "allowed: " in problem
 
 
 def test_options_of_ones_own_model_are_plain_values() -> None:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+import yaml
 from devices import DEVICE
 from prodigyopt import Prodigy
 from torch import nn, optim
@@ -210,6 +211,24 @@ def test_methods_act_once_a_step_with_an_optimizer_that_runs_its_hooks_twice(tmp
     optim.Adam([torch.zeros(1)])
     engine = finish(start(tmp_path, optimizer={"name": "mine:Twice"}, ema={}, epochs=1))
     assert engine.components.training.average.steps == STEPS
+
+
+@needs_muon
+@pytest.mark.parametrize(("model", "matrices"), [("llama", 7), ("gpt", 4)])
+def test_the_advice_for_muon_and_diloco_trains_with_only_the_blocks_under_muon(tmp_path, model, matrices):
+    pasted = {}
+    for section, name in (("optimizer", "muon"), ("exchange", "diloco")):
+        with pytest.raises(ConfigError) as caught:
+            resolve_with_sgd({section: {"name": name}})
+        pasted |= yaml.safe_load(str(caught.value).partition(" Write ")[2])
+    (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog " * 4)
+    data = {"name": "text", "root": str(tmp_path / "text.txt"), "length": 8, "batch_size": 8}
+    sections = {"epochs": 1, "data": data, "model": {"name": model, "embedding": 8, "layers": 1}}
+    trained = finish(start(tmp_path / "run", **sections, **pasted)).components
+    state = trained.optimizer.state
+    under_muon = [name for name, each in trained.model.named_parameters() if "momentum_buffer" in state[each]]
+    assert len(under_muon) == matrices
+    assert all(".branch." in name for name in under_muon)
 
 
 @pytest.mark.parametrize("optimizer", [NADAM, pytest.param(MUON, marks=needs_muon)])
