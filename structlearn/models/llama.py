@@ -118,6 +118,16 @@ class LlamaBlock(nn.Module):
         return y
 
 
+class Blocks(nn.ModuleList):
+    """Blocks that run in turn. In a Sequential, `optimizer.layer_decay` would not know a single one for a block."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Map (batch, T, width) to the same shape."""
+        for block in self:
+            x = block(x)
+        return x
+
+
 def llama(
     input_shape: tuple[int, ...],
     outputs: int,
@@ -163,7 +173,7 @@ def llama(
     size = heads * 2 * scale_width(pairs, width)
     units = scale_width(default_hidden(embedding) if hidden is None else check_count("hidden", hidden), width)
     tokens = nn.Embedding(check_count("outputs", outputs), size)
-    blocks = nn.Sequential()
+    blocks = Blocks()
     for _ in range(check_count("layers", layers)):
         blocks.append(LlamaBlock(size, heads, kv_heads, units, activation=activation, dropout=dropout))
     net = Net(nn.Sequential(tokens, blocks, nn.RMSNorm(size, NORM_EPS)), size, outputs, dropout=dropout)

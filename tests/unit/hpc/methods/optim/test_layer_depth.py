@@ -26,6 +26,14 @@ def test_bert_has_its_embeddings_each_block_and_the_head(layers):
         assert above == layers + 1 - depth, name
 
 
+@pytest.mark.parametrize("layers", [1, 3])
+def test_llama_has_its_embeddings_each_block_and_the_head(layers):
+    for name, above in above_by_name(models.build("llama", (4,), 5, embedding=8, layers=layers)).items():
+        block = re.match(r"features\.1\.(\d+)", name)
+        depth = int(block[1]) + 1 if block else 0 if name.startswith("features.0") else layers + 1
+        assert above == layers + 1 - depth, name
+
+
 def test_a_resnet_has_its_stem_each_residual_block_and_the_head():
     for name, above in above_by_name(models.build("resnet18", (3, 8, 8), 2, width=1 / 32)).items():
         assert above == (0 if name.startswith("head") else 9 - int(name.split(".")[1])), name
