@@ -91,10 +91,12 @@ def interleave(sides: Mapping[str, Callable[[], float]], rounds: int) -> dict[st
     return found
 
 
-def format_median(values: Sequence[float]) -> str:
-    """Format the median with its quartiles."""
+def format_median(values: Sequence[float], spec: str = ".4g") -> str:
+    """Format the median with its quartiles. A single value has none."""
+    if len(values) == 1:
+        return f"{values[0]:{spec}}"
     low, middle, high = statistics.quantiles(values, n=4)
-    return f"{middle:.4g} [{low:.4g}, {high:.4g}]"
+    return f"{middle:{spec}} [{low:{spec}}, {high:{spec}}]"
 
 
 def format_ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:

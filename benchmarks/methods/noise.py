@@ -8,7 +8,6 @@ calls than without; these are timed alone, and added.
 """
 
 import json
-import statistics
 import sys
 import tempfile
 import time
@@ -108,11 +107,9 @@ def main() -> None:
         for name, sides in found.items():
             always, never, (calls,) = sides.values()
             cost = [1 + ((ours - plain) / every + calls) / plain for ours, plain in zip(always, never, strict=True)]
-            low, middle, high = statistics.quantiles(cost, n=4)
             plain = format_median([1e3 * seconds for seconds in never])
-            lines.append(
-                f"| {ranks} | {name} | {plain} | {format_ratio(always, never)} | {middle:.4f} [{low:.4f}, {high:.4f}] |"
-            )
+            ratio, overall = format_ratio(always, never), format_median(cost, spec=".4f")
+            lines.append(f"| {ranks} | {name} | {plain} | {ratio} | {overall} |")
     publish_table("noise", f"The gradient's noise in a sync run, batches of {BATCH} a rank: median [quartiles]", lines)
 
 
