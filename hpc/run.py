@@ -247,7 +247,8 @@ def _show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigCha
         warnings = list(weak_choice_warnings(config, components.comm.size, components.length.steps))
         warnings += single_rank_warnings(config, components.comm.size)
         if "train" in components.split_counts:  # a stream may be endless
-            warnings += repeated_data_warnings(config, components.loader.steps_per_epoch)
+            loader = components.loader
+            warnings += repeated_data_warnings(config, loader.steps_per_epoch, loader.skipped_steps)
         clear_warnings(Path(config.run_dir), "attempt")
         save_warnings(Path(config.run_dir), warnings, "attempt")
         for text in (*warnings, *engine.reporter.pruning.start_messages(config.epochs)):

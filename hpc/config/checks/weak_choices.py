@@ -63,12 +63,16 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
             )
 
 
-def repeated_data_warnings(config: Config, steps_per_pass: int) -> Iterator[str]:
-    """Yield a warning if the steps of a language model, as given or from `tokens`, exceed one pass over its data."""
-    if config.steps is not None and config.steps > steps_per_pass and is_language_model(config):
-        passes = math.ceil(100 * config.steps / steps_per_pass) / 100
+def repeated_data_warnings(config: Config, steps_per_pass: int, earlier_steps: int = 0) -> Iterator[str]:
+    """Yield a warning if the steps of a language model, as given or from `tokens`, exceed one pass over its data.
+
+    `earlier_steps` are those of the order that the training of ``model.weights`` has taken.
+    """
+    if config.steps is not None and earlier_steps + config.steps > steps_per_pass and is_language_model(config):
+        passes = math.ceil(100 * (earlier_steps + config.steps) / steps_per_pass) / 100
+        who = "together with the training of model.weights, the run" if earlier_steps else "the run"
         yield (
-            f"{config.length_key}: the run makes {passes:,g} passes over its training data, so it repeats tokens; one "
+            f"{config.length_key}: {who} makes {passes:,g} passes over its training data, so it repeats tokens; one "
             f"pass has {format_count(steps_per_pass, 'step')}. If that is not meant, give more data or a shorter run"
         )
 
