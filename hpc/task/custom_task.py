@@ -74,6 +74,8 @@ class ModelLossTask(Task):
                     sums[2:] += self.target_kind.counts(outputs, targets, top5=self.has_top5)
                 if observe is not None:
                     observe(outputs, targets)
+                del outputs
+            del output  # or its logits would take memory beside those of the next batch
         return sums
 
     def score_from_sums(self, sums: Sequence[float]) -> Score:

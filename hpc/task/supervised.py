@@ -216,6 +216,7 @@ class SupervisedTask(Task):
             if self.criterion is not None:  # last, because it may modify its arguments
                 for each in group:
                     custom.add_(self._custom_sums(*each))
+            del group, each, outputs  # or they would take memory beside those of the next batch
         return sums
 
     def score_from_sums(self, sums: Sequence[float]) -> Score:
@@ -300,6 +301,7 @@ def _group_small_batches(batches: Iterable[OutputsAndTargets]) -> Iterator[list[
         if full:
             yield waiting
             waiting = []
+        del outputs  # before the next ones are computed
     if waiting:
         yield waiting
 

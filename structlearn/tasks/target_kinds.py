@@ -19,6 +19,8 @@ from structlearn.arguments.method_defaults import IGNORE_INDEX
 
 TOP_K: Final = 5
 """The k of top-k accuracy."""
+_MAX_SOFTMAX_VALUES: Final = 1 << 24
+"""Logits whose softmax an evaluation holds at a time. That of a whole batch would double a language model's memory."""
 
 
 class TargetShapeError(ValueError):
@@ -59,7 +61,12 @@ class TargetKind:
 
     def loss_sum(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the sum of the losses of all labelled targets, in float64."""
-        return cross_entropy(self._rows(outputs), targets.flatten(), reduction="none").double().sum()
+        rows, targets = self._rows(outputs), targets.flatten()
+        if rows.numel() <= _MAX_SOFTMAX_VALUES:
+            return cross_entropy(rows, targets, reduction="none").double().sum()
+        size = max(1, _MAX_SOFTMAX_VALUES // rows.shape[1])
+        parts = zip(rows.split(size), targets.split(size), strict=True)
+        return torch.cat([cross_entropy(*part, reduction="none") for part in parts]).double().sum()
 
     def counts(self, outputs: Tensor, targets: Tensor, *, top5: bool) -> Tensor:
         """Return [correct predictions, labelled targets, correct top-5 predictions] in float64; nan where undefined.

@@ -217,9 +217,9 @@ def test_methods_act_once_a_step_with_an_optimizer_that_runs_its_hooks_twice(tmp
 @pytest.mark.parametrize(("model", "matrices"), [("llama", 7), ("gpt", 4)])
 def test_the_advice_for_muon_and_diloco_trains_with_only_the_blocks_under_muon(tmp_path, model, matrices):
     pasted = {}
-    for section, name in (("optimizer", "muon"), ("exchange", "diloco")):
+    for key, name in (("optimizer", "muon"), ("exchange", "diloco")):
         with pytest.raises(ConfigError) as caught:
-            resolve_with_sgd({section: {"name": name}})
+            resolve_with_sgd({key: {"name": name}})
         pasted |= yaml.safe_load(str(caught.value).partition(" Write ")[2])
     (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog " * 4)
     data = {"name": "text", "root": str(tmp_path / "text.txt"), "length": 8, "batch_size": 8}
