@@ -73,6 +73,9 @@ def rehearse_sweep(
         print_notice(
             f"that includes {format_count(len(winners), 'run')} of winners, at the cost of their middle trials"
         )
+    beginnings = {(run.training.beginning, run.training.length) for run in runs if run.training.beginning}
+    if len(beginnings) > len(dict(beginnings)):
+        print_notice("it counts each run whole; submit --dry-run says what runs save by sharing their beginning")
     names, rules = {name for kind in kinds for name in kind.short_run.code_names()}, source.file.code
     code = CurrentCode(names, Path.cwd(), copy=copy_code, include=rules.include, exclude=rules.exclude)
     if dry_run:

@@ -6,6 +6,8 @@ from typing import Any, Final, NamedTuple
 
 from structlearn.hpc.config.rehearsal_log import LaunchCosts, read_launch_costs
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.lr_schedule import WsdSchedule
+from structlearn.hpc.config.shared_beginning import find_length_dependence
 from structlearn.hpc.files.model_files import DiskUsage, list_model_files, measure_paths
 from structlearn.hpc.files.record_layout import TABLES
 from structlearn.hpc.run_folder import RECORD_FILE, REHEARSAL_LOG, complete_checkpoints
@@ -79,6 +81,8 @@ def estimate_run_size(run_dir: Path, config: Config, launches: Sequence[LaunchCo
     if config.checkpoint.is_timed:
         timed = training_seconds(config, launches) // config.checkpoint.min_interval_s
         written = min(config.total_epochs, written + int(timed))
+    if isinstance(config.schedule, WsdSchedule) and not any(find_length_dependence(config)):
+        written, keep = written + 1, keep + 1  # its beginning
     return RunSize(
         training=rest + growth + shared + record + largest * min(written, keep + 1),  # the oldest one goes afterwards
         finished=rest + growth + shared + typical * min(written, keep),

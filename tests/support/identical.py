@@ -11,6 +11,7 @@ from typing import Any
 import h5py
 
 TIMES = {"seconds", "seconds_blocked", "train_seconds"}
+IGNORED = {*TIMES, "beginning"}  # only a run of a sweep has a hash of its beginning
 
 
 def last_checkpoint(run_dir: Path) -> Path:
@@ -45,9 +46,20 @@ def datasets(path: Path) -> dict[str, Any]:
 def without_times(skeleton: Any) -> Any:
     if isinstance(skeleton, dict):
         if "dict" in skeleton:
-            return {"dict": [[key, without_times(inner)] for key, inner in skeleton["dict"] if key not in TIMES]}
+            return {"dict": [[key, without_times(inner)] for key, inner in skeleton["dict"] if key not in IGNORED]}
         return {key: without_times(inner) for key, inner in skeleton.items()}
     return [without_times(inner) for inner in skeleton] if isinstance(skeleton, list) else skeleton
+
+
+def trained_state(run_dir: Path) -> dict[str, Any]:
+    """The last checkpoint's weights, optimizer, exchange and random generators, which evaluations must not change."""
+    parts = ("network/", "buffers/", "average/", "acting/", "exchange/outer/", "random/", "carried/")
+    state = {}
+    for file in sorted(last_checkpoint(run_dir).glob("*.h5")):
+        found = datasets(file)
+        state |= {f"{file.name}/{name}": found[name] for name in found if any(part in name for part in parts)}
+    assert any("network/parameters/" in name for name in state)
+    return state
 
 
 def differences(one: Path, other: Path) -> list[str]:

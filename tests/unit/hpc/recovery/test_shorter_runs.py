@@ -1,0 +1,181 @@
+"""A run that resumes from a shorter one ends as if it had trained alone."""
+
+import json
+import shutil
+import sys
+
+import h5py
+import numpy as np
+import pytest
+
+from structlearn.analysis import load
+from structlearn.analysis.paper.appendix.resources import _find_shared_costs
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.shared_beginning import list_beginnings
+from structlearn.hpc.engine import Engine
+from structlearn.hpc.run_folder import complete_checkpoints
+from structlearn.jobs.commands.clean import clean_sweep
+from structlearn.jobs.commands.submit import submit_sweep
+from tests.support.identical import trained_state
+
+ADAMW = {"optimizer": {"name": "adamw", "lr": 0.01}, "schedule": {"name": "wsd", "warmup_steps": 2}}
+TOKENS_PER_STEP = 8
+NETWORK = """
+import torch
+from shorter_runs_settings import NOISE
+
+class Bigram(torch.nn.Embedding):
+    def __init__(self, outputs):
+        super().__init__(outputs, outputs)
+
+    def forward(self, ids):
+        logits = super().forward(ids)
+        return logits + NOISE * torch.randn_like(logits) if self.training or NOISE > 1 else logits
+"""
+
+
+@pytest.fixture(autouse=True)
+def corpus(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("structlearn.jobs.commands.submit.check_custom_code", lambda *_, **__: None)  # a cold process
+    for name, size in (("train", 201), ("val", 41)):
+        (np.cumsum(np.random.default_rng(size).integers(1, 3, size)) % 11).astype("<u2").tofile(f"{name}.bin")
+    yield
+    forget_modules()
+
+
+def forget_modules():
+    for name in ("shorter_runs_network", "shorter_runs_settings"):
+        sys.modules.pop(name, None)
+
+
+def write_network(folder, noise):
+    forget_modules()
+    (folder / "shorter_runs_network.py").write_text(NETWORK)
+    (folder / "shorter_runs_settings.py").write_text(f"NOISE = {noise}\n")
+    return {"model": {"name": "shorter_runs_network:Bigram"}}
+
+
+def submit(folder, lengths, keys, key="steps"):
+    """Return the folders of the sweep's runs by their lengths."""
+    values = {
+        "run_dir": str(folder),
+        "data": {"name": "tokens", "root": "train.bin", "length": 4, "batch_size": 2},
+        "model": {"name": "gpt", "embedding": 8, "heads": 1, "layers": 1, "dropout": 0.1},
+        "sweep": {"grid": {key: lengths}},
+    }
+    folder.with_suffix(".yaml").write_text(json.dumps(values | keys))
+    submit_sweep(folder.with_suffix(".yaml"), (), "debug", dry_run=False, as_json=False)
+    return {yaml_io.load_yaml(file)[key]: file.parent for file in folder.glob("*/config.yaml")}
+
+
+def shared_step(run_dir):
+    with h5py.File(run_dir / "record.h5") as record:
+        return json.loads(record.attrs.get("shared_beginning", "{}")).get("step", 0)
+
+
+def last_row(run_dir):
+    with h5py.File(run_dir / "record.h5") as record:
+        return [record["epochs"][name][-1] for name in ("step", "samples", "tokens", "valid_loss", "lr")]
+
+
+def assert_as_if_alone(run_dir, length, keys, key="steps"):
+    alone = submit(run_dir.parent.with_name("alone"), [length], keys, key)[length]
+    assert shared_step(alone) == 0
+    assert trained_state(run_dir) == trained_state(alone)
+    assert last_row(run_dir) == last_row(alone)
+
+
+@pytest.fixture
+def steps_taken(monkeypatch):
+    taken, train_step = [], Engine._train_step
+
+    def counting(engine, batches):
+        taken.append(engine)
+        train_step(engine, batches)
+
+    monkeypatch.setattr(Engine, "_train_step", counting)
+    return taken
+
+
+def test_four_lengths_take_the_steps_of_the_longest_and_three_decays(tmp_path, steps_taken):
+    lengths = [steps * TOKENS_PER_STEP for steps in (5, 10, 20, 40)]
+    runs = submit(tmp_path / "runs", lengths, ADAMW, "tokens")
+    assert len(steps_taken) == 40 + 1 + 2 + 4
+    assert [shared_step(runs[length]) for length in lengths] == [0, 4, 8, 16]
+    assert_as_if_alone(runs[lengths[-1]], lengths[-1], ADAMW, "tokens")
+
+    records = load(tmp_path / "runs")
+    spent = records.runs["tokens"].sum() - _find_shared_costs(records, records.runs)["tokens"].sum()
+    assert (records.runs["tokens"].sum(), spent) == (75 * TOKENS_PER_STEP, 47 * TOKENS_PER_STEP)
+
+
+@pytest.mark.parametrize(
+    ("keys", "key", "lengths", "step"),
+    [
+        ({"optimizer": {"name": "auto"}}, "steps", [75, 150], 75),
+        ({"optimizer": {"name": "sgd"}, "ema": {}, "answer": "last"}, "epochs", [1, 2], 25),
+        (ADAMW | {"evaluation": {"every_steps": 7}, "accumulate": 2}, "steps", [15, 30], 12),
+        (ADAMW | {"model": {"name": "lstm", "hidden": 8, "embedding": 4}}, "steps", [33, 47], 26),
+    ],
+    ids=["auto", "epochs", "within an epoch", "carried state"],
+)
+def test_a_length_that_is_added_later_ends_with_the_same_bits(tmp_path, keys, key, lengths, step):
+    submit(tmp_path / "runs", lengths[:1], keys, key)
+    longer = submit(tmp_path / "runs", lengths, keys, key)[lengths[1]]
+    assert shared_step(longer) == step
+    assert_as_if_alone(longer, lengths[1], keys, key)
+
+
+@pytest.mark.parametrize("after", [3, 8, 11], ids=["before the decay", "at the decay", "in the longer run"])
+def test_a_preemption_changes_nothing(tmp_path, monkeypatch, steps_taken, after):
+    optimizer_step = Engine._optimizer_step
+
+    def preempted(engine, *arguments):
+        optimizer_step(engine, *arguments)
+        if len(steps_taken) == after:
+            engine.components.stop.requested = True
+
+    monkeypatch.setattr(Engine, "_optimizer_step", preempted)
+    keys = ADAMW | {"evaluation": {"every_steps": 7}}
+    submit(tmp_path / "runs", [10, 20], keys)
+    assert len(steps_taken) < 22
+    longer = submit(tmp_path / "runs", [10, 20], keys)[20]
+    assert (len(steps_taken), shared_step(longer)) == (22, 8)
+    assert_as_if_alone(longer, 20, keys)
+
+
+@pytest.mark.parametrize(("loss", "step"), [("purge", 4), ("damage", 4), ("clean", 0), ("other data", 0)])
+def test_a_beginning_that_cannot_be_used_only_costs_time(tmp_path, loss, step):
+    runs = submit(tmp_path / "runs", [5, 10], ADAMW)
+    (beginning,) = list_beginnings(runs[10])
+    if loss == "purge":
+        (beginning.folder / "rank-0000.h5").unlink()
+    elif loss == "damage":
+        (beginning.folder / "shared.h5").write_bytes((beginning.folder / "shared.h5").read_bytes()[:-9] + b"different")
+    elif loss == "clean":
+        clean_sweep(tmp_path / "runs", everything=False, dry_run=False, as_json=False)
+    else:
+        np.fromfile("train.bin", "<u2")[::-1].tofile("train.bin")
+    longer = submit(tmp_path / "runs", [5, 10, 20], ADAMW)[20]
+    assert shared_step(longer) == step
+    assert_as_if_alone(longer, 20, ADAMW)
+
+
+def test_clean_keeps_a_beginning_for_which_a_run_waits(tmp_path):
+    runs = submit(tmp_path / "runs", [20, 40], ADAMW | {"checkpoint": {"every_epochs": 1}})
+    assert len(list(complete_checkpoints(runs[20]))) == 3
+    shutil.rmtree(runs[40])
+    clean_sweep(tmp_path / "runs", everything=True, dry_run=False, as_json=False)
+    assert [each.step for each in list_beginnings(runs[20])] == [16]
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "step"), [(0.5, 0.5, 8), (0.5, 0.25, 0), (2, 2, 0)], ids=["same", "edited", "draws in evaluation"]
+)
+def test_custom_code_shares_a_beginning_only_if_that_gives_the_same_weights(tmp_path, first, then, step):
+    submit(tmp_path / "runs", [10], ADAMW | write_network(tmp_path, first))
+    keys = ADAMW | write_network(tmp_path, then)
+    longer = submit(tmp_path / "runs", [10, 20], keys)[20]
+    assert shared_step(longer) == step
+    assert_as_if_alone(longer, 20, keys)
