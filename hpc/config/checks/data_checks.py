@@ -1,15 +1,24 @@
 """Check that the data set exists, is large enough, and suits the model."""
 
 import shlex
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Final
 
 from structlearn.hpc.config.data_files.dataset_metadata import DatasetMetadata, read_dataset_metadata
 from structlearn.hpc.config.data_files.image_roots import is_shard
 from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import check_padding, split_sizes, steps_per_epoch
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import CustomData, InMemoryImages, SequenceFiles, Tabular
+from structlearn.hpc.config.sections.data import (
+    CustomData,
+    DataConfig,
+    InMemoryImages,
+    SequenceFiles,
+    Tabular,
+    TokenFiles,
+)
 from structlearn.hpc.config.sections.data_common import MeanStd, channel_problems
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.model import (
@@ -23,6 +32,11 @@ from structlearn.hpc.config.sections.model import (
     uses_small_stem,
 )
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
+
+MANY_SHARDS: Final = 50
+REUSE_SIZES_S: Final = 60.0
+"""How long the sizes of a corpus with many shards are reused. Each run reads them again for itself."""
+_RECENT_CORPORA: Final[dict[tuple[Path, str | None, int], tuple[float, DatasetMetadata]]] = {}
 
 
 def unused_data_key_problems(config: Config) -> Iterator[str]:
@@ -62,11 +76,25 @@ def _table_metadata(data: Tabular) -> DatasetMetadata:
         return DatasetMetadata()
 
 
+def _read_metadata(data: DataConfig) -> DatasetMetadata:
+    """Return the sizes of a data set. Those of many shards are reused: `submit` checks each setting of a sweep."""
+    if not isinstance(data, TokenFiles):
+        return read_dataset_metadata(data, locate_data_files(data))
+    key = Path(data.root).expanduser().absolute(), data.dtype, data.length
+    if key in _RECENT_CORPORA and time.monotonic() < _RECENT_CORPORA[key][0]:
+        return _RECENT_CORPORA[key][1]
+    files = locate_data_files(data)
+    metadata = read_dataset_metadata(data, files)
+    if len(files) >= MANY_SHARDS:
+        _RECENT_CORPORA[key] = time.monotonic() + REUSE_SIZES_S, metadata
+    return metadata
+
+
 def dataset_problems(config: Config, ranks: int) -> Iterator[str]:
     """Check that the files exist, hold enough samples for all workers, and have images of a suitable size."""
     data = config.data
     try:
-        metadata = read_dataset_metadata(data, locate_data_files(data))
+        metadata = _read_metadata(data)
     except ConfigError as error:
         yield from error.problems
         return

@@ -6,9 +6,9 @@ Files are read with ``preadv``, and never mapped into memory: a mapped file that
 import os
 import zlib
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any, Final
 
 import numpy as np
@@ -49,10 +49,10 @@ class Shard:
             self._stamp = _stamp_of(descriptor)
             self.digest = self._read_digest(descriptor)
 
-    def read(self, start: int, count: int) -> Ids:
-        """Return some ids, unchecked. Raises RunError if the file has changed."""
+    def read(self, spans: Iterable[tuple[int, int]]) -> list[Ids]:
+        """Return the ids of each (start, count), unchecked. Raises RunError if the file has changed."""
         with self._opened() as descriptor:
-            ids = self._read_from(descriptor, start, count)
+            ids = [self._read_from(descriptor, start, count) for start, count in spans]
             stamp = _stamp_of(descriptor)
             if stamp != self._stamp:  # `touch`, or a copy of the same file, must not end a run
                 if stamp[0] != self._stamp[0] or self._read_digest(descriptor) != self.digest:
@@ -64,7 +64,7 @@ class Shard:
         """Yield all ids in checked blocks, or one of several equal parts of them."""
         first, end = (self.layout.tokens * number // parts for number in (part, part + 1))
         for start in range(first, end, lazy_rows.BLOCK_VALUES):
-            block = self.read(start, min(lazy_rows.BLOCK_VALUES, end - start))
+            (block,) = self.read([(start, min(lazy_rows.BLOCK_VALUES, end - start))])
             self.check_ids(block, start)
             yield block
 
@@ -77,7 +77,7 @@ class Shard:
         advice = "raise data.vocab_size, or check" if self.vocab_size and ids[wrong] > 0 else "check"
         raise ConfigError(
             f"{self.layout.path}: token {start + wrong:,} is {ids[wrong]}, but the vocabulary has at most the ids 0 to "
-            f"{limit - 1}; {advice} that the file was written as {ids.dtype.name} (data.dtype)"
+            f"{limit - 1}; {advice} that the file was written as {self.layout.dtype.name} (data.dtype)"
         )
 
     @contextmanager
@@ -136,23 +136,26 @@ class JoinedTokens:
         if self._held is not None:
             windows: Indices = np.lib.stride_tricks.sliding_window_view(self._held, length)[starts].astype(np.int64)
             return windows
-        # Windows that follow each other are read at once.
-        firsts = [0, *(1 + np.flatnonzero(np.diff(starts) != length)).tolist()]
-        pieces: list[tuple[Shard, int, Ids]] = []
-        for first, end in zip(firsts, [*firsts[1:], len(starts)], strict=True):
-            pieces += self._read_span(int(starts[first]), (end - first) * length)
-        joined = np.concatenate([ids for _, _, ids in pieces], dtype=np.int64, casting="unsafe")
+        joined = np.empty(len(starts) * length, np.int64)
+        wanted = self._divide(length, starts)
+        for shard, spans in wanted.items():
+            for (place, (_, count)), ids in zip(spans.items(), shard.read(spans.values()), strict=True):
+                joined[place : place + count] = ids
         if joined.min() < 0 or joined.max() >= (self.shards[0].vocab_size or MAX_CLASSES):
-            for shard, start, ids in pieces:
-                shard.check_ids(ids, start)
+            for shard, spans in wanted.items():
+                for place, (start, count) in spans.items():
+                    shard.check_ids(joined[place : place + count], start)
         return joined.reshape(len(starts), length)
 
-    def _read_span(self, position: int, count: int) -> Iterator[tuple[Shard, int, Ids]]:
-        """Yield each shard that has some of the ids from a position on, with where they begin in it, and these ids."""
-        end = position + count
-        while position < end:
-            number = bisect_right(self._starts, position) - 1
-            shard, start = self.shards[number], position - self._starts[number]
-            ids = shard.read(start, min(end, self._starts[number + 1]) - position)
-            yield shard, start, ids
-            position += len(ids)
+    def _divide(self, length: int, starts: Indices) -> dict[Shard, dict[int, tuple[int, int]]]:
+        """Return the (start, count) to read from each shard, by their place in the joined windows."""
+        wanted: dict[Shard, dict[int, tuple[int, int]]] = {}
+        firsts = [0, *(1 + np.flatnonzero(np.diff(starts) != length)).tolist()]  # consecutive windows are read at once
+        for first, after in pairwise([*firsts, len(starts)]):
+            position, place = int(starts[first]), first * length
+            while place < after * length:
+                number = bisect_right(self._starts, position) - 1
+                count = min(after * length - place, self._starts[number + 1] - position)
+                wanted.setdefault(self.shards[number], {})[place] = position - self._starts[number], count
+                position, place = position + count, place + count
+        return wanted

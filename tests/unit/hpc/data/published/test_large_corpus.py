@@ -12,6 +12,8 @@ import numpy as np
 import pytest
 import torch
 
+from structlearn.hpc.config.checks import data_checks
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.data import TokenFiles
 from structlearn.hpc.data import PriorTraining, build_loader, limit_evaluation_samples, load_dataset
 from structlearn.hpc.data.calibration_batch import saliency_batch_indices
@@ -86,6 +88,17 @@ def test_a_start_on_40_gb_reads_a_few_megabytes(tmp_path, monkeypatch, name):
     assert sum(map(len, saliency_batch_indices(data, 4, 0))) == 100
     assert len(load_dataset(section(config.root, length=1024, train_size=50), 0).train) == 50
     assert sum(read) < 12 * 10**6
+
+
+def test_the_checks_of_a_sweep_read_the_headers_of_many_shards_once(corpus, monkeypatch):
+    listed, locate = [], data_checks.locate_data_files
+    monkeypatch.setattr(data_checks, "MANY_SHARDS", 4)
+    monkeypatch.setattr(data_checks, "_RECENT_CORPORA", {})
+    monkeypatch.setattr(data_checks, "locate_data_files", lambda data: listed.append(data) or locate(data))
+    for batch_size, problems in ((4, 0), (10**6, 1)):
+        config = validate_config({"data": {"name": "tokens", "root": str(corpus), "batch_size": batch_size}})
+        assert len(list(data_checks.dataset_problems(config, 1))) == problems
+    assert len(listed) == 1
 
 
 def test_windows_span_shards_also_beyond_the_limit_of_open_files_and_in_threads(corpus, monkeypatch):
