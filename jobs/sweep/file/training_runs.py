@@ -353,7 +353,8 @@ class TrainingKind:
 
     def apply_halving(self, rule: Halving, runs: Sequence[SweepRun]) -> tuple[Halving, Sequence[SweepRun]]:
         """Check the runs' configurations against the rule. The runs do not depend on it."""
-        configs, step_tokens = [run.config_with_steps for run in runs], []
+        configs = [run.config_with_steps for run in runs]
+        step_tokens: list[int] = []
         if all(config.tokens for config in configs):
             step_tokens = [tokens_per_step(run.config, run.resources.ranks) or 0 for run in runs]
         problems = list(rule.problems(configs, step_tokens))
