@@ -65,17 +65,7 @@ def rehearse_sweep(
     report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(runs), "kinds": rows}
     size = f"{format_count(len(runs), 'run')} of {format_count(len(kinds), 'kind')}"
     print_notice(f"{size}; a rehearsal trains each kind for {STEPS} steps")
-    if any(kind.near for kind in kinds):
-        print_notice("of the runs that differ only in drawn sizes, it tries the smallest, the median and the largest")
-    if trials:
-        print_notice(f"that includes {format_count(len(trials), 'trial run')} that may follow, which is their limit")
-    if winners:
-        print_notice(
-            f"that includes {format_count(len(winners), 'run')} of winners, at the cost of their middle trials"
-        )
-    beginnings = {(run.training.beginning, run.training.length) for run in runs if run.training.beginning}
-    if len(beginnings) > len(dict(beginnings)):
-        print_notice("it counts each run whole; submit --dry-run says what runs save by sharing their beginning")
+    _print_assumptions(runs, kinds, trials, winners)
     names, rules = {name for kind in kinds for name in kind.short_run.code_names()}, source.file.code
     code = CurrentCode(names, Path.cwd(), copy=copy_code, include=rules.include, exclude=rules.exclude)
     if dry_run:
@@ -98,6 +88,22 @@ def rehearse_sweep(
     report |= {"failed": failed, **totals, "free_bytes": shutil.disk_usage(folder.path.parent).free}
     print_line(json.dumps(report) if as_json else format_report(report), sys.stdout)
     return 1 if failed else 0
+
+
+def _print_assumptions(
+    runs: Sequence[Run], kinds: Sequence[Kind], trials: Sequence[Run], winners: Sequence[Run]
+) -> None:
+    if any(kind.near for kind in kinds):
+        print_notice("of the runs that differ only in drawn sizes, it tries the smallest, the median and the largest")
+    if trials:
+        print_notice(f"that includes {format_count(len(trials), 'trial run')} that may follow, which is their limit")
+    if winners:
+        print_notice(
+            f"that includes {format_count(len(winners), 'run')} of winners, at the cost of their middle trials"
+        )
+    beginnings = {(run.training.beginning, run.training.length) for run in runs if run.training.beginning}
+    if len(beginnings) > len(dict(beginnings)):
+        print_notice("it counts each run whole; submit --dry-run says what runs save by sharing their beginning")
 
 
 def _label(kind: Kind, winners: Sequence[Run]) -> str:
