@@ -28,6 +28,11 @@ TUNED = "tuned"
 WEIGHTS_COLUMN = "config.model.weights"
 VARIANT_MODEL = "another variant"
 """What stands for the model of another variant's run. A record has `variant:HASH`, which differs between cells."""
+TOKENS_COLUMN = "config.tokens"
+TOKENS_PER_PARAMETER_COLUMN = "config.tokens.per_parameter"
+LENGTH_COLUMNS = (TOKENS_COLUMN, TOKENS_PER_PARAMETER_COLUMN, "config.steps")
+"""The keys that set a run's length in place of `epochs`."""
+_EVERY_STEPS_COLUMN = "config.evaluation.every_steps"
 OUTCOMES = ("done", "paused", "running", "stopped", "failed", "diverged", "at chance")
 MODEL_AND_DATA_COLUMNS = ("config.model.name", "config.data.name")
 _METHOD_NAME = re.compile(r"config\.(pruning|sparsity|exchange|(regularizers|penalties)\.\d+)\.name")
@@ -45,14 +50,29 @@ def setting_columns(runs: pd.DataFrame) -> list[str]:
     """Return the columns of `runs` that define a setting: the config without per-run keys such as seed and folder."""
     config = [str(name) for name in runs.columns if str(name).startswith("config.") and name not in _PER_RUN_COLUMNS]
     config = [name for name in config if not name.startswith("config.loggers.")]
-    if "config.steps" in config and runs["config.steps"].notna().all():  # their epochs follow from the steps
+    lengths = ["config.steps"] if "config.command" in runs else LENGTH_COLUMNS
+    if has_any_key(runs, lengths).all():  # their epochs follow from their length
         config = [name for name in config if name != "config.epochs"]
     return [VARIANT, *config, "world_size"] if VARIANT in runs else [*config, "world_size"]
 
 
+def has_any_key(runs: pd.DataFrame, columns: Sequence[str]) -> pd.Series[bool]:
+    """Return a mask of the runs that have a value in any of these columns, which the frame may lack."""
+    found = np.zeros(len(runs), dtype=bool)
+    for name in columns:
+        if name in runs:
+            found |= runs[name].notna().to_numpy()
+    return pd.Series(found, index=runs.index)
+
+
 def differing_columns(runs: pd.DataFrame) -> list[str]:
-    """Return the setting columns whose values are not the same in all runs."""
-    return [name for name in setting_columns(runs) if _has_different_values(runs[name].tolist())]
+    """Return the setting columns whose values are not the same in all runs, unless they follow from the length."""
+    names = [name for name in setting_columns(runs) if _has_different_values(runs[name].tolist())]
+    if _EVERY_STEPS_COLUMN in names and has_any_key(runs, LENGTH_COLUMNS).all():
+        others = [name for name in names if name != _EVERY_STEPS_COLUMN]
+        if not varies_within(runs, _EVERY_STEPS_COLUMN, others):
+            return others
+    return names
 
 
 def distinguishing_columns(runs: pd.DataFrame) -> list[str]:

@@ -165,7 +165,9 @@ class Records:
             was computed; they are 0 and empty for older scores.
         estimates: One row for each run and epoch, with the costs that tables and figures use where `epochs` has none:
             `samples`, `tokens`, `train_seconds` and `network_bytes` of a run that began before version 0.5.0, and
-            `bytes_sent`, of which every record has only the total. They are NaN where they are counted or unknown.
+            `bytes_sent`, of which every record has only the total. `compute` is the FLOPs of training: three times
+            the forward `flops` of the row before, for each sample of an epoch. They are NaN where they are counted or
+            unknown.
         marks: One row for each `epoch` of a configured run, with the `level`, `tier` and `loss_counts` that say whether
             it can be the result. They are inferred for a record from before version 0.5.0.
     """

@@ -111,8 +111,8 @@ def report(
         export: Formats to write the chosen runs in, each to a folder of its name: tensorboard, wandb, csv.
         metric: The validation score that ranks the settings: `valid_f1`, or with a direction `valid_NAME=min`; by
             default the runs' monitor. For scripts, `NAME=last` compares last values, and `NAME=best` best epochs.
-        x: What the curves are drawn against, and what `reach` counts: `steps`, `samples`, `tokens`, `train_seconds`,
-            `network_bytes`, `seconds` or `bytes_sent`.
+        x: What the curves are drawn against, and what `reach` counts: `steps`, `samples`, `tokens`, `compute`,
+            `train_seconds`, `network_bytes`, `seconds` or `bytes_sent`.
         reach: A score to which the time is shown: a value of the one that ranks the settings, or `NAME=VALUE`. Give
             one, or one for each data set.
         rows: The keys whose values are compared, as in `paper.table`. Each row is its best setting by validation.

@@ -61,14 +61,15 @@ class Estimate(NamedTuple):
 def total_spent(records: CostRecords, cost: str) -> pd.Series[float]:
     """Return a cost of each whole run, by its name: as it was counted or logged, or else estimated, or else NaN."""
     runs = records.runs.set_index("run")
-    totals = _bytes_of_ranks(records) if cost == "bytes_sent" else runs[cost].astype("float64")
+    totals = _bytes_of_ranks(records) if cost == "bytes_sent" else runs.reindex(columns=[cost])[cost].astype("float64")
     logged = logged_column(runs.columns, cost)
     if logged != cost:
         for table in (records.epochs, records.steps):
             if logged in table:
                 totals = table.groupby("run")[logged].max().reindex(runs.index).fillna(totals)
     if cost in records.estimates:
-        totals = totals.fillna(records.estimates.groupby("run")[cost].last())
+        last = records.estimates.drop_duplicates("run", keep="last")  # an earlier row is no total
+        totals = totals.fillna(last.set_index("run")[cost])
     return totals
 
 
@@ -142,7 +143,10 @@ def find_estimates(records: CostRecords, runs: pd.DataFrame, cost: str, table: T
     masks = {METHODS.get(cost, ""): is_estimated}
     if table == "steps" and cost != "steps":
         masks[_INTERPOLATED] = runs["run"].isin(records.steps.loc[_interpolate_by_step(records, cost) > 0, "run"])
-    return [Estimate(cost, method, runs.loc[mask, "run"].tolist()) for method, mask in masks.items() if mask.any()]
+    found = [Estimate(cost, method, runs.loc[mask, "run"].tolist()) for method, mask in masks.items() if mask.any()]
+    if cost == "compute":
+        found += find_estimates(records, runs[is_estimated], "samples")
+    return found
 
 
 def _estimated_runs(records: CostRecords, cost: str, table: Table | None) -> set[str]:

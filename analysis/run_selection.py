@@ -21,7 +21,7 @@ from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, VARIANT
 from structlearn.analysis.report_options import OptionError, unknown_value_error
 from structlearn.analysis.script_scores import select_best_scores
-from structlearn.analysis.setting_labels import SettingLabels
+from structlearn.analysis.setting_labels import EXCHANGE_COLUMN, OUTER_STEP_COLUMNS, SettingLabels
 from structlearn.analysis.style import PALETTE
 from structlearn.analysis.what_ran import loss_headings, name_adamw
 from structlearn.arguments.conditions import (
@@ -32,6 +32,7 @@ from structlearn.arguments.conditions import (
     split_items,
     to_number,
 )
+from structlearn.arguments.exchange_labels import name_local_sgd
 from structlearn.arguments.selected_epoch import implied_answer
 from structlearn.arguments.spellings import ALIASES, KeyAlias, released_value, value_aliases
 
@@ -103,7 +104,7 @@ def parse_labels(runs: pd.DataFrame, labels: Sequence[str]) -> SettingLabels:
             texts |= {(name, value_text(each)): text for each in found}
         else:
             headings[name] = text
-    names = SettingLabels(headings=headings, texts=texts)
+    names = SettingLabels(headings=headings, texts=texts, local_sgd=_shared_name_of_local_sgd(runs))
     shown = {*(name for name in runs.columns if not yields_name(name)), *logged_modes(runs), *formatting.KNOWN_COLUMNS}
     for name, text in headings.items():
         if any(formatting.column_format(other, names).heading == text for other in shown - {name}):
@@ -111,6 +112,13 @@ def parse_labels(runs: pd.DataFrame, labels: Sequence[str]) -> SettingLabels:
                 f"--label {column_title(name)}: {text!r} is the heading of another column; give another text"
             )
     return names
+
+
+def _shared_name_of_local_sgd(runs: pd.DataFrame) -> str:
+    """Return DiLoCo if all runs of local SGD are that. If only some are, their labels have the outer step's keys."""
+    options = runs.reindex(columns=[EXCHANGE_COLUMN, *OUTER_STEP_COLUMNS]).to_numpy()
+    found = {name_local_sgd(lr, momentum) for name, lr, momentum in options if name == "persyn"}
+    return found.pop() if len(found) == 1 else name_local_sgd(None, None)
 
 
 def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, SettingLabels]:

@@ -4,15 +4,27 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from structlearn.analysis.grouping import NO_VARIANT, column_title, is_missing, value_text
+from structlearn.analysis.grouping import (
+    NO_VARIANT,
+    TOKENS_COLUMN,
+    TOKENS_PER_PARAMETER_COLUMN,
+    column_title,
+    is_missing,
+    is_number,
+    value_text,
+)
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.arguments.exchange_labels import name_local_sgd
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+EXCHANGE_COLUMN: Final = "config.exchange.name"
+OUTER_STEP_COLUMNS: Final = ("config.exchange.outer_lr", "config.exchange.outer_momentum")
+_LENGTH_UNITS: Final = {TOKENS_COLUMN: "tokens", TOKENS_PER_PARAMETER_COLUMN: "tokens/param."}
 _SPELLINGS: Final = (
     "SGD", "Adam", "AdamW", "AdaGrad", "RMSProp", "Alrao", "Alrao-Adam", "EASGD", "Downpour",
     "ScaLa", "ScaLP", "ShrinkNets", "SHADE", "REVE", "DropConnect", "L1", "L2", "BN lasso", "group lasso",
@@ -43,6 +55,9 @@ class SettingLabels:
         evaluated: The columns that `structlearn evaluate` has named.
         column_key: The column of `--columns`. Each of its values is a task of its own.
         compared_keys: The columns that `--rows` and `--baseline` name. The user compares their values.
+        local_sgd: The name that all runs of that exchange share, such as DiLoCo.
+        size_keys: In a paper's ladder, the columns that tell its sizes apart. Each size is a task of its own.
+        length_key: In a ladder, the column with the runs' lengths. Each length is a task of its own.
     """
 
     keys: Sequence[str] = ()
@@ -51,6 +66,9 @@ class SettingLabels:
     evaluated: frozenset[str] = frozenset()
     column_key: str = ""
     compared_keys: frozenset[str] = frozenset()
+    local_sgd: str = "local SGD"
+    size_keys: Sequence[str] = ()
+    length_key: str = ""
 
     def key(self, name: str) -> str:
         """Return the label of a column: the last part of its key, or the whole key if that would be ambiguous."""
@@ -66,13 +84,15 @@ class SettingLabels:
             return self.texts[name, text]
         if name == VARIANT:
             return text or NO_VARIANT
-        if (name, text) == ("config.exchange.name", "persyn"):
-            text = "local SGD"
+        if (name, text) == (EXCHANGE_COLUMN, "persyn"):
+            text = self.local_sgd
         if _is_self_explanatory(name):
             return (
                 f"no {self.key(name)}" if text == "none" else _SPELLING_BY_LETTERS.get(_normalize_spelling(text), text)
             )
-        if isinstance(value, float) and not is_missing(value):
+        if name == TOKENS_COLUMN and is_number(value):
+            text = format_tokens(value, digits)
+        elif isinstance(value, float) and not is_missing(value):
             return repr(float(f"{value:.{digits}g}")).removesuffix(".0")
         if name.endswith(".widths") and re.fullmatch(r"\[\d+(, \d+)*\]", text):
             return text[1:-1].replace(", ", "-")
@@ -89,6 +109,8 @@ class SettingLabels:
             return text
         if name == "world_size" and name not in self.headings:
             return f"{text} rank{'s' * (value != 1)}"
+        if name in {*_LENGTH_UNITS, self.length_key} and name not in self.headings and is_number(value):
+            return f"{text} {_LENGTH_UNITS.get(name, self.key(name))}"
         return self.key(name) if value is True else f"{self.key(name)} {text}"
 
     def settings(self, rows: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -107,8 +129,21 @@ class SettingLabels:
         parts = []
         for before, name in zip(["", *present], present, strict=False):
             rate = (before, name) == ("config.optimizer.name", "config.optimizer.lr") and name not in self.headings
-            parts.append((self.value if rate else self.phrase)(name, row[name], digits))
+            labels = self
+            if name == EXCHANGE_COLUMN and any(key in row for key in OUTER_STEP_COLUMNS):
+                outer = name_local_sgd(*map(row.get, OUTER_STEP_COLUMNS))
+                labels = replace(self, local_sgd=outer) if outer != name_local_sgd(None, None) else self
+            parts.append((labels.value if rate else labels.phrase)(name, row[name], digits))
         return ", ".join(parts)
+
+
+def format_tokens(count: float, digits: int = 3) -> str:
+    """Write a count as papers on language models do: 500M, 2B, 1.4T."""
+    rounded = float(f"{count:.{digits}g}")
+    for unit, letter in ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k")):
+        if rounded >= max(unit, 1e4):
+            return f"{rounded / unit:.12g}{letter}"
+    return f"{count:.12g}"
 
 
 def _is_self_explanatory(name: str) -> bool:

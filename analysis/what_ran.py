@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pandas as pd
 
-from structlearn.analysis.grouping import differs
+from structlearn.analysis.grouping import TOKENS_COLUMN, TOKENS_PER_PARAMETER_COLUMN, differs, has_any_key
 from structlearn.analysis.mixed_runs import find_mixed_rules
 from structlearn.analysis.records.reader import parse_code_files
 from structlearn.analysis.records.record_schema import (
@@ -93,6 +93,12 @@ def is_script(runs: pd.DataFrame) -> pd.Series[bool]:
     """Return a mask of the runs of scripts, whose keys may mean anything."""
     logged = _column(runs, LOGGED)
     return (logged.notna() & (logged != "")) | _column(runs, "config.command").notna()
+
+
+def has_token_budget(runs: pd.DataFrame) -> bool:
+    """Return whether `tokens` has set the length of all these runs. A script's key may mean anything."""
+    budgets = has_any_key(runs, [TOKENS_COLUMN, TOKENS_PER_PARAMETER_COLUMN])
+    return len(runs) > 0 and bool((budgets & ~is_script(runs)).all())
 
 
 def _column(runs: pd.DataFrame, name: str) -> pd.Series[Any]:
@@ -180,7 +186,7 @@ def describe_irregular_runs(records: Records, runs: pd.DataFrame) -> list[str]:
 def find_irregular_runs(records: Records, runs: pd.DataFrame) -> dict[str, list[str]]:
     """Return the setting of each run that `describe_irregular_runs` counts, by what is irregular."""
     found = {MISSING_RUNS: records.missing["label"].tolist()} if len(records.missing) else {}
-    changes = records.changes[~records.changes["key"].isin(["epochs", "steps"])]
+    changes = records.changes[~records.changes["key"].isin(["epochs", "steps", "tokens", "tokens.per_parameter"])]
     is_edit = changes["key"].astype(str).str.startswith("code of ")
     edits, changes = changes[is_edit], changes[~is_edit]
     texts = _column(runs, CODE_FILES)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Final
@@ -45,12 +45,18 @@ class ComparableRuns:
         runs: Its runs, from `group_runs`.
         data: The name of its dataset.
         label: The heading of its column in a paper; empty for the only one.
+        size: In a ladder, its label without the length.
+        length: In a ladder, its length with the unit.
+        asked: A score that stands in for the one that ranks its settings.
     """
 
     name: str
     runs: pd.DataFrame
     data: str = ""
     label: str = ""
+    size: str = ""
+    length: str = ""
+    asked: str = ""
 
     @cached_property
     def settings(self) -> pd.DataFrame:
@@ -71,6 +77,9 @@ class ComparableRuns:
     @cached_property
     def chosen_by(self) -> str:
         """The selection metric: the monitor, or validation accuracy or loss, or else the test score."""
+        if self.asked:
+            name = re.sub(r"^test_", "valid_", self.asked)
+            return name if name in self.runs and self.runs[name].notna().any() else self.asked
         ranking = monitored(self.runs)
         if ranking and self.runs[ranking.column].notna().any():
             return ranking.column
@@ -80,6 +89,8 @@ class ComparableRuns:
     @property
     def tested(self) -> str:
         """The same metric on the test split, if there is one."""
+        if self.asked:
+            return self.asked
         name = counterpart_on_test(self.chosen_by)
         if TUNED_KEYS in self.runs:  # validation has chosen, so a script's `test/loss` is the result
             name = re.sub(r"^(val|valid|validation|eval|dev)(?=[/_.-])", "test", name)
@@ -110,8 +121,9 @@ def describe_unranked(task: ComparableRuns) -> str:
 
 
 def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:
-    """Split runs from `group_runs` by their dataset, and by their value of `--columns`."""
-    values = pd.Series(label_runs(runs, names, [names.column_key]) if names.column_key else "", index=runs.index)
+    """Split runs from `group_runs` by their dataset, by their value of `--columns`, and by a ladder's rungs."""
+    keys = list(filter(None, [names.column_key, *names.size_keys]))
+    values = pd.Series(label_runs(runs, names, keys) if keys else "", index=runs.index)
     parts = [
         (data, str(value), members)
         for data, of_data in _split_by_data(runs, names)
@@ -121,7 +133,21 @@ def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRu
     tasks = []
     for data, value, members in parts:
         name = data if value in {"", data} else f"{data}, {value}".removeprefix(f"{_ALL_RUNS}, ")
-        tasks.append(ComparableRuns(name, members, data, name if needs_data else value))
+        label = name if needs_data else value
+        tasks.append(ComparableRuns(name, members, data, label, size=label))
+    return _split_by_length(runs, tasks, names) if names.length_key else tasks
+
+
+def _split_by_length(runs: pd.DataFrame, sizes: list[ComparableRuns], names: SettingLabels) -> list[ComparableRuns]:
+    ordered = runs.sort_values(names.length_key, kind="stable")
+    lengths = pd.Series(label_runs(ordered, names, [names.length_key]), index=ordered.index)
+    tasks = []
+    for task in sizes:
+        for length in lengths.unique():
+            members = task.runs[lengths[task.runs.index] == length]
+            if len(members):
+                label = f"{task.size}, {length}" if task.size else length
+                tasks.append(replace(task, name=f"{task.name}, {length}", runs=members, label=label, length=length))
     return tasks
 
 

@@ -18,12 +18,13 @@ def describe_estimate(estimate: Estimate, runs: pd.DataFrame) -> str:
     """Return a sentence on an estimate. It names the `group` of its runs, unless it applies to all of these."""
     groups = runs.loc[runs["run"].isin(estimate.runs), "group"].tolist()
     whose = "" if len(groups) == len(runs) else f" in {len(groups)} of {len(runs)} runs ({list_names(groups)})"
-    return f"{name_cost(estimate.cost).capitalize()} are estimates{whose}: {estimate.method}."
+    name = name_cost(estimate.cost)
+    return f"{name[0].upper()}{name[1:]} are estimates{whose}: {estimate.method}."
 
 
 def name_cost(cost: str) -> str:
     """Return a cost as the plural noun of a sentence."""
-    return cost.replace("_", " ")
+    return "training FLOPs" if cost == "compute" else cost.replace("_", " ")
 
 
 def describe_unequal_counts(runs: pd.DataFrame, cost: str) -> list[str]:

@@ -41,7 +41,7 @@ from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.report_options import FIGURE_NAMES, OptionError, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import PAGE_WIDTH
-from structlearn.analysis.what_ran import describe_loss
+from structlearn.analysis.what_ran import describe_loss, has_token_budget, is_script
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -367,14 +367,14 @@ def _draw_curves(study: ReportData, task: ComparableRuns, *, with_first_training
             names = _labels_in_color_order(study, task)
             points = rows if unit == "epoch" else rows.rename(columns={"step": "epoch"})
             draw, runs, notes = partial(plot, rows, task.runs), task.runs, list[str]()
-            if cost := study.options.x:
+            if cost := study.options.x or _default_cost(task.runs):
                 costs = spent(study.records, table, cost)
                 points, notes = against_cost(runs, rows, costs, cost, with_first_training=with_first_training)
                 if points.empty:
                     yield Section(title, " ".join(notes))
                     continue
                 runs = runs[runs["run"].isin(points["run"])]
-                draw = partial(cost_curves, points, runs, axis=COLUMNS[cost].axis)
+                draw = partial(cost_curves, points, runs, axis=COLUMNS[cost].axis, cost=cost)
             draw = partial(draw, names=names, panels=panels, ranked=ranked, title=title, width=study.width)
             notes += curve_notes(points, runs, panels)
             uses = dict.fromkeys(runs["run"], table)
@@ -383,6 +383,14 @@ def _draw_curves(study: ReportData, task: ComparableRuns, *, with_first_training
             if not asked and len(panels) < len(known):
                 notes.append(f"--panel also draws {', '.join(name for name in known if name not in panels)}.")
             yield Section(title, " ".join(filter(None, [curves_caption(task.runs, unit), *notes])), draw)
+
+
+def _default_cost(runs: pd.DataFrame) -> str:
+    """Return the unit of the runs' length if their epochs are only evaluations, and may lie at different steps."""
+    if has_token_budget(runs):
+        return "tokens"
+    has_steps = grouping.has_any_key(runs, ["config.steps"]) & ~is_script(runs)
+    return "steps" if has_steps.all() and grouping.differs(runs["config.steps"]) else ""
 
 
 def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLabels:

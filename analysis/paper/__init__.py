@@ -25,6 +25,7 @@ from structlearn.analysis.paper.latex_floats import comment_lines, figure_files
 from structlearn.analysis.paper.notes import Place, texts_for
 from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.paper.stacked_sizes import stack_sizes
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.what_ran import describe_custom_methods
@@ -71,6 +72,7 @@ def table(
             values are the columns; and `only`, `label`, `order`, `metric`, `x` and `with_failed` as for `report`. If
             several settings fall into one cell, it shows the best by validation; it is an error if none has a score.
             The trials of a sweep with `tune` are in no cell. `answer` shows the `last` or the `best` epoch of each run.
+            A ladder of sizes and lengths has a column for each, as the help of `structlearn paper` describes.
 
     Raises:
         RecordError: If there is nothing to read.
@@ -79,7 +81,7 @@ def table(
     comparison = load_comparison(source, reach=reach, baseline=baseline, **selection)
     built = build_table(comparison, score)
     compared = compare_with_baseline(comparison, built, baseline)
-    fitted = fit_published_values(built)
+    fitted = stack_sizes(comparison, fit_published_values(built))
     if out is not None:
         file = _output_file(out, ".tex")
         files = _files_with_comments(fitted, file, *describe_custom_methods(comparison.runs))
@@ -110,7 +112,7 @@ def figure(
         width: In centimeters; by default 8.5, a column of a two-column page.
         zoom: Draws only this last share of the training, such as 0.3.
         **selection: As for `table`. `x` puts a cost on the horizontal axis: `steps`, `samples`, `tokens`,
-            `train_seconds`, `network_bytes`, `seconds` or `bytes_sent`.
+            `compute`, `train_seconds`, `network_bytes`, `seconds` or `bytes_sent`.
 
     Raises:
         RecordError: If there is nothing to read.

@@ -9,12 +9,15 @@ from structlearn.analysis.paper.appendix.section import appendix_path, appendix_
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
 from structlearn.analysis.paper.curve_figure import CurveFigure, NoCurveError, build_figure, figure_inches
 from structlearn.analysis.paper.key_figure import build_key_figure
+from structlearn.analysis.paper.ladder import length_cost
+from structlearn.analysis.paper.ladder_figures import build_compute_figure, build_length_figure
 from structlearn.analysis.paper.latex_floats import figure_files
 from structlearn.analysis.paper.notes import essential
 from structlearn.analysis.paper.published_rows import fit_published_values
-from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.paper.score_table import build_table, compared_scores
 from structlearn.analysis.paper.size_figure import build_size_figure
-from structlearn.analysis.paper.tuned_methods import arrange_methods
+from structlearn.analysis.paper.stacked_sizes import stack_sizes
+from structlearn.analysis.paper.tuned_methods import arrange_methods, merge_rungs
 from structlearn.analysis.paper.tuning_figures import build_tuning_figures
 from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.paper.tuning_table import build_tuning_table
@@ -28,11 +31,10 @@ if TYPE_CHECKING:
     from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.paper.text_table import ScoreTable
 
-_PAGE_WIDTH_CM: Final = 17
 _WRITER: Final = "structlearn paper"
 _OPTIONAL_FILES: Final = (
-    r"(differences|speedup|tuning)\.(tex|csv)|appendix_generated\.tex"
-    r"|(figure|against|size|(tuned_values|expected_best)(_\d+)?)\.(tex|csv|pdf)"
+    r"(differences|speedup|speedup_finished|tuning)\.(tex|csv)|appendix_generated\.tex"
+    r"|(figure|against|compute|size|(tuned_values|expected_best)(_\d+)?)\.(tex|csv|pdf)"
 )
 """The files that depend on the options or the runs. Only these are removed when they are outdated."""
 
@@ -49,28 +51,29 @@ def write_paper(
     baseline: Sequence[str] = (),
 ) -> tuple[list[Path], list[str]]:
     """Write tables, figures and appendix; return their paths, and the text for a terminal. Raises OptionError."""
-    tables, figures, notes = {"table": build_table(comparison, scores)}, {}, list(comparison.warnings)
-    compared = compare_with_baseline(comparison, tables["table"], baseline)
-    tables |= {"table": fit_published_values(tables["table"]), **compared.tables}
+    results, figures, notes = build_table(comparison, scores), {}, list(comparison.warnings)
+    length = length_cost(against) if comparison.names.length_key else ""
+    compared = compare_with_baseline(comparison, results, baseline, length=length)
+    tables = {"table": stack_sizes(comparison, fit_published_values(results)), **compared.tables}
     notes += compared.notes
+    if baseline and length_cost(against) and not length:
+        notes.append(
+            "there are no speed-ups between finished runs, which need a method with several lengths at one size; vary "
+            "tokens or steps in the grid, and keep that key out of --rows and --baseline"
+        )
     try:
         figures["figure"] = build_figure(comparison, curve, width_cm, zoom)
     except NoCurveError as error:
         notes.append(str(error))
-    if against:
-        figures["against"] = build_key_figure(comparison, tables["table"].numbers, against, width_cm)
-    asked = [word.rpartition("=")[2] for word in split_words(scores)]
-    sizes = [score for score in asked if score in (*model_sizes(), "units")]
-    by_size = build_size_figure(comparison, sizes[0] if sizes else "parameters", width_cm)
-    if by_size:
-        figures["size"] = by_size
+    figures |= _build_result_figures(comparison, results, scores, against, width_cm)
     study = arrange_methods(comparison.loaded, comparison.options, comparison.column_key)
     if study:
-        tables["tuning"] = build_tuning_table(study, comparison.options.x)
+        merged = merge_rungs(study, comparison)
+        tables["tuning"] = build_tuning_table(merged, comparison.options.x)
         caveats = essential(describe_tuning(study.loaded, study.cells, study.names))
-        for kind, parts in build_tuning_figures(study).items():
+        for kind, parts in build_tuning_figures(merged).items():
             for number, part in enumerate(parts, 1):
-                width = figure_inches(width_cm or (_PAGE_WIDTH_CM if part.panels > 2 else None))
+                width = figure_inches(width_cm, wide=part.panels > 2)
                 name = kind if number == 1 else f"{kind}_{number}"
                 figures[name] = CurveFigure(part.draw(width), [*part.notes, *caveats], part.numbers)
     files: dict[str, bytes] = {}
@@ -89,6 +92,23 @@ def write_paper(
     notes += [*renew_files(out, files, _WRITER, _OPTIONAL_FILES), *_describe_other_files(out)]
     text = "\n\n".join(table.as_text().to_string(index=False) for table in tables.values())
     return [out / name for name in files], [text, *(f"note: {note}" for note in dict.fromkeys(notes))]
+
+
+def _build_result_figures(
+    comparison: Comparison, results: ScoreTable, scores: Sequence[str], against: str, width_cm: float | None
+) -> dict[str, CurveFigure]:
+    """Draw the table's scores against a key, against the training FLOPs, and against the size, where each applies."""
+    figures: dict[str, CurveFigure | None] = {}
+    if comparison.names.length_key and length_cost(against):
+        figures["against"] = build_length_figure(comparison, results.numbers, against, width_cm)
+    elif against:
+        figures["against"] = build_key_figure(comparison, results.numbers, against, width_cm)
+    first = {label: compared_scores(comparison, label, results)[0] for label in comparison.tasks}
+    figures["compute"] = build_compute_figure(comparison, results.numbers, first, width_cm)
+    asked = [word.rpartition("=")[2] for word in split_words(scores)]
+    size = next((score for score in asked if score in (*model_sizes(), "units")), "parameters")
+    figures["size"] = build_size_figure(comparison, size, width_cm, first if asked else {})
+    return {name: figure for name, figure in figures.items() if figure}
 
 
 def _describe_other_files(out: Path) -> list[str]:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import Counter
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from structlearn.analysis import grouping
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
 from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
-from structlearn.analysis.paper.doubts.doubt import FINAL_SCORE, PACE, Doubt, Kind
+from structlearn.analysis.paper.doubts.doubt import FINAL_SCORE, PACE, Doubt, Kind, in_column
 from structlearn.analysis.paper.doubts.of_measures import find_cost_doubts, find_device_doubts, find_score_doubts
 from structlearn.analysis.paper.notes import Note, Place
 from structlearn.analysis.records.column_table import COLUMNS
@@ -128,13 +129,24 @@ def describe_doubts(
 ) -> list[Note]:
     """Return all doubts for the appendix and the terminal, and for the caption those that may favor a leader."""
     doubts = find_doubts(comparison, claims, with_unknown_devices=with_unknown_devices)
-    notes = note_doubts(doubts, claims)
+    notes = note_doubts(_join_columns(comparison, doubts) if comparison.is_ladder else doubts, claims)
     kinds = {doubt.kind for doubt in doubts}
     if Kind.TASKS in kinds:
         notes.append(Note.advice("if a key of the script names its task, give --columns with that key"))
     if Kind.COUNTING in kinds and any(claim.cost == "bytes_sent" for claim in claims):
         notes.append(Note.advice("network_bytes counts all exchanges alike; give it in place of bytes_sent"))
     return notes
+
+
+def _join_columns(comparison: Comparison, doubts: Sequence[Doubt]) -> list[Doubt]:
+    """Return the doubts without naming the column of those that hold wherever rows are compared."""
+    texts = [doubt.text.replace(in_column(doubt.column), "") for doubt in doubts]
+    counts = Counter(texts)
+    compared = sum(grouping.differs(rows) for _, rows in comparison.finished.groupby(COLUMN)[ROW])
+    return [
+        replace(doubt, text=text) if counts[text] == compared else doubt
+        for doubt, text in zip(doubts, texts, strict=True)
+    ]
 
 
 def note_doubts(doubts: Sequence[Doubt], claims: Sequence[Claim] = ()) -> list[Note]:
@@ -147,5 +159,5 @@ def note_doubts(doubts: Sequence[Doubt], claims: Sequence[Claim] = ()) -> list[N
     for (kind, brief), found in alike.items():
         rows = [row for doubt in found for row in doubt.rows]
         short = f"{brief}: {list_names(rows)}." if rows else f"{brief}."
-        notes.append(Note(" ".join(doubt.text for doubt in found), Place.CAPTION, short, kind.value))
+        notes.append(Note(" ".join(dict.fromkeys(doubt.text for doubt in found)), Place.CAPTION, short, kind.value))
     return [*notes, *(Note(doubt.text, Place.APPENDIX | Place.TERMINAL) for doubt in doubts)]

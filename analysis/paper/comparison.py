@@ -17,6 +17,7 @@ from structlearn.analysis.mixed_runs import MIXED_RULES_ADVICE, find_mixed_rules
 from structlearn.analysis.other_answer import select_answer
 from structlearn.analysis.paper.doubts.of_training import find_mixed_tasks, find_training_doubts
 from structlearn.analysis.paper.doubts.of_tuning import find_tuning_doubts
+from structlearn.analysis.paper.ladder import find_ladder
 from structlearn.analysis.paper.notes import LEFT_OUT, Note, Place, texts_for
 from structlearn.analysis.paper.planned_names import cell_name, name_missing_runs
 from structlearn.analysis.paper.tuning_notes import advise_on_final_runs, describe_tuning, select_cells
@@ -89,6 +90,11 @@ class Comparison:
         return self.options.columns
 
     @property
+    def is_ladder(self) -> bool:
+        """Whether the columns are the sizes or the lengths of a study."""
+        return bool(self.names.size_keys or self.names.length_key)
+
+    @property
     def warnings(self) -> list[str]:
         """The notes for a terminal."""
         return texts_for(Place.TERMINAL, self.notes)
@@ -146,8 +152,12 @@ def load_comparison(
     reach: str | float | Sequence[str | float] = (),
     answer: str = "",
     baseline: OptionValues = (),
+    against: str = "",
 ) -> Comparison:
-    """Load and arrange runs; `paper.table` describes the arguments. Raises RecordError and OptionError."""
+    """Load and arrange runs. Raises RecordError and OptionError.
+
+    `paper.table` describes the arguments, and `find_ladder` the effect of the flag `--against`.
+    """
     options = read_options(
         only=only, label=label, order=order, metric=metric, with_failed=with_failed, x=x, reach=reach, rows=rows,
         columns=columns, answer=answer, baseline=baseline,
@@ -158,6 +168,7 @@ def load_comparison(
     advice += describe_hidden_keys(given, hidden)
     records, names = arrange_records(loaded, options)
     _check_results(loaded, records, names, options)
+    names = find_ladder(records.runs, names, options, against)
     comparison = compare_records(loaded, records, names, options)
     advice += describe_evaluated_scores(loaded, group_by_cell(comparison.runs))
     return replace(comparison, notes=[*comparison.notes, *map(Note.advice, advice)])
@@ -269,6 +280,12 @@ def assign_columns(runs: pd.DataFrame, names: SettingLabels) -> tuple[pd.DataFra
 
 def find_row_keys(runs: pd.DataFrame, names: SettingLabels, given: Sequence[str]) -> list[str]:
     """Return the given keys, or all that differ within a column."""
+    if not given and (names.size_keys or names.length_key):
+        keys = [VARIANT] if VARIANT in runs else []
+        for key in names.keys:  # a method keeps its row, also if it has another rate at each size
+            if grouping.varies_within(runs, key, [COLUMN, *keys]):
+                keys.append(key)
+        return keys
     if not given:
         keys = [key for key in names.keys if grouping.varies_within(runs, key, [COLUMN])]
         return [VARIANT, *keys] if VARIANT in runs and not grouping.differs(runs[VARIANT]) else keys

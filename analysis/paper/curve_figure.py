@@ -6,10 +6,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 import pandas as pd
+from matplotlib.ticker import LogLocator, MaxNLocator
 
 from structlearn.analysis.compare.training_costs import against_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
 from structlearn.analysis.formatting import describe_spread
+from structlearn.analysis.grouping import LENGTH_COLUMNS, has_any_key
 from structlearn.analysis.paper.claims import claim_curves, describe_doubts
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
@@ -30,7 +32,7 @@ from structlearn.analysis.records.column_table import COLUMNS, axis_costs
 from structlearn.analysis.report_options import OptionError, read_options, split_words, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import figure_style
-from structlearn.analysis.what_ran import describe_loss
+from structlearn.analysis.what_ran import describe_loss, has_token_budget
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,6 +45,8 @@ if TYPE_CHECKING:
     from structlearn.analysis.style import LineStyle
 
 COLUMN_WIDTH_CM: Final = 8.5
+PAGE_WIDTH_CM: Final = 17
+_MAX_ABREAST: Final = 5
 _MARKERS_PER_LINE: Final = 4
 
 
@@ -102,15 +106,17 @@ class _Panel:
         return drawing.needs_log_scale(self.points[[self.score]])
 
 
-def figure_inches(width_cm: float | None) -> float:
-    """Return a figure's width in inches, by default that of a column. Raises OptionError."""
-    return (read_options(width=width_cm).width or COLUMN_WIDTH_CM) / 2.54
+def figure_inches(width_cm: float | None, *, wide: bool = False) -> float:
+    """Return a figure's width in inches, by default that of a column or, if `wide`, of a page. Raises OptionError."""
+    return (read_options(width=width_cm).width or (PAGE_WIDTH_CM if wide else COLUMN_WIDTH_CM)) / 2.54
 
 
-def make_panels(width: float, count: int) -> tuple[Figure, list[Axes]]:
+def make_panels(width: float, count: int, abreast: int = 3) -> tuple[Figure, list[Axes]]:
     """Return a figure with a panel for each column of the table."""
     figure = make_figure(width, 0)
-    grid = add_panel_grid(figure, count, 3 if width > WIDE_INCHES else 1, 2.0 if count == 1 else 1.6)
+    grid = add_panel_grid(
+        figure, count, min(abreast, _MAX_ABREAST) if width > WIDE_INCHES else 1, 2.0 if count == 1 else 1.6
+    )
     return figure, [axes for row in grid for axes in row]
 
 
@@ -122,15 +128,18 @@ def set_panel_title(axes: Axes, label: str) -> None:
 
 def build_figure(comparison: Comparison, score: str, width_cm: float | None, zoom: float | None = None) -> CurveFigure:
     """Draw a score, or by default the one that ranks the settings. Raises OptionError."""
-    width = figure_inches(width_cm)
+    width = figure_inches(width_cm, wide=comparison.is_ladder and len(comparison.tasks) > 2)
+    lengths = {task.length for task in comparison.tasks.values()}
     panels, notes = _find_panels(comparison, score)
     panels = [_zoom_to_end(panel, zoom) for panel in panels]
     drawn = {row for panel in panels for row in panel.drawn_rows}
     styles = {row: style for row, style in line_styles(comparison.runs, ROW).items() if row in drawn}
     with figure_style():
-        figure, cells = make_panels(width, len(panels))
+        figure, cells = make_panels(width, len(panels), len(lengths) if len(lengths) > 1 else 3)
         for axes, panel in zip(cells, panels, strict=True):
             _draw_panel(axes, panel, styles)
+            if len(lengths) > 2 and width > WIDE_INCHES:
+                _thin_out_ticks(axes)
         if len({(comparison.tasks[panel.label].data, panel.score, panel.is_logarithmic) for panel in panels}) == 1:
             _use_one_scale(cells)
         drawing.draw_legend(figure, None, LegendStyles(styles, list(styles.items())), cells)
@@ -167,7 +176,8 @@ def curve_frame(comparison: Comparison, score: str, zoom: float | None = None) -
 def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list[Note]]:
     """Return a panel for each column that has the score, and notes on what the curves leave out."""
     panels, notes, known = [], [], list[str]()
-    cost, lacks_cost = comparison.options.x, False
+    # Runs with a budget of tokens may have other batch sizes, and so their steps are not alike.
+    cost, lacks_cost = comparison.options.x or ("tokens" if has_token_budget(comparison.finished) else ""), False
     asked = _assign_curves(comparison, score)
     for label, task in comparison.tasks.items():
         runs = comparison.finished[comparison.finished[COLUMN] == label]
@@ -249,7 +259,7 @@ def _candidate_panels(comparison: Comparison, label: str, runs: pd.DataFrame) ->
     epochs, steps = comparison.records.epochs, comparison.records.steps
     tables: dict[Table, tuple[str, pd.DataFrame]]
     tables = {"epochs": ("epoch", epochs), "steps": ("step", steps.assign(epoch=steps["step"]))}
-    if "config.steps" in runs and runs["config.steps"].notna().any() and "config.command" not in runs:
+    if has_any_key(runs, LENGTH_COLUMNS).any() and "config.command" not in runs:
         tables["epochs"] = ("step", epochs.assign(epoch=epochs["step"]))  # their epochs are only evaluations
     panels: dict[str, _Panel] = {}
     for table, (unit, rows) in tables.items():
@@ -270,9 +280,18 @@ def _draw_panel(axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None
     if panel.is_zoomed:
         axes.autoscale(axis="x")
     if panel.unit in axis_costs():
-        format_spent_axis(axes, panel.points, COLUMNS[panel.unit].axis)
+        format_spent_axis(axes, panel.points, COLUMNS[panel.unit].axis, panel.unit)
     axes.set_ylabel(drawing.escape_math(drawing.metric_title(panel.score)))
     set_panel_title(axes, panel.title)
+
+
+def _thin_out_ticks(axes: Axes) -> None:
+    """Leave only as many labels on the x axis as fit a narrow panel."""
+    low, high = axes.get_xlim()
+    if axes.get_xscale() == "log":
+        axes.xaxis.set_major_locator(LogLocator(subs=(1, 3) if high < 30 * low else (1,), numticks=3))
+    else:
+        axes.xaxis.set_major_locator(MaxNLocator(3, steps=[1, 2, 5, 10]))
 
 
 def _use_one_scale(cells: Sequence[Axes]) -> None:

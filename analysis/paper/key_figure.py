@@ -20,10 +20,13 @@ from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_selection import label_runs, resolve_column
+from structlearn.analysis.setting_labels import format_tokens
 from structlearn.analysis.style import figure_style
 from structlearn.analysis.what_ran import describe_loss
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from matplotlib.axes import Axes
 
     from structlearn.analysis.paper.comparison import Comparison
@@ -50,16 +53,14 @@ def build_key_figure(comparison: Comparison, means: pd.DataFrame, key: str, widt
     places = pd.DataFrame({"setting": cells[ROW], "column": cells[COLUMN], "line": cells["group"], "x": positions})
     numbers = means[["setting", "column", "score", "mean", "std", "seeds"]].dropna(subset="mean").merge(places)
     panels = numbers.groupby(["column", "score"], sort=False)
-    if panels.ngroups > MAX_PANELS:
-        raise OptionError(
-            f"--against: the figure would have {panels.ngroups} panels, and at most {MAX_PANELS} fit; choose fewer "
-            f"with --score or --only"
-        )
+    check_panel_count(panels.ngroups)
     styles, heading = line_styles(cells), comparison.names.key(column)
+    width = figure_inches(width_cm, wide=comparison.is_ladder and panels.ngroups > 2)
     with figure_style():
-        figure, all_axes = make_panels(figure_inches(width_cm), panels.ngroups)
+        figure, all_axes = make_panels(width, panels.ngroups)
         for axes, ((label, score), points) in zip(all_axes, panels, strict=True):
-            _draw_panel(axes, points, str(score), styles)
+            draw_scores(axes, points, str(score), styles)
+            scale_x_axis(axes, points["x"], format_tokens if column == grouping.TOKENS_COLUMN else "{:g}".format)
             axes.set_xlabel(drawing.escape_math(heading))
             set_panel_title(axes, str(label))
         drawing.draw_legend(figure, None, LegendStyles({}, list(styles.items())), all_axes)
@@ -76,6 +77,15 @@ def build_key_figure(comparison: Comparison, means: pd.DataFrame, key: str, widt
     claims += [claim_goal(comparison, label, goal, leads[label]) for label, goal in parse_goals(comparison).items()]
     notes += describe_doubts(comparison, claims)
     return CurveFigure(figure, [*notes, *essential(comparison.notes)], numbers)
+
+
+def check_panel_count(count: int) -> None:
+    """Raise OptionError if the figure of `--against` has too many panels."""
+    if count > MAX_PANELS:
+        raise OptionError(
+            f"--against: the figure would have {count} panels, and at most {MAX_PANELS} fit; choose fewer with "
+            f"--score or --only"
+        )
 
 
 def _positions(values: pd.Series[Any]) -> pd.Series[float]:
@@ -97,9 +107,9 @@ def _line_keys(comparison: Comparison, cells: pd.DataFrame, column: str) -> list
     return keys
 
 
-def _draw_panel(axes: Axes, points: pd.DataFrame, score: str, styles: dict[str, LineStyle]) -> None:
+def draw_scores(axes: Axes, points: pd.DataFrame, score: str, styles: dict[str, LineStyle]) -> None:
+    """Draw the `mean` and `std` of each `line` against `x`."""
     factor = 100 if score in drawing.ACCURACY_TITLES else 1
-    ticks = sorted(points["x"].dropna().unique())
     for line, rows in points.groupby("line", sort=False):
         style = styles[str(line)]
         for mean in rows.loc[rows["x"].isna(), "mean"]:
@@ -110,11 +120,16 @@ def _draw_panel(axes: Axes, points: pd.DataFrame, score: str, styles: dict[str, 
                 placed["x"], factor * placed["mean"], factor * placed["std"].fillna(0), color=style.colour,
                 linestyle=style.dash, marker=style.marker or "o", elinewidth=0.7,
             )  # fmt: skip
-    if ticks and 0 < _LOG_X_RATIO * ticks[0] <= ticks[-1]:
-        axes.set_xscale("log")
-        if len(ticks) <= _MAX_TICKS:
-            axes.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
-            axes.xaxis.set_minor_locator(NullLocator())
     if factor == 1 and 0 < _LOG_Y_RATIO * points["mean"].min() <= points["mean"].max():
         axes.set_yscale("log")
     axes.set_ylabel(drawing.escape_math(drawing.metric_title(score)))
+
+
+def scale_x_axis(axes: Axes, positions: pd.Series[float], write: Callable[[float], str], *, log: bool = False) -> None:
+    """Make the axis logarithmic if asked, or if the positions span a wide range. A few positions are then its ticks."""
+    ticks = sorted(positions.dropna().unique())
+    if ticks and ticks[0] > 0 and (log or _LOG_X_RATIO * ticks[0] <= ticks[-1]):
+        axes.set_xscale("log")
+        if len(ticks) <= _MAX_TICKS:
+            axes.set_xticks(ticks, list(map(write, ticks)))
+            axes.xaxis.set_minor_locator(NullLocator())

@@ -344,6 +344,19 @@ def score_direction(runs: pd.DataFrame, score: str) -> str:
     return column.direction if column else metric_modes(runs).get(score.partition("_")[2], "")
 
 
+def compared_scores(comparison: Comparison, label: str, table: ScoreTable) -> list[str]:
+    """Return a column's scores that are no costs and have a known direction, or else its test score."""
+    runs = comparison.runs[comparison.runs[COLUMN] == label]
+    numbers = table.numbers[(table.numbers["column"] == label) & table.numbers["mean"].notna()]
+    scores = []
+    for name in numbers["score"].unique():
+        known = find_column(runs, name)
+        is_cost = known is not None and bool(known.direction) and not known.is_score
+        if not is_cost and name in runs and score_direction(runs, name):
+            scores.append(name)
+    return scores or [comparison.tasks[label].tested]
+
+
 def heading_and_factor(comparison: Comparison, block: str, score: str, values: pd.Series[float]) -> tuple[str, float]:
     """Return a score's heading with its unit, and the factor that converts to that unit."""
     headings = _HEADINGS | loss_headings(comparison.tasks[block].runs)
@@ -360,7 +373,12 @@ def heading_with_unit(column: Column, values: pd.Series[float]) -> tuple[str, fl
     """Return the heading of an entry of `COLUMNS` in a unit that suits its values, and the factor to that unit."""
     suffix = {"bytes": "B", "s": "s"}.get(column.unit, "")
     if _is_scaled(column):
-        for unit, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        units = [(1e9, "G"), (1e6, "M"), (1e3, "k")]
+        if column is COLUMNS["tokens"]:
+            units[0] = (1e9, "B")
+        if column is COLUMNS["compute"]:
+            units = [(1e21, "Z"), (1e18, "E"), (1e15, "P"), (1e12, "T"), *units]
+        for unit, letter in units:
             if values[values > 0].median() >= unit:
                 return f"{column.heading} ({letter}{suffix})", 1 / unit
     if suffix:

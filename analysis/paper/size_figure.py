@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pandas as pd
@@ -24,42 +25,59 @@ from structlearn.analysis.style import figure_style
 from structlearn.analysis.what_ran import describe_loss, list_names
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from matplotlib.axes import Axes
+
+    from structlearn.analysis.compare.comparable_runs import ComparableRuns
     from structlearn.analysis.paper.comparison import Comparison
+    from structlearn.analysis.style import LineStyle
 
 
-def build_size_figure(comparison: Comparison, size: str, width_cm: float | None) -> CurveFigure | None:
-    """Draw the score against a size, such as `flops`; None without variants, or if no column has different sizes."""
+def build_size_figure(
+    comparison: Comparison, size: str, width_cm: float | None, scores: Mapping[str, str] | None = None
+) -> CurveFigure | None:
+    """Draw a score against a size, such as `flops`; None without variants, or if no panel has different sizes.
+
+    `scores` has the score of each column, by default its test score.
+    """
     runs = comparison.finished
     if VARIANT not in runs:
         return None
     entries = [comparison.names.value(VARIANT, variant) for variant in runs[VARIANT]]
     styles = line_styles(runs.assign(group=entries))
-    tables, claims = {}, []
-    for label, task in comparison.tasks.items():
-        models = split_by_size(runs[runs[COLUMN] == label], comparison.records)
+    tables, claims, panels = {}, [], _find_panels(comparison, scores or {})
+    for label, task in panels.items():
+        models = split_by_size(runs[runs["run"].isin(task.runs["run"])], comparison.records)
         table = front_table(task, size, models=models)
         variant_of = dict(zip(models["group"], models[VARIANT], strict=True))
         variants = [comparison.names.value(VARIANT, variant_of[group]) for group in table["group"]]
         if len(table):
             tables[label] = with_own_fronts(table, variants, task, size).assign(column=label)
-            claims.append(claim_front(comparison, task, models, table))
+            columns = models[COLUMN].unique()
+            claims += [
+                claim_front(comparison, replace(task, label=column), models[models[COLUMN] == column], table)
+                for column in columns
+            ]
     if not any(differs(table[size]) for table in tables.values()):
         return None
     numbers = pd.concat(tables.values(), ignore_index=True).rename(columns={"group": "setting", "entry": VARIANT})
-    tasks, heading = [comparison.tasks[label] for label in tables], column_format(size).heading
+    tasks = [panels[label] for label in tables]
+    heading = "FLOPs of one forward pass" if size == "flops" else column_format(size).heading
+    width = figure_inches(width_cm, wide=comparison.is_ladder and len(tables) > 2)
     with figure_style():
-        figure, cells = make_panels(figure_inches(width_cm), len(tables))
+        figure, cells = make_panels(width, len(tables))
         for axes, task, (label, table) in zip(cells, tasks, tables.items(), strict=True):
             for entry, rows in table.groupby("entry"):
-                draw_settings(axes, rows, size, task.tested, styles[str(entry)], line=True)
+                _draw_variant(axes, rows, size, task.tested, styles[str(entry)], is_ladder=comparison.is_ladder)
             format_cost_axis(axes, heading)
             axes.set_ylabel(drawing.escape_math(drawing.metric_title(task.tested)))
             set_panel_title(axes, label)
         legend = [(entry, style) for entry, style in styles.items() if (numbers[VARIANT] == entry).any()]
         drawing.draw_legend(figure, None, LegendStyles({}, legend), cells)
-    scores = " and ".join(dict.fromkeys(drawing.metric_name(task.tested) for task in tasks))
+    shown = " and ".join(dict.fromkeys(drawing.metric_name(task.tested) for task in tasks))
     sentences = [
-        f"{capitalize_first(scores)}{comparison.subject} against {heading}: {describe_spread(numbers['seeds'])}."
+        f"{capitalize_first(shown)}{comparison.subject} against {heading}: {describe_spread(numbers['seeds'])}."
     ]
     if numbers.duplicated([VARIANT, "column"]).any():
         chosen_by = " or ".join(dict.fromkeys(drawing.metric_name(task.chosen_by) for task in tasks))
@@ -70,6 +88,30 @@ def build_size_figure(comparison: Comparison, size: str, width_cm: float | None)
     unsized = named.loc[named[size].isna(), "group"].tolist()
     if unsized:
         notes.append(Note.caveat(f"Runs without {heading} are left out ({list_names(unsized)})."))
-    notes += [Note.fact(describe_unranked(task), None) for task in tasks]
+    notes += [Note.fact(describe_unranked(comparison.tasks[claim.column]), None) for claim in claims]
     notes += describe_doubts(comparison, claims)
     return CurveFigure(figure, [*notes, *essential(comparison.notes)], numbers)
+
+
+def _draw_variant(axes: Axes, rows: pd.DataFrame, size: str, score: str, style: LineStyle, *, is_ladder: bool) -> None:
+    """Draw a front as a staircase. Models between the sizes of a ladder exist, so these get straight lines."""
+    draw_settings(axes, rows, size, score, style, line=not is_ladder)
+    if is_ladder:
+        best, factor = rows[rows["front"]].sort_values(size), 100 if score in drawing.ACCURACY_TITLES else 1
+        axes.plot(best[size], factor * best[score], color=style.colour, linestyle=style.dash)
+
+
+def _find_panels(comparison: Comparison, scores: Mapping[str, str]) -> dict[str, ComparableRuns]:
+    """Return the runs of each panel with their score, by its title. The sizes of a ladder share a panel."""
+    has_several_data = len({task.data for task in comparison.tasks.values()}) > 1
+    panels: dict[str, ComparableRuns] = {}
+    for label, task in comparison.tasks.items():
+        title = label
+        if comparison.is_ladder:
+            title = ", ".join(filter(None, [task.data if has_several_data else "", task.length]))
+        if title in panels:
+            panels[title] = replace(panels[title], runs=pd.concat([panels[title].runs, task.runs]))
+        else:
+            score = scores.get(label, task.tested)
+            panels[title] = task if score == task.tested else replace(task, asked=score)
+    return panels

@@ -57,11 +57,15 @@ class TableColumn:
 
 @dataclass(frozen=True)
 class ScoreTable:
-    """The columns of a table, the first with the rows' labels; their `numbers` in long form; and its notes."""
+    """The columns of a table, the first with the rows' labels; their `numbers` in long form; and its notes.
+
+    A line is drawn above each row whose position is in `rules`.
+    """
 
     columns: list[TableColumn]
     numbers: pd.DataFrame
     notes: list[Note]
+    rules: list[int] = field(default_factory=list)
 
     @property
     def caption(self) -> str:
@@ -104,6 +108,8 @@ class ScoreTable:
         body += [r"\toprule", *self._block_headings()]
         body += [tex_row([escape_tex(column.heading) for column in self.columns]), r"\midrule"]
         for row in range(len(self.columns[0].cells)):
+            if row in self.rules:
+                body.append(r"\midrule")
             body.append(tex_row([_tex_cell(column, row) for column in self.columns]))
         body += [r"\bottomrule", r"\end{tabular}"]
         text = float_text(file, "table", body, self.caption, wide=self._width() > _COLUMN_CHARS)

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from structlearn.analysis.load import Records
+    from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.records.sweep_files import TunedCell
     from structlearn.analysis.report_options import ReportOptions
     from structlearn.analysis.setting_labels import SettingLabels
@@ -100,6 +101,45 @@ def arrange_methods(loaded: Records, options: ReportOptions, columns: str = "") 
         methods += tuned or [Method(str(row), str(column), None, scores)]
     methods += [Method(cell.label, "", cell, {}) for cell, run in zip(cells, examples, strict=True) if not run]
     return TunedMethods(loaded, names, runs, methods)
+
+
+def merge_rungs(study: TunedMethods, comparison: Comparison) -> TunedMethods:
+    """Return the methods in the rows of a ladder, with one entry for all sizes and lengths that share their trials.
+
+    Any other study stays as it is, and so does a ladder until each of its methods has a run in the table.
+    """
+    runs = comparison.runs
+    place_of = dict(zip(runs["run"], zip(runs[ROW], runs[COLUMN], strict=True), strict=True))
+    path_of = dict(zip(study.loaded.runs["run"], study.loaded.runs["path"], strict=True))
+    has_only_proxies = all(cell.proxy for cell in study.cells if cell.space)
+    alike: dict[tuple[str, str], list[Method]] = {}
+    for method in study.methods:
+        cell, own = method.cell, (study.runs[ROW] == method.row) & (study.runs[COLUMN] == method.column)
+        places = [place_of[run] for run in (cell.final if cell else study.runs.loc[own, "run"]) if run in place_of]
+        if not comparison.is_ladder or not places:
+            return study
+        row, column = places[0]
+        search = "" if has_only_proxies else column  # only without a proxy are untuned scores drawn beside trials
+        if cell:
+            search = repr([[path_of.get(run, run) for run in cell.trial_runs], cell.inherited, cell.sources])
+        alike.setdefault((row, search), []).append(replace(method, row=row, column=column))
+    methods = [replace(same[0], column=_name_rungs(comparison, same)) for same in alike.values()]
+    return replace(study, runs=runs, methods=methods)
+
+
+def _name_rungs(comparison: Comparison, methods: Sequence[Method]) -> str:
+    """Return what the columns of some methods of one row have in common; nothing if the row has no others."""
+    columns = list(dict.fromkeys(method.column for method in methods))
+    tasks = [comparison.tasks[column] for column in comparison.runs.loc[comparison.runs[ROW] == methods[0].row, COLUMN]]
+    first = comparison.tasks[columns[0]]
+    candidates = {
+        first.label: [first],
+        first.length: [task for task in tasks if task.length == first.length],
+        first.size: [task for task in tasks if task.size == first.size],
+        "": tasks,
+    }
+    fitting = (name for name, named in candidates.items() if {task.label for task in named} == set(columns))
+    return next(fitting, "; ".join(columns))
 
 
 def _label_rows(runs: pd.DataFrame, names: SettingLabels, cells: Sequence[TunedCell]) -> pd.Series[str]:

@@ -62,7 +62,7 @@ def build_tuning_table(study: TunedMethods, cost: str = "") -> ScoreTable:
         totals = numbers[total_column("hours")] = numbers["hours"] + _first_training_costs(study, hours)
         columns.append(TableColumn("", WITH_FIRST_TRAINING.capitalize(), [format_hours(value) for value in totals]))
         sentences.append(Note.fact(FIRST_TRAINING_NOTE))
-    if cost and cost != "seconds" and COLUMNS[cost].in_epochs:
+    if cost and cost != "seconds" and (COLUMNS[cost].in_epochs or cost == "compute"):
         sums, notes = _sum_over_trials(study, cost)
         numbers = numbers.join(sums)
         columns += [_format_cost(cost, sums[name], is_total=name != cost) for name in sums]

@@ -83,13 +83,13 @@ def step_curves(steps: pd.DataFrame, runs: pd.DataFrame, **options: Any) -> Figu
     return figure
 
 
-def cost_curves(points: pd.DataFrame, runs: pd.DataFrame, *, axis: str, **options: Any) -> Figure:
+def cost_curves(points: pd.DataFrame, runs: pd.DataFrame, *, axis: str, cost: str = "", **options: Any) -> Figure:
     """Plot `learning_curves` of points whose `epoch` is what the run had spent by then, which `axis` names."""
     figure = learning_curves(points, runs, rung_axis=False, **options)
     with figure_style():
         for axes in figure.axes:
             if axes.get_xlabel() == "epoch":
-                format_spent_axis(axes, points, axis)
+                format_spent_axis(axes, points, axis, cost)
     return figure
 
 

@@ -8,8 +8,11 @@ import numpy as np
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
 
 from structlearn.analysis.plots.drawing import abbreviate_number, escape_math
+from structlearn.analysis.setting_labels import format_tokens
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import pandas as pd
     from matplotlib.axes import Axes
     from numpy.typing import ArrayLike
@@ -72,11 +75,26 @@ def draw_staircase(axes: Axes, cost: ArrayLike, score: ArrayLike, own: LineStyle
     axes.step(*steps, where="post", color=own.colour, linestyle=own.dash, marker=own.marker, label=escape_math(label))
 
 
-def format_spent_axis(axes: Axes, points: pd.DataFrame, label: str) -> None:
-    """Label the x axis of curves whose `epoch` is a cost. It is logarithmic if the runs' totals span a wide range."""
+def format_spent_axis(axes: Axes, points: pd.DataFrame, label: str, cost: str = "") -> None:
+    """Label the x axis of curves whose `epoch` is a cost.
+
+    It is logarithmic if the runs' totals span a wide range, and if the `cost` is `compute`.
+    """
     totals = points.groupby("run")["epoch"].max()
-    _format_x_axis(axes, label, log=points["epoch"].min() > 0 and totals.max() > _LOG_SCALE_RATIO * totals.min())
+    is_wide = points["epoch"].min() > 0 and totals.max() > _LOG_SCALE_RATIO * totals.min()
+    _format_x_axis(axes, label, log=is_wide or cost == "compute")
+    if cost in _TICK_FORMATS:
+        axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: _TICK_FORMATS[cost](value)))
     axes.autoscale(axis="x")
+
+
+def _format_power(value: float) -> str:
+    mantissa, exponent = f"{value:.2e}".split("e")
+    factor = "" if float(mantissa) == 1 else rf"{float(mantissa):g}{{\times}}"
+    return rf"$\mathdefault{{{factor}10^{{{int(exponent)}}}}}$"
+
+
+_TICK_FORMATS: dict[str, Callable[[float], str]] = {"compute": _format_power, "tokens": format_tokens}
 
 
 def format_cost_axis(axes: Axes, label: str) -> None:

@@ -79,7 +79,14 @@ COLUMNS: Final = {
     "valid_task_loss": Column("valid task loss", Role.EVALUATION, "loss", "min", is_reserved=True),
     "test_task_loss": Column("test task loss", Role.EVALUATION, "loss", "min", is_reserved=True),
     "parameters": Column("parameters", Role.MODEL, "amount", "min", is_reserved=True),
-    "flops": Column("FLOPs", Role.MODEL, "amount", "min", is_reserved=True),
+    "flops": Column(
+        "FLOPs",
+        Role.MODEL,
+        "amount",
+        "min",
+        meaning="The FLOPs are those of one forward pass of one sample.",
+        is_reserved=True,
+    ),
     "epochs": Column("epochs", Role.COST, "count", in_epochs=False, is_reserved=True),
     "steps": Column(
         "steps",
@@ -107,6 +114,16 @@ COLUMNS: Final = {
         axis="training tokens",
         needs="runs on sequences that began with version 0.5.0 or later, earlier ones on text or tokens whose batch "
         "and ranks never changed, or a script that logs tokens with its scores",
+    ),
+    "compute": Column(
+        "training FLOPs",
+        Role.COST,
+        "amount",
+        "min",
+        axis="training FLOPs",
+        needs="runs of structlearn train whose samples and forward FLOPs are known, or a script that logs compute with "
+        "its scores",
+        in_epochs=False,
     ),
     "train_seconds": Column(
         "train time",

@@ -1,8 +1,8 @@
 """Estimate the costs that a record has not counted. All estimates are made here, and become `Records.estimates`.
 
 A run that began before version 0.5.0 has none of `samples`, `tokens`, `train_seconds` and `network_bytes`. Every
-record has its `bytes_sent` only as a total. What cannot be told from a record stays unknown, and so does all that a
-script has not logged.
+record has its `bytes_sent` only as a total, and none has its `compute`. What cannot be told from a record stays
+unknown, and so does all that a script has not logged.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ METHODS: Final = {
     "train_seconds": "the time less rank 0's evaluations and checkpoints, with any compilation",
     "network_bytes": "the bytes sent, with what an all-reduce adds, divided among the epochs",
     "bytes_sent": "a run's counted total is divided among its epochs by their steps and the model's size",
+    "compute": "3 × the forward pass's matrix products (with unmasked attention and the output layer), without the "
+    "optimizer, second passes and any teacher",
 }
 """How each cost is estimated, in words for a caption."""
 ESTIMATE_DTYPES: Final = {"epoch": "int64", **dict.fromkeys(METHODS, "float64")}
@@ -33,15 +35,17 @@ def estimate_costs(run: RunRecord) -> Columns:
     if run.logged is not None or not len(epochs["epoch"]):
         return estimates
     estimates["bytes_sent"] = _divide_bytes(run)
-    if not np.isnan(epochs["samples"]).all():
-        return estimates
-    samples = epochs["step"] * (configured_batch(run) if _has_constant_batch(run) else np.nan)
-    uncounted = {
-        "samples": samples,
-        "tokens": samples * _sample_length(run),
-        "train_seconds": _time_without_pauses(run),
-        "network_bytes": (estimates["bytes_sent"] * _traffic_factor(run)).round(),
-    }
+    samples, uncounted = epochs["samples"], {}
+    if np.isnan(samples).all():
+        samples = epochs["step"] * (configured_batch(run) if _has_constant_batch(run) else np.nan)
+        uncounted = {
+            "samples": samples,
+            "tokens": samples * _sample_length(run),
+            "train_seconds": _time_without_pauses(run),
+            "network_bytes": (estimates["bytes_sent"] * _traffic_factor(run)).round(),
+        }
+    if "samples" not in run.series:
+        uncounted["compute"] = _training_flops(epochs["flops"], samples)
     # A method's own series may have one of these names, and is then the column.
     return estimates | {cost: values for cost, values in uncounted.items() if cost not in run.series}
 
@@ -75,6 +79,17 @@ def _sample_length(run: RunRecord) -> float:
     data = _section(run, "data")
     is_known = data.get("name") in ("text", "tokens") and isinstance(data.get("length"), int)
     return float(data["length"]) if is_known else np.nan
+
+
+def _training_flops(flops: np.ndarray, samples: np.ndarray) -> np.ndarray:
+    """Return the FLOPs of training up to each row. A backward pass counts as two forward passes.
+
+    A row has the forward FLOPs after its cuts, so its samples count with those of the row before. The record has no
+    count from before the first row.
+    """
+    forward = np.concatenate([flops[:1], flops[:-1]])
+    total: np.ndarray = 3 * (np.diff(samples, prepend=0) * forward).cumsum()
+    return total
 
 
 def _time_without_pauses(run: RunRecord) -> np.ndarray:

@@ -66,8 +66,8 @@ _Cost = Annotated[
     typer.Option(
         "--x",
         metavar="COST",
-        help="Count steps, samples, tokens, train_seconds, network_bytes, seconds or bytes_sent; curves default to "
-        "epochs.",
+        help="Count steps, samples, tokens, compute (training FLOPs), train_seconds, network_bytes, seconds or "
+        "bytes_sent; curves default to the unit of the runs' length.",
     ),
 ]
 _Reach = Annotated[
@@ -161,7 +161,12 @@ def paper(
         _Strings, _repeatable_option("KEY=VALUE", "Add tables of differences from this row, and of speed-ups over it.")
     ] = None,
     against: Annotated[
-        str | None, typer.Option(metavar="KEY", help="Also draw the table's scores against this varied key.")
+        str | None,
+        typer.Option(
+            metavar="KEY",
+            help="Also draw the table's scores against this varied key. With --baseline, tokens or steps adds "
+            "speed-ups between finished runs.",
+        ),
     ] = None,
     zoom: Annotated[
         float | None, typer.Option(metavar="SHARE", help="Draw only this last share of the curves, such as 0.3.")
@@ -188,7 +193,7 @@ def paper(
         comparison = load_comparison(
             source, rows=rows or (), columns=columns or "", only=only or (), label=label or (), order=order or (),
             metric=metric or "", with_failed=with_failed, x=x or "", reach=reach or (), answer=answer or "",
-            baseline=baseline or (),
+            baseline=baseline or (), against=against or "",
         )  # fmt: skip
         written, lines = write_paper(
             comparison, out, scores=score or (), curve=curve or "", width_cm=width, against=against or "", zoom=zoom,

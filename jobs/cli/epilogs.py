@@ -294,8 +294,29 @@ Each has a csv file, in which an untuned method has 0 trials. Beside trials on a
 By default, these figures are 17 cm wide if they have more than two panels. More than 12 panels make several figures.
 If runs start from another variant's models, each cost is shown again as a total that includes that first training.
 
-Size: if variants differ in size, `size.tex` draws the test score against the parameters, or against `flops` or `units`
-if `--score` names those first. A line joins each variant's Pareto front, which validation chooses.
+Ladders: if variants train at several lengths (`tokens` or `steps`), each size and length is compared on its own. A
+table has a row for each variant, a column for each length, and a block for each size, without a geometric mean. Runs
+with `tokens` and a single length have a column for each size. A size is a value of the `model` keys that vary within a
+variant. `compute.tex` draws the first score against the training FLOPs, for all sizes. Curves of runs with `tokens` are
+drawn against tokens. Sizes and lengths that share their trials share a row of `tuning.tex`.
+A key that `--rows`, `--baseline` or `--against` names stays in the rows, and `--columns` replaces
+the layout; `--against tokens` or `steps` keeps it. `--rows variant` takes the best of other keys, such as the rate, in
+each cell. Scripts make a ladder only with `--against tokens` or `steps`, and need a key of one of these names. Their
+sizes are the other keys that all runs have and that vary within a variant, except usual ones of a method, such as `lr`.
+
+Finished runs: in a ladder, `--baseline variant=AdamW --against tokens` adds `speedup_finished.tex`: the tokens that the
+baseline needs for a run's first score of the table, over the tokens that this run took (Wen et al. 2025).
+`--against steps` counts steps, and `tokens.per_parameter` tokens. Costs are counted; a script's key stands in for those
+that it has not logged. The baseline's score is interpolated linearly in the logarithm of its cost, between its finished
+runs of the same size and seed. If lengths double and the loss falls as tokens to the power of -0.3, that overstates a
+speed-up by at most 2 %. Nothing is extrapolated: beyond the baseline's runs, a cell has a bound such as `> 1.00`, and a
+dash if its seeds lie beyond both ends. The csv file has the columns of `speedup.csv`. A bound has no `speedup`, and is
+its `low` or `high`. `never` counts the seeds that failed to learn, `at_first_evaluation` those that end worse than the
+baseline's shortest run, and `target` is the row's mean score.
+
+Size: if variants differ in size, `size.tex` draws the first score of `--score`, or else the test score, against the
+parameters, or against `flops` or `units` if `--score` names those first. `flops` are those of one forward pass of one
+sample. A line joins each variant's Pareto front, which validation chooses.
 
 Units: a run that prunes has the scores `widths`, with a column for each prunable layer of its selected model; `units`,
 their sum; and `unit_epochs`, the units that were left after each epoch, summed over the whole training.
@@ -308,6 +329,13 @@ its ranks and attempts. `train_seconds` omits evaluations, checkpoints and compi
 `network_bytes` is what travels under any exchange, while `bytes_sent` counts the values of an all-reduce once. A script
 must log the first four with its scores. For a run that began before version 0.5.0 they are estimated or unknown, and
 the caption says so. With one of them as `--x`, `tuning.tex` gives that cost of the trials, too.
+
+Compute: `--x compute` and `--score compute` are the FLOPs of training, on a logarithmic axis: 3 times the recorded
+forward FLOPs for each training sample, as a backward pass costs two forward passes. A multiply-add is two FLOPs. Matrix
+products and convolutions count, also the output layer's, and attention as if it had no causal mask. The optimizer,
+second passes, recomputation, a teacher and evaluations are left out. Frozen and masked weights count in full, and all
+samples as long as the first ones. In a run that prunes, samples count with the model's size at the evaluation before
+them, or at the first one. A script must log `compute` itself.
 
 Reach: `--reach` adds the cost of `--x`, by default seconds, until the first evaluation that is at least as good as the
 value. Without NAME, the score is the one that ranks settings. A run that failed to learn never reaches it.

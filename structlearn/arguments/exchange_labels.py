@@ -20,6 +20,8 @@ _FORMATS: Final = {"float32": "uncompressed", "bf16": "bfloat16", "sign": "1-bit
 def describe_exchange(options: Mapping[str, Any], ranks: int) -> str:
     """Describe a resolved `exchange` section on this many ranks, as in "local SGD every 8 steps, uncompressed"."""
     name = _NAMES.get(options["name"], str(options["name"]))
+    if options["name"] == "persyn":
+        name = name_local_sgd(options.get("outer_lr"), options.get("outer_momentum"))
     if ranks == 1:
         return f"nothing sent ({name} on one rank)" if needs_several_ranks(options) else NO_EXCHANGE
     if name in {"none", "auto"} or ":" in name:  # only its author knows what the options of a custom class mean
@@ -30,6 +32,15 @@ def describe_exchange(options: Mapping[str, Any], ranks: int) -> str:
         ]
         return f"{name} ({', '.join(shown)})" if shown else name
     return f"{name} {_describe_frequency(options)}, {_describe_compression(options)}{_describe_balance(options)}"
+
+
+def name_local_sgd(outer_lr: object, outer_momentum: object) -> str:
+    """Name local SGD by its outer step. With Nesterov momentum, that is DiLoCo's (Douillard et al. 2023)."""
+    if isinstance(outer_momentum, int | float) and outer_momentum > 0:
+        return "DiLoCo"
+    if isinstance(outer_lr, int | float) and outer_lr > 0 and outer_lr != 1:
+        return "local SGD with an outer step"
+    return _NAMES["persyn"]
 
 
 def needs_several_ranks(options: Mapping[str, Any]) -> bool:

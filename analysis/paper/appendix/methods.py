@@ -97,7 +97,10 @@ def describe_methods(comparison: Comparison, study: TunedMethods | None, fixed: 
             if (row, column) in fixed.chosen:
                 searches += _describe_rivals(names, fixed.chosen[row, column], column)
         if study:
-            searches = [*searches, *_describe_tuning(study, tuned.get(row, {}))] or ["Not tuned."]
+            cells = tuned.get(row, {})
+            if comparison.is_ladder and len({repr([cell.trial_runs, cell.inherited]) for cell in cells.values()}) == 1:
+                cells = {"": next(iter(cells.values()))}  # one proxy has tuned all sizes and lengths
+            searches = [*searches, *_describe_tuning(study, cells)] or ["Not tuned."]
         entries.append((row, [*paragraphs, *searches] or ["No further settings."]))
     return entries
 

@@ -21,7 +21,10 @@ def describe_splits(comparison: Comparison) -> list[str]:
     """Return a paragraph for each column of the table whose runs have recorded their splits."""
     recorded = comparison.loaded.sources.set_index("run")[SPLIT_SIZES]
     paragraphs = []
-    for column, runs in comparison.finished.groupby(COLUMN, sort=False):
+    columns = comparison.finished[COLUMN]
+    if comparison.is_ladder and recorded[comparison.finished["run"]].nunique() == 1:
+        columns = columns.map(lambda _: "")
+    for column, runs in comparison.finished.groupby(columns, sort=False):
         rows: dict[str, list[str]] = {}
         for row, names in runs.groupby(ROW, sort=False)["run"]:
             sizes = [json.loads(text) for text in dict.fromkeys(recorded[names]) if text]

@@ -65,7 +65,8 @@ def build_differences(
             "baseline in its column; train them with the same seeds"
         )
     first = [score for score in compared if score.name == scores[score.column.label][0]]
-    gains, advice = _gain_cells(first, comparison.rows) if len(first) > 1 else ([], [])
+    has_mean = len(first) > 1 and not comparison.is_ladder  # a ladder is to show how a gain changes with the scale
+    gains, advice = _gain_cells(first, comparison.rows) if has_mean else ([], [])
     numbers = pd.DataFrame([*cells, *gains])
     numbers["p_holm"] = adjust_p_values(numbers["p"].tolist())
     numbers["significant"] = (numbers["p_holm"] < ERROR_RATE) & ~numbers["leader_failed"]

@@ -53,7 +53,7 @@ def build_speedups(
             f"that takes {COLUMNS[cost].needs}, or give another --x"
         )
     parts = [(found.column.label, [found]) for found in compared]
-    if len(compared) > 1:
+    if len(compared) > 1 and not comparison.is_ladder:
         parts.append((AGGREGATE, compared))
     shown, cells = [], []
     for label, part in parts:
@@ -108,18 +108,19 @@ def _format_column(heading: str, cells: Sequence[dict[str, Any]]) -> IntervalCol
     column = IntervalColumn("", heading)
     for cell in cells:
         arrived = cell["runs"] - cell["never"]
-        text = MISSING if math.isnan(cell["speedup"]) else _format_ratio(cell["speedup"])
+        text = MISSING if math.isnan(cell["speedup"]) else format_ratio(cell["speedup"])
         if cell["at_first_evaluation"]:
             text += "†"
         if cell["never"]:
             text = f"{text} ({arrived}/{cell['runs']})" if arrived else "never"
         column.estimates[cell["setting"]] = text
         if not math.isnan(cell["low"]):
-            column.intervals[cell["setting"]] = f"[{_format_ratio(cell['low'])}, {_format_ratio(cell['high'])}]"
+            column.intervals[cell["setting"]] = f"[{format_ratio(cell['low'])}, {format_ratio(cell['high'])}]"
     return column
 
 
-def _format_ratio(ratio: float) -> str:
+def format_ratio(ratio: float) -> str:
+    """Return the text of a speed-up."""
     return f"{ratio:.2f}" if 0.1 <= ratio < 10 else f"{ratio:.{2 if ratio < 1 else 3}g}"
 
 
@@ -129,7 +130,7 @@ def _describe_table(compared: Sequence[ColumnSpeedups], numbers: pd.DataFrame, c
     if len(names) > 1 and all(name.startswith("validation ") for name in names):
         names = ["validation " + " or ".join(name.removeprefix("validation ") for name in names)]
     seeds = describe_seeds(numbers.loc[numbers["score"] != "", "runs"])
-    source = f" ({AGGREGATE_SOURCE})" if len(compared) > 1 else ""
+    source = f" ({AGGREGATE_SOURCE})" if (numbers["column"] == AGGREGATE).any() else ""
     interval = ", with 95 % intervals" if numbers["low"].notna().any() else ""
     subject = f"Speed-up in {name_cost(cost)} to {baseline}'s final"
     has_noise = any(pair.margin for found in compared for pairs in found.pairs.values() for pair in pairs)

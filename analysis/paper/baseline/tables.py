@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
-from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.baseline.columns import NothingToCompareError, find_baselines
 from structlearn.analysis.paper.baseline.difference_table import build_differences
+from structlearn.analysis.paper.baseline.finished_speedups import build_finished_speedups
 from structlearn.analysis.paper.baseline.speedup_table import build_speedups
 from structlearn.analysis.paper.comparison import describe_unaveraged
 from structlearn.analysis.paper.notes import Note, essential
-from structlearn.analysis.paper.score_table import score_direction
+from structlearn.analysis.paper.score_table import compared_scores
+from structlearn.analysis.paper.stacked_sizes import stack_sizes
 from structlearn.analysis.report_options import read_options
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.what_ran import list_names
@@ -41,18 +43,21 @@ class BaselineTables:
 
 
 def compare_with_baseline(
-    comparison: Comparison, scores: ScoreTable, baseline: OptionValues, *, or_best: bool = False
+    comparison: Comparison, scores: ScoreTable, baseline: OptionValues, *, or_best: bool = False, length: str = ""
 ) -> BaselineTables:
     """Return the differences and the speed-ups. Raises OptionError.
 
     Without a baseline, return nothing, or with `or_best` the differences from the row that is best by validation.
+    `length` adds the speed-ups between the finished runs of a ladder, in `tokens` or `steps`.
     """
     conditions, found = read_options(baseline=baseline).baseline, BaselineTables()
     if not conditions and not or_best:
         return found
-    builders = {"differences": build_differences, "speedup": build_speedups}
-    if not conditions:
-        del builders["speedup"]
+    builders = {"differences": build_differences}
+    if conditions:
+        builders["speedup"] = build_speedups
+    if length:
+        builders["speedup_finished"] = partial(build_finished_speedups, cost=length)
     labels, rows = scores.columns[0], comparison.rows
     trained = set(rows)
     untrained = [row for row in labels.cells if row not in trained]
@@ -63,28 +68,22 @@ def compare_with_baseline(
         shared.append(Note.legend(f"Without runs: {list_names(untrained)}."))
     try:
         columns = find_baselines(comparison, conditions)
-        found.baselines.extend(columns)
-        names = {column.label: _compared_scores(comparison, column, scores) for column in columns}
-        for name, build in builders.items():
-            table = build(comparison, columns, names)
-            table = replace(table, notes=[*table.notes, *shared])
-            found.tables[name] = table.lay_out(labels.heading, rows)
-            found.notes.extend(found.tables[name].warnings)
-            for column in table.columns:
-                heading = ": ".join(filter(None, [name, column.block, column.heading]))
-                found.columns[heading if len(table.columns) > 1 else name] = column.in_one_line(labels.cells)
     except NothingToCompareError as error:
-        found.notes.append(str(error))
+        return BaselineTables(notes=[str(error)])
+    found.baselines.extend(columns)
+    names = {label: compared_scores(comparison, label, scores) for label in comparison.tasks}
+    for name, build in builders.items():
+        if name == "speedup" and "differences" not in found.tables:  # the same pairs are missing
+            continue
+        try:
+            table = build(comparison, columns, names)
+        except NothingToCompareError as error:
+            found.notes.append(str(error))
+            continue
+        table = replace(table, notes=[*table.notes, *shared])
+        found.tables[name] = stack_sizes(comparison, table.lay_out(labels.heading, rows))
+        found.notes.extend(found.tables[name].warnings)
+        for column in table.columns:
+            heading = ": ".join(filter(None, [name, column.block, column.heading]))
+            found.columns[heading if len(table.columns) > 1 else name] = column.in_one_line(labels.cells)
     return found
-
-
-def _compared_scores(comparison: Comparison, column: BaselineColumn, table: ScoreTable) -> list[str]:
-    """Return a column's scores that are no costs and have a known direction, or else its test score."""
-    numbers = table.numbers[(table.numbers["column"] == column.label) & table.numbers["mean"].notna()]
-    scores = []
-    for name in numbers["score"].unique():
-        known = find_column(column.runs, name)
-        is_cost = known is not None and bool(known.direction) and not known.is_score
-        if not is_cost and name in column.runs and score_direction(column.runs, name):
-            scores.append(name)
-    return scores or [comparison.tasks[column.label].tested]

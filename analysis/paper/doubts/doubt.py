@@ -32,6 +32,7 @@ class Kind(Enum):
     TEACHER = "a teacher"
     FIRST_TRAINING = "a first training"
     ESTIMATE = "estimated costs"
+    COMPUTE = "FLOPs are 3 × the forward pass's"
     COUNTING = "unlike costs"
     DEVICES = "different devices"
     SCORES = "unlike scores"

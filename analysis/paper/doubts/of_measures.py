@@ -55,6 +55,9 @@ def find_cost_doubts(
 
 def doubt_estimate(estimate: Estimate, runs: pd.DataFrame) -> Doubt:
     """Return the doubt on an estimate among some runs with a `group`."""
+    if estimate.cost == "compute":
+        brief = "Training FLOPs are 3 × the forward pass's, without optimizer, second passes and teacher"
+        return Doubt(Kind.COMPUTE, describe_estimate(estimate, runs), brief)
     name = name_cost(estimate.cost)
     subject = name.capitalize() if len(estimate.runs) == len(runs) else f"Some {name}"
     return Doubt(Kind.ESTIMATE, describe_estimate(estimate, runs), f"{subject} are estimates")

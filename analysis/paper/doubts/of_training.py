@@ -35,7 +35,7 @@ _WORK_KEY: Final = re.compile(
 """The usual keys of a script whose product is the work in a step."""
 _TEACHER_KEY: Final = re.compile(r"config\.(.*[._-])?(teacher([_-](model|path|name|checkpoint))?|distill(ation)?)")
 _FIRST_TRAINING_KEY: Final = re.compile(r"config\.(.*[._-])?(pretrained([_-].*)?|init[_-](from|checkpoint|ckpt))")
-_METHOD_KEY: Final = re.compile(
+METHOD_KEY: Final = re.compile(
     r"config\.(.*[._-])?(method|algo(rithm)?|optim(izer)?|scheduler?|lr|learning[_-]?rate|weight[_-]decay|wd|momentum"
     r"|beta[12s]|dropout|warmup([_-].*)?|batch[_-]?size)(\.name)?"
 )
@@ -53,7 +53,7 @@ def find_mixed_tasks(names: SettingLabels, column: str, runs: pd.DataFrame) -> l
         suspects = [key for key in shared if grouping.varies_within(runs, key, [VARIANT])]
     else:  # a single key is the method
         suspects = shared if len(keys) > 1 else []
-    suspects = [key for key in suspects if key not in names.compared_keys and not _METHOD_KEY.fullmatch(key)]
+    suspects = [key for key in suspects if key not in names.compared_keys and not METHOD_KEY.fullmatch(key)]
     # The drawn numbers of a search are no tasks, since no two settings share one.
     suspects = [key for key in suspects if grouping.varies_within(runs, "group", [key])]
     suspects = [key for key in keys if key in suspects or key in SCRIPT_TASK_COLUMNS]

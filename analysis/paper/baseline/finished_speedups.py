@@ -1,0 +1,246 @@
+"""A paper's table of speed-ups between finished runs, as Wen et al. 2025 compare optimizers.
+
+A speed-up is the length that the baseline needs for a run's final score, over that run's own length.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis import grouping
+from structlearn.analysis.compare.mean_estimates import estimate_mean, mean_and_limits
+from structlearn.analysis.compare.needed_length import Bound, FinishedRuns
+from structlearn.analysis.compare.speedups import SeedSpeedup, log_speedups
+from structlearn.analysis.first_training import has_first_training
+from structlearn.analysis.formatting import MISSING, describe_seeds
+from structlearn.analysis.metric_columns import higher_is_better
+from structlearn.analysis.paper.baseline.columns import (
+    BaselineColumn,
+    NothingToCompareError,
+    describe_left_out,
+    name_baseline,
+)
+from structlearn.analysis.paper.baseline.interval_table import IntervalColumn, IntervalTable
+from structlearn.analysis.paper.baseline.speedup_table import format_ratio
+from structlearn.analysis.paper.claims import Claim, describe_doubts
+from structlearn.analysis.paper.comparison import COLUMN, ROW
+from structlearn.analysis.paper.notes import Note, Place
+from structlearn.analysis.paper.run_lengths import read_lengths
+from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.what_ran import list_names
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from structlearn.analysis.paper.comparison import Comparison
+
+_METHOD: Final = (
+    "Speed-ups between finished runs (Wen et al. 2025) are paired by seed. The baseline's final score is interpolated "
+    "linearly in the logarithm of its length, between its runs of the same size, and never extrapolated. If it does "
+    "not improve with each length, the least length with a score counts. A seed that failed counts as the slowest "
+    "other seed, with at most 1."
+)
+
+
+@dataclass
+class _Cell:
+    """The seeds of a row in one column, and whether the ratios of some are only bounds."""
+
+    pairs: list[SeedSpeedup] = field(default_factory=list)
+    bounds: list[Bound] = field(default_factory=list)
+    runs: list[str] = field(default_factory=list)
+
+    @property
+    def bound(self) -> str:
+        """Which way the seeds' mean is only a bound: nothing, one sign, or both."""
+        return "".join(sorted(set(self.bounds)))
+
+    @property
+    def failed(self) -> int:
+        return sum(not pair.arrived for pair in self.pairs)
+
+    @property
+    def estimate(self) -> list[float]:
+        """The geometric mean of the ratios, and its interval. NaN if most seeds failed, or if bounds contradict."""
+        logs = log_speedups(self.pairs)
+        if not logs or len(self.bound) > 1:
+            return [math.nan] * 3
+        return [math.exp(value) for value in mean_and_limits(estimate_mean([logs]))]
+
+    @property
+    def gain(self) -> float:
+        """Positive if the row is shown as ahead of the baseline, and negative if as behind it."""
+        if 2 * self.failed >= len(self.pairs):
+            return -1
+        gain = self.estimate[0] - 1
+        if math.isnan(gain) or (self.bound == ">" and gain < 0) or (self.bound == "<" and gain > 0):
+            return 0
+        return {">": 1, "<": -1}.get(self.bound, gain)
+
+
+def build_finished_speedups(
+    comparison: Comparison, columns: Sequence[BaselineColumn], scores: Mapping[str, Sequence[str]], *, cost: str
+) -> IntervalTable:
+    """Compare the first score of each column with the baseline's at all lengths. Raises NothingToCompareError."""
+    lengths, is_counted = read_lengths(comparison, cost)
+    shown, rows, claims, compared, counted, uneven = [], [], [], [], set[str](), []
+    for label, task in comparison.tasks.items():
+        of_size = [column for column in columns if comparison.tasks[column.label].size == task.size]
+        if not of_size:
+            continue
+        column, score = _find_column(comparison, label, of_size), scores[label][0]
+        sign = 1 if higher_is_better(column.runs, score) else -1
+        baselines = _read_baselines(of_size, lengths, score, sign)
+        if not all(runs.improves for runs in baselines.values()):
+            uneven.append(task.size)
+        cells = _compare_runs(column, baselines, lengths, score, sign)
+        place = {"column": label, "cost": cost}
+        facts = {"score": score, "baseline": name_baseline(of_size)}
+        rows += [{"setting": row} | place | _summarize(cell, facts) for row, cell in cells.items()]
+        shown.append(_format_column(label, cells))
+        runs = [run for cell in cells.values() for run in cell.runs]
+        leads = column.leads({row: cell.gain for row, cell in cells.items()})
+        claims.append(Claim(label, score, cost, leads, dict.fromkeys(runs)))
+        compared.append((column, cells))
+        counted.update(runs)
+    if all(cells.keys() <= {column.baseline} for column, cells in compared):
+        raise NothingToCompareError(
+            "there are no speed-ups between finished runs, because no other row has finished with a score, a size and "
+            "a seed of the baseline; train them with the same sizes and seeds"
+        )
+    numbers = pd.DataFrame(rows)
+    notes = _describe_table(columns, numbers, [cell for _, cells in compared for cell in cells.values()], cost)
+    if uneven:
+        where = f" ({list_names(uneven, len(uneven))})" if any(uneven) else ""
+        text = f"At some seeds, a longer run of the baseline ends no better than a shorter one{where}."
+        notes.append(Note.caveat(text, "The baseline does not always improve with length.", "uneven baseline"))
+    if not is_counted:
+        text = f"The {cost} are those of the scripts' key, as not all runs have logged them."
+        notes.append(Note.fact(text, f"The {cost} are as configured.", "configured lengths"))
+    if has_first_training(comparison.finished):
+        notes.append(Note.fact("Costs include training the initial model.", None, "first training counted"))
+    notes += describe_doubts(comparison, claims)
+    paired, name = [column for column, _ in compared], "speed-ups between finished runs"
+    notes += describe_left_out(comparison, paired, counted, table=name, needed=f"a score and {cost}")
+    return IntervalTable(shown, numbers, notes)
+
+
+def _find_column(comparison: Comparison, label: str, of_size: Sequence[BaselineColumn]) -> BaselineColumn:
+    """Return a column with its baseline. At a length that the baseline lacks, it is that of another length."""
+    for column in of_size:
+        if column.label == label:
+            return column
+    runs = comparison.runs[comparison.runs[COLUMN] == label]
+    if runs["seed"].isna().all():
+        runs = runs.assign(seed=0)
+    return BaselineColumn(label, runs.assign(group=runs[ROW]), of_size[0].baseline, of_size[0].candidates)
+
+
+def _read_baselines(
+    of_size: Sequence[BaselineColumn], lengths: pd.Series[float], score: str, sign: int
+) -> dict[int, FinishedRuns]:
+    """Return the baseline's finished runs of one size, by their seed."""
+    points: dict[int, list[tuple[float, float]]] = {}
+    for column in of_size:
+        runs = column.runs[grouping.is_averaged(column.runs) & (column.runs[ROW] == column.baseline)]
+        for seed, length, value in zip(runs["seed"], lengths[runs.index], runs[score], strict=True):
+            if math.isfinite(length) and math.isfinite(value):
+                points.setdefault(seed, []).append((length, sign * value))
+    return {seed: FinishedRuns(sorted(found)) for seed, found in points.items()}
+
+
+def _compare_runs(
+    column: BaselineColumn, baselines: Mapping[int, FinishedRuns], lengths: pd.Series[float], score: str, sign: int
+) -> dict[str, _Cell]:
+    """Return the cell of each row that shares a seed with the baseline."""
+    runs = column.runs[(column.runs["state"] == "done") & column.runs["seed"].isin(list(baselines))]
+    cells: dict[str, _Cell] = {}
+    values = (
+        runs["run"],
+        runs[ROW],
+        runs["seed"],
+        grouping.is_averaged(runs),
+        lengths.reindex(runs.index),
+        runs[score],
+    )
+    for run, row, seed, has_learned, length, value in zip(*values, strict=True):
+        bound: Bound = ""
+        if not has_learned and row != column.baseline:
+            pair = SeedSpeedup(seed)
+        elif not (has_learned and math.isfinite(length) and math.isfinite(value)):
+            continue
+        elif row == column.baseline:
+            pair = SeedSpeedup(seed, 1.0, arrived=True, target=value)
+        else:
+            needed, bound = baselines[seed].length_to(sign * value)
+            pair = SeedSpeedup(seed, needed / length, arrived=True, target=value)
+        cell = cells.setdefault(row, _Cell())
+        cell.pairs.append(pair)
+        cell.bounds.append(bound)
+        cell.runs.append(run)
+    return cells
+
+
+def _summarize(cell: _Cell, facts: Mapping[str, str]) -> dict[str, Any]:
+    """Return a cell's numbers, as `speedup.csv` names them. A bound is no `speedup`, but its `low` or its `high`."""
+    speedup, low, high = cell.estimate
+    if cell.bound:
+        speedup, low, high = (
+            math.nan,
+            speedup if cell.bound == ">" else math.nan,
+            speedup if cell.bound == "<" else math.nan,
+        )
+    targets = [pair.target for pair in cell.pairs if pair.arrived]
+    return {
+        "speedup": speedup,
+        "low": low,
+        "high": high,
+        "runs": len(cell.pairs),
+        "never": cell.failed,
+        "at_first_evaluation": cell.bounds.count("<"),
+        **facts,
+        "target": np.mean(targets) if targets else math.nan,
+    }
+
+
+def _format_column(heading: str, cells: Mapping[str, _Cell]) -> IntervalColumn:
+    column = IntervalColumn("", heading)
+    for row, cell in cells.items():
+        speedup, low, high = cell.estimate
+        text = MISSING if math.isnan(speedup) else f"{cell.bound} {format_ratio(speedup)}".strip()
+        learned = len(cell.pairs) - cell.failed
+        if cell.failed:
+            text = f"{text} ({learned}/{len(cell.pairs)})" if learned else "failed"
+        column.estimates[row] = text
+        if not cell.bound and not math.isnan(low):
+            column.intervals[row] = f"[{format_ratio(low)}, {format_ratio(high)}]"
+    return column
+
+
+def _describe_table(
+    columns: Sequence[BaselineColumn], numbers: pd.DataFrame, cells: Sequence[_Cell], cost: str
+) -> list[Note]:
+    baseline, scores = name_baseline(columns), " or ".join(map(metric_name, numbers["score"].unique()))
+    interval = ", with 95 % intervals" if (numbers["low"] * numbers["high"]).notna().any() else ""
+    notes = [
+        Note.legend(
+            f"Speed-up of finished runs: the {cost} that {baseline} needs for their {scores}, interpolated, over "
+            f"their own; geometric means over {describe_seeds(numbers['runs'])}{interval}."
+        )
+    ]
+    if any(cell.bound for cell in cells):
+        dash = " A dash has seeds beyond both ends." if any(len(cell.bound) > 1 for cell in cells) else ""
+        text = f"> and <: bounds, as a score lies beyond the baseline's runs, which are not extrapolated.{dash}"
+        notes.append(Note(text, Place.CAPTION, "> and <: beyond the baseline's runs."))
+        notes.append(
+            Note.advice("a speed-up with > or < is a bound; for a number, train the baseline longer or shorter")
+        )
+    if any(0 < cell.failed < len(cell.pairs) for cell in cells):
+        text = "Parentheses: runs that learned; others count at most 1."
+        notes.append(Note(text, Place.CAPTION, "Parentheses: runs that learned."))
+    return [*notes, Note.detail(_METHOD)]

@@ -1,0 +1,125 @@
+"""The figures of a ladder: the table's scores against the runs' length, and against the FLOPs of their training."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pandas as pd
+
+from structlearn.analysis import grouping
+from structlearn.analysis.formatting import describe_spread
+from structlearn.analysis.paper.claims import Claim, claim_value, describe_doubts, leads_of_best
+from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
+from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
+from structlearn.analysis.paper.key_figure import check_panel_count, draw_scores, scale_x_axis
+from structlearn.analysis.paper.ladder import length_cost
+from structlearn.analysis.paper.latex_floats import capitalize_first
+from structlearn.analysis.paper.notes import Note, essential
+from structlearn.analysis.paper.run_lengths import read_lengths, with_first_training
+from structlearn.analysis.plots import drawing
+from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
+from structlearn.analysis.plots.pareto import format_spent_axis
+from structlearn.analysis.records.column_table import COLUMNS
+from structlearn.analysis.setting_labels import format_tokens
+from structlearn.analysis.style import GREY, figure_style
+from structlearn.analysis.what_ran import describe_loss, list_names
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from matplotlib.axes import Axes
+
+    from structlearn.analysis.paper.comparison import Comparison
+
+
+def build_length_figure(comparison: Comparison, means: pd.DataFrame, key: str, width_cm: float | None) -> CurveFigure:
+    """Draw the table's numbers against the length that `--against` names, in a panel a size. Raises OptionError."""
+    cost, column = length_cost(key), comparison.names.length_key
+    is_configured = column == f"config.{key}"
+    positions = comparison.finished[column].astype("float64") if is_configured else read_lengths(comparison, cost)[0]
+    heading = COLUMNS[cost].axis
+    if is_configured and column == grouping.TOKENS_PER_PARAMETER_COLUMN:
+        heading = "tokens per parameter"
+    heading = (comparison.names.headings.get(column) if is_configured else "") or heading
+    numbers = _place_means(comparison, means, positions)
+    sizes = numbers["column"].map(lambda label: comparison.tasks[label].size)
+    panels, styles = numbers.groupby([sizes, "score"], sort=False), line_styles(comparison.finished, ROW)
+    check_panel_count(panels.ngroups)
+    with figure_style():
+        figure, all_axes = make_panels(figure_inches(width_cm, wide=panels.ngroups > 2), panels.ngroups)
+        for axes, ((size, score), points) in zip(all_axes, panels, strict=True):
+            draw_scores(axes, points, str(score), styles)
+            # Other batch sizes round a length differently, so each length has one tick, at its longest run.
+            ticks = points.groupby("column")["x"].transform("max")
+            ticks = ticks.where(points["x"] > 0.9 * ticks, points["x"])
+            scale_x_axis(axes, ticks, format_tokens, log=True)
+            axes.set_xlabel(drawing.escape_math(heading))
+            set_panel_title(axes, str(size))
+        drawing.draw_legend(figure, None, LegendStyles({}, list(styles.items())), all_axes)
+    title = f"Results of finished runs{comparison.subject} against {heading}: {describe_spread(comparison.seeds)}."
+    return CurveFigure(figure, [Note.legend(title), *_describe_points(comparison, numbers, cost)], numbers)
+
+
+def build_compute_figure(
+    comparison: Comparison, means: pd.DataFrame, scores: Mapping[str, str], width_cm: float | None
+) -> CurveFigure | None:
+    """Draw one score of each column against the training FLOPs; None unless a ladder's runs have these."""
+    if not comparison.is_ladder:
+        return None
+    flops = with_first_training(comparison.finished, comparison.finished["compute"], "compute")
+    numbers = _place_means(comparison, means[means["score"] == means["column"].map(scores)], flops)
+    if numbers.empty:
+        return None
+    tasks = [comparison.tasks[label] for label in numbers["column"]]
+    points = numbers.assign(data=[task.data for task in tasks], size=[task.size * bool(task.length) for task in tasks])
+    panels, styles = points.groupby(["data", "score"], sort=False), line_styles(comparison.finished, ROW)
+    with figure_style():
+        figure, all_axes = make_panels(figure_inches(width_cm), panels.ngroups)
+        for axes, ((data, score), own) in zip(all_axes, panels, strict=True):
+            for size, of_size in own.groupby("size", sort=False):
+                draw_scores(axes, of_size, str(score), styles)
+                if grouping.differs(own["size"]):
+                    _name_size(axes, str(size), of_size, str(score))
+            format_spent_axis(axes, own.assign(run=own.index, epoch=own["x"]), COLUMNS["compute"].axis, "compute")
+            set_panel_title(axes, str(data) if grouping.differs(points["data"]) else "")
+        drawing.draw_legend(figure, None, LegendStyles({}, list(styles.items())), all_axes)
+    shown = " and ".join(map(drawing.metric_name, numbers["score"].unique()))
+    title = f"{capitalize_first(shown)} of finished runs{comparison.subject} against compute"
+    notes = [Note.legend(f"{title}: {describe_spread(comparison.seeds)}.")]
+    if grouping.differs(points["size"]):
+        notes.append(Note.legend("A line joins the lengths of one size."))
+    return CurveFigure(figure, [*notes, *_describe_points(comparison, numbers, "compute", flops)], numbers)
+
+
+def _place_means(comparison: Comparison, means: pd.DataFrame, positions: pd.Series[float]) -> pd.DataFrame:
+    """Return the table's numbers with the columns of `against.csv`. `x` is the mean position of a cell's runs."""
+    runs = comparison.finished
+    cells = pd.DataFrame({"setting": runs[ROW], "column": runs[COLUMN], "line": runs[ROW], "x": positions})
+    places = cells[cells["x"] > 0].groupby(["setting", "column", "line"], sort=False, as_index=False).mean()
+    return means[["setting", "column", "score", "mean", "std", "seeds"]].dropna(subset="mean").merge(places)
+
+
+def _name_size(axes: Axes, size: str, points: pd.DataFrame, score: str) -> None:
+    """Write a size above the first points of its lines."""
+    first = points[points["column"] == points.loc[points["x"].idxmin(), "column"]]
+    height = (100 if score in drawing.ACCURACY_TITLES else 1) * first["mean"].max()
+    text, place = drawing.escape_math(size), (first["x"].min(), height)
+    axes.annotate(text, place, (-2, 4), textcoords="offset points", fontsize=6.5, color=GREY)
+    axes.margins(y=0.1)
+
+
+def _describe_points(
+    comparison: Comparison, numbers: pd.DataFrame, cost: str, costs: pd.Series[float] | None = None
+) -> list[Note]:
+    """Return the notes that both figures share. Runs whose `costs` are unknown are named."""
+    named, notes = group_by_cell(comparison.finished), []
+    if numbers["score"].isin(list(drawing.LOSS_TITLES)).any():
+        notes.append(Note.fact(describe_loss(named)))
+    if costs is not None and not (costs > 0).all():
+        unknown = list_names(named.loc[~(costs > 0), "group"].tolist())
+        notes.append(Note.caveat(f"Runs whose training FLOPs are unknown are left out ({unknown})."))
+    claims = []
+    for label, score in numbers[["column", "score"]].drop_duplicates().to_numpy():
+        leads = leads_of_best(comparison, label)
+        claims += [claim_value(comparison, label, score, leads), Claim(label, cost=cost, leads=leads)]
+    return [*notes, *describe_doubts(comparison, claims), *essential(comparison.notes)]
