@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from structlearn.analysis import grouping
 from structlearn.analysis.output_folder import files_of_other_writers, renew_files
 from structlearn.analysis.paper.appendix.section import appendix_path, appendix_text
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
@@ -57,6 +58,9 @@ def write_paper(
     tables = {"table": stack_sizes(comparison, fit_published_values(results)), **compared.tables}
     notes += compared.notes
     if baseline and length_cost(against) and not length:
+        lengths = comparison.runs.filter(grouping.LENGTH_COLUMNS).dropna(axis="columns", how="all")
+        if not lengths.empty and len(lengths.drop_duplicates()) == 1:
+            against = ""  # the same command serves a study to which lengths will be added
         notes.append(
             "there are no speed-ups between finished runs, which need a method with several lengths at one size; vary "
             "tokens or steps in the grid, and keep that key out of --rows and --baseline"

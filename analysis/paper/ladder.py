@@ -52,7 +52,8 @@ def find_ladder(runs: pd.DataFrame, names: SettingLabels, options: ReportOptions
     sizes = _find_size_keys(runs, names, length, within)
     has_variants = VARIANT in runs and grouping.differs(runs[VARIANT])
     if not grouping.varies_within(runs, length, [*within, *sizes]):
-        return replace(names, size_keys=sizes) if has_variants and has_token_budget(runs) and not is_asked else names
+        is_axis = is_asked and grouping.differs(runs[length])  # each size has its own length
+        return replace(names, size_keys=sizes) if has_variants and has_token_budget(runs) and not is_axis else names
     shares_lengths = has_variants and grouping.varies_within(runs, VARIANT, [_TASK, *sizes, length])
     if shares_lengths or has_token_budget(runs) or (is_asked and options.baseline):
         return replace(ladder, size_keys=sizes, length_key=length)

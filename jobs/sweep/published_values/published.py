@@ -24,6 +24,7 @@ columns, and a cell at most 1,000 characters.
 | `variant` | a name from `sweep.variants`; any other method gets a row of its own, with a warning |
 | keys, such as `data.name` | the runs that a row is for, in any accepted spelling; an empty cell means all of them |
 | scores | `test_accuracy`, `test_loss`, `parameters`, `flops`, or `test_NAME` and `valid_NAME` for a metric |
+| costs | `samples`, `tokens`, `train_seconds`, `network_bytes`; `tokens` is a key if the runs set that |
 | `source` | where the values were published |
 
 Headings may read as in a paper: `Dataset`, `Top-5 test accuracy`, `Params (M)`, `GFLOPs`. An error rate becomes an
@@ -77,6 +78,7 @@ from structlearn.jobs.sweep.published_values.published_scores import (
     split_unit,
 )
 from structlearn.jobs.sweep.published_values.published_table import (
+    MULTIPLIERS,
     VARIANT_HEADINGS,
     Line,
     decimal_marks,
@@ -184,6 +186,8 @@ class _SweepValues:
         for text in (cell, cell.replace(",", "."), f"[{cell}]"):
             with suppress(ConfigError):
                 readings.append(parse_yaml(text, key))
+        if key == "tokens" and (count := re.fullmatch(r"(\d+(?:\.\d+)?) ?([kmgbt])", cell.lower())):
+            readings.append(round(float(count[1]) * MULTIPLIERS[count[2]]))
         matches = [value for value in known if value == cell]
         for reading in map(canonical_value, readings):
             matches = matches or [value for value in known if canonical_value(value) == reading]
@@ -266,8 +270,10 @@ def _read_heading(
 ) -> tuple[ScoreColumn | str | None, str]:
     """Return (the score or key that a heading names, a warning or nothing). Raises ConfigError."""
     name, unit = split_unit(heading)
-    known = KNOWN_SCORES | sweep.scores
-    keys, score = sweep.find_keys(heading), find_score(heading, known) if name else None
+    known, keys = KNOWN_SCORES | sweep.scores, sweep.find_keys(heading)
+    if not sweep.is_script and all(value is None for key in keys for value in sweep.values[key].values()):
+        known |= {"samples", "tokens"}  # these costs give way to a key of their name that the runs set
+    score = find_score(heading, known) if name else None
     if keys and (sweep.is_script or score is None or not has_numbers):  # `loss` is both a key and a score
         if len(keys) > 1:
             raise ConfigError(f"{where}: the column {heading} may mean {' or '.join(keys)}; name it by its whole key")

@@ -4,6 +4,7 @@ import json
 import math
 from dataclasses import replace
 from itertools import product
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -13,10 +14,11 @@ from structlearn.analysis import load, paper
 from structlearn.analysis.compare.needed_length import FinishedRuns
 from structlearn.analysis.paper.all_files import write_paper
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
-from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.paper.comparison import COLUMN, load_comparison
 from structlearn.analysis.paper.ladder_figures import build_compute_figure, build_length_figure
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.size_figure import build_size_figure
+from structlearn.analysis.paper.tuned_methods import Method, TunedMethods, merge_rungs
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.setting_labels import format_tokens
 from structlearn.arguments.exchange_labels import describe_exchange
@@ -209,6 +211,26 @@ def test_one_call_writes_the_files_and_a_later_one_removes_the_speedups(ladder, 
     assert finished.columns.tolist() == within.columns.tolist()
     write_paper(comparison, tmp_path)
     assert {file.name for file in tmp_path.glob("[cs]*.tex")} == {"compute.tex"}
+
+
+def test_a_single_length_has_a_column_for_each_size_and_no_finished_speedups(ladder, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("structlearn.analysis.paper.latex_floats.render_figure", lambda *_: b"")
+    comparison = load_comparison(ladder, against="tokens", only=["tokens=1e9", "seed=0"], baseline="variant=AdamW")
+    written, _ = write_paper(comparison, tmp_path, against="tokens", baseline=["variant=AdamW"])
+    assert (comparison.rows, list(comparison.tasks)) == (list(FACTORS), ["embedding 256", "embedding 512"])
+    assert {"compute.pdf", "speedup_finished.tex"} & {file.name for file in written} == {"compute.pdf"}
+
+
+def test_lengths_that_share_their_trials_share_a_row_of_the_tuning(ladder) -> None:
+    comparison = load_comparison(ladder, only=["variant=AdamW", "tokens<=1e9", "seed=0"])
+    methods = []
+    for run, column in zip(comparison.runs["run"], comparison.runs[COLUMN], strict=True):
+        trials = [column.partition(",")[0]]
+        cell = SimpleNamespace(space={"lr": []}, proxy={"tokens": 1}, final=[run], trial_runs=trials)
+        vars(cell).update(inherited={}, sources={})
+        methods.append(Method(run, "", cell, {}))
+    merged = merge_rungs(TunedMethods(ladder, comparison.names, comparison.runs, methods), comparison).methods
+    assert [(method.row, method.column) for method in merged] == [("AdamW", f"embedding {n}") for n in (256, 512)]
 
 
 def test_tokens_are_written_as_papers_do() -> None:

@@ -82,12 +82,21 @@ def test_all_forms_store_the_same_values(read: Read, tmp_path: Path, text: str, 
         ),
         ("test top2;test_mse;notes", "50%;1.234,5;x", {"test_Top2": 0.5, "test_mse": 1234.5}, 1),
         ("Training seconds;network_bytes (G)", "12.5;1.5", {"train_seconds": 12.5, "network_bytes": 1.5e9}, 0),
+        ("Tokens (B);samples (M)", "2.5;3", {"tokens": 2.5e9, "samples": 3e6}, 0),
         ("test_bleu;test_bleu_std", "27.3;1", {"test_bleu": 27.3}, 2),
     ],
 )
 def test_scores_get_our_names_and_units(read: Read, headings: str, cells: str, scores: Any, warned: int) -> None:
     (row,), warnings = read(f"variant;source;{headings}\nSGD;s;{cells}")
     assert (row.scores, len(warnings)) == (scores, warned)
+
+
+def test_tokens_are_a_key_if_the_runs_set_them(tmp_path: Path) -> None:
+    (tmp_path / "ids.bin").write_bytes(bytes(4000))
+    data = f"data: {{name: tokens, root: {tmp_path / 'ids.bin'}, length: 8, vocab_size: 4}}\nmodel: {{name: gpt}}"
+    read = reader(tmp_path, f"{data}\nsweep: {{grid: {{tokens: [5e8, 2e9]}}, variants: {{A: {{}}}}}}")
+    rows, _ = read("variant,Tokens,valid_loss,source\nA,2B,3.2,s\nA,5e8,3.4,s")
+    assert [row.point for row in rows] == [{"tokens": 2e9}, {"tokens": 5e8}]
 
 
 @pytest.mark.parametrize(
