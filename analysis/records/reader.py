@@ -35,6 +35,7 @@ from structlearn.analysis.records.record_schema import (
     SCORE_CODE,
     SCORED_SAMPLES,
     SERIES,
+    SHARED_BEGINNING,
     STATES,
     STRENGTH_COLUMNS,
     RecordError,
@@ -136,6 +137,7 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
     _check_custom_methods(file, attributes[CUSTOM_METHODS])
     _check_devices(file, attributes[DEVICES])
     _check_score_origins(file, attributes)
+    _check_shared_beginning(file, attributes[SHARED_BEGINNING])
     groups = _read_groups(file, record, metrics, series)
     logged, logged_last = _read_logged(file, record, attributes[LOGGED], groups) if attributes[LOGGED] else (None, {})
     config = record.config if isinstance(record.config, dict) else _parse_mapping(file, "config", attributes["config"])
@@ -268,6 +270,16 @@ def _check_devices(file: Path, text: str) -> None:
         if isinstance(kinds, list) and all(isinstance(kind, str) for kind in kinds):
             return
     raise _corrupt_record_error(file, f"attribute {DEVICES}: {text[:100]!r}", "a JSON list of texts")
+
+
+def _check_shared_beginning(file: Path, text: str) -> None:
+    if not text:
+        return
+    with suppress(ValueError):
+        match json.loads(text):
+            case {"run": str(), "costs": dict(costs)} if all(isinstance(cost, int | float) for cost in costs.values()):
+                return
+    raise _corrupt_record_error(file, f"attribute {SHARED_BEGINNING}: {text[:100]!r}", "JSON with a run and its costs")
 
 
 def _check_score_origins(file: Path, attributes: dict[str, Any]) -> None:

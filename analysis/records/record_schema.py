@@ -87,7 +87,9 @@ SCORED_SAMPLES: Final = "scored_samples"
 """The attribute with `KIND:CHECKSUM` of the scored samples of `valid` and `test`, as JSON."""
 SCORE_CODE: Final = "score_code"
 """The attribute with the user's code behind each score, as JSON: its `name`, and `files` with their checksums."""
-SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES, SCORED_SAMPLES, SCORE_CODE)
+SHARED_BEGINNING: Final = "shared_beginning"
+"""The attribute with the shorter `run` from whose checkpoint a run has begun, and the `costs` until then, as JSON."""
+SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES, SCORED_SAMPLES, SCORE_CODE, SHARED_BEGINNING)
 """They are also columns of `Records.sources`."""
 SCRIPT_SECONDS: Final = "seconds"
 """The attribute with the time of a script's whole command, which may end long after its last row; else 0."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Final
 
 import pandas as pd
@@ -14,7 +15,7 @@ from structlearn.analysis.grouping import distinct_trainings, is_trial
 from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.tuning_table import format_hours, hours_by_run
 from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
-from structlearn.analysis.records.record_schema import DEVICES, LOGGED
+from structlearn.analysis.records.record_schema import DEVICES, LOGGED, RECORD_FILE, SHARED_BEGINNING
 
 if TYPE_CHECKING:
     from structlearn.analysis.load import Records
@@ -65,9 +66,10 @@ def _sources_of_runs(comparison: Comparison) -> pd.DataFrame:
 
 
 def describe_compute(comparison: Comparison) -> list[str]:
-    """Return the training time of all loaded runs, whether they are shown or not. Each run counts once."""
+    """Return the training time of all loaded runs, whether they are shown or not. Each training counts once."""
     runs = distinct_trainings(comparison.loaded.runs)
-    hours = runs["run"].map(hours_by_run(comparison.loaded)).astype("float64")
+    shared = _find_shared_costs(comparison.loaded, runs)
+    hours = runs["run"].map(hours_by_run(comparison.loaded)).astype("float64") - shared["seconds"] / 3600
     is_shown = runs["path"].isin(comparison.runs["path"])
     shares = {"The results": is_shown, "Tuning": is_trial(runs), "Other settings": ~is_shown & ~is_trial(runs)}
     sentences = [f"In total, {_count_runs(len(runs))} trained for {_format_time(hours.sum())}."]
@@ -76,13 +78,27 @@ def describe_compute(comparison: Comparison) -> list[str]:
             sentences.append(f"{name} took {_format_time(hours[mask].sum())} in {_count_runs(mask.sum())}.")
     if runs["world_size"].max() > 1:
         sentences.append(f"Summed over processes, the total is {_format_time((hours * runs['world_size']).sum())}.")
+    if count := int((shared["seconds"] > 0).sum()):
+        sentences.append(f"{_count_runs(count)} continued from a shorter run, and what they share counts once.")
     sentences += _describe_clocks(comparison.loaded)
     uncounted = {
         "without a recorded time": hours.isna().sum() + len(comparison.loaded.missing),
         "that the study has replaced": len(comparison.loaded.study.replaced),
     }
     sentences += [f"They omit {_count_runs(count)} {reason}." for reason, count in uncounted.items() if count]
-    return [" ".join([*sentences, *_describe_counted_costs(runs[hours.notna()])])]
+    return [" ".join([*sentences, *_describe_counted_costs(runs[hours.notna()], shared[hours.notna()])])]
+
+
+def _find_shared_costs(records: Records, runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the part of each run's costs that a shorter one among the records has spent, with the index of `runs`."""
+    sources, by_run = records.sources, {}
+    files = set(map(PurePosixPath, sources["file"]))
+    for run, file, text in zip(sources["run"], sources["file"], sources[SHARED_BEGINNING], strict=True):
+        beginning = json.loads(text) if text else None
+        if beginning and PurePosixPath(file).parent.parent / beginning["run"] / RECORD_FILE in files:
+            by_run[run] = beginning["costs"]
+    rows = [by_run.get(run, {}) for run in runs["run"]]
+    return pd.DataFrame(rows, index=runs.index, columns=list(names_of(Role.COST)), dtype="float64").fillna(0.0)
 
 
 def _describe_clocks(records: Records) -> list[str]:
@@ -100,7 +116,7 @@ def _describe_clocks(records: Records) -> list[str]:
     return [sentence for sentence, applies in sentences.items() if applies.any()]
 
 
-def _describe_counted_costs(runs: pd.DataFrame) -> list[str]:
+def _describe_counted_costs(runs: pd.DataFrame, shared: pd.DataFrame) -> list[str]:
     """Return a sentence with the total of each further cost that all of these runs have counted."""
     totals = []
     for cost in names_of(Role.COST):
@@ -108,7 +124,7 @@ def _describe_counted_costs(runs: pd.DataFrame) -> list[str]:
         is_ours = column.in_epochs and find_column(runs, cost) is column  # a user's own value need not be a total
         if cost != "seconds" and is_ours and runs[cost].notna().all() and runs[cost].any():
             write = format_of(column).write or str
-            totals.append(f"{column.axis.removesuffix(' (s)')}, {write(runs[cost].sum())}")
+            totals.append(f"{column.axis.removesuffix(' (s)')}, {write(runs[cost].sum() - shared[cost].sum())}")
     return [f"Counted over all runs: {'; '.join(totals)}."] if totals else []
 
 
