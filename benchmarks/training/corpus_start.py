@@ -4,6 +4,7 @@ The corpus is llm.c's shards of 200 MB under FineWeb's names, with windows of 1,
 they take no room, and reading them costs no time of a disk: on a cluster, add that of opening each shard a few times.
 A tiny model takes one step, scores the first two validation samples and writes a checkpoint. Then the run is resumed
 for a second step. Each is a whole command, so the time to its first step is less than this.
+The vocabulary is small, because the time to allocate large logits varies by seconds.
 """
 
 import os
@@ -19,7 +20,7 @@ from pathlib import Path
 from benchmarks.measure import format_median, interleave, make_parser, publish_table
 
 CONFIG = """
-data: {name: tokens, root: fineweb/fineweb_train_*.bin, length: 1024, vocab_size: 50304, batch_size: 1}
+data: {name: tokens, root: fineweb/fineweb_train_*.bin, length: 1024, vocab_size: 64, batch_size: 1}
 model: {name: gpt, embedding: 8, heads: 1, layers: 1}
 optimizer: {name: adamw}
 evaluation: {samples: 2, every_steps: 1}
