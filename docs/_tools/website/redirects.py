@@ -71,6 +71,7 @@ MOVED = {
         "what-the-closure-does": "rules/optimizers.html#what-the-closure-does",
     },
     "guides/custom-exchange.html": {"beside-other-features": "rules/exchanges.html#beside-other-features"},
+    "README.html": {"when-to-choose-something-else": "which-method.html#when-to-choose-something-else"},
     "tutorial.html": {
         "train-a-model": "tutorial.html#write-your-method",
         "shrink-it-on-two-ranks": "tutorial.html#prune-a-model-on-two-ranks",
