@@ -97,13 +97,17 @@ def paper_options(path: Path) -> list[str]:
 
 
 def _count_runs(source: SweepSource) -> int:
-    combinations = source.combinations()
+    """Return the number of runs. Searches that differ only in keys of the proxy share their trials."""
     trial_seeds = (source.file.sweep.tuning or Tuning()).seeds
-    to_come_by_cell = {}
-    for trial in combinations:
-        if trial.variant and trial.variant.stage == "tuning":
-            search = source.searches[trial.variant.name]
-            cell = {key: value for key, value in trial.chosen.items() if key != "seed" and key not in search.tune}
-            later_trials = search.count_trials() - len(search.candidates) if search.climbed else 0
-            to_come_by_cell[repr(cell)] = later_trials * trial_seeds + len(final_combinations(trial, source.file.sweep))
-    return len(combinations) + sum(to_come_by_cell.values())
+    untuned, first_trials, later_trials, finals = 0, set(), {}, {}
+    for run in source.combinations():
+        if not (run.variant and run.variant.stage == "tuning"):
+            untuned += 1
+            continue
+        search = source.searches[run.variant.name]
+        cell = {key: value for key, value in run.chosen.items() if key != "seed" and key not in search.tune}
+        finals[repr(cell)] = len(final_combinations(run, source.file.sweep))
+        first_trials.add(repr(run.chosen | dict(run.proxy)))
+        if search.climbed:
+            later_trials[repr(cell | dict(run.proxy))] = (search.count_trials() - len(search.candidates)) * trial_seeds
+    return untuned + len(first_trials) + sum(later_trials.values()) + sum(finals.values())

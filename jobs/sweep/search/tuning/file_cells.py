@@ -188,9 +188,14 @@ def stand_in_runs(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[
     """Return a stand-in for each trial run that undecided cells may still add, and for each of their final runs."""
     finals = sample_finals(source, expanded, cells)
     seeds = (source.file.sweep.tuning or Tuning()).seeds
-    trials_to_come, finals_to_come = [], []
+    trials_by_search: dict[tuple[str, str], list[Run]] = {}
+    finals_to_come = []
     for cell in cells:
         if not cell.decided:
-            trials_to_come += [sample_run(cell, expanded)] * max(0, cell.trial_limit - len(cell.trials)) * seeds
+            sample = sample_run(cell, expanded)
+            # Cells that the proxy makes equal share their trials, unless these start from different models.
+            search = cell.variant, sample.id if cell.proxy and not cell.starts_from else cell.key
+            trials = [sample] * max(0, cell.trial_limit - len(cell.trials)) * seeds
+            trials_by_search[search] = max(trials, trials_by_search.get(search, []), key=len)
             finals_to_come += [finals[cell.key]] * cell.runs_to_come
-    return trials_to_come, finals_to_come
+    return [run for trials in trials_by_search.values() for run in trials], finals_to_come
