@@ -23,7 +23,7 @@ from structlearn.analysis.report_options import OptionError, unknown_value_error
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import EXCHANGE_COLUMN, OUTER_STEP_COLUMNS, SettingLabels
 from structlearn.analysis.style import PALETTE
-from structlearn.analysis.what_ran import loss_headings, name_adamw
+from structlearn.analysis.what_ran import is_script, loss_headings, name_adamw
 from structlearn.arguments.conditions import (
     COMPARISONS,
     matches_item,
@@ -104,7 +104,9 @@ def parse_labels(runs: pd.DataFrame, labels: Sequence[str]) -> SettingLabels:
             texts |= {(name, value_text(each)): text for each in found}
         else:
             headings[name] = text
-    names = SettingLabels(headings=headings, texts=texts, local_sgd=_shared_name_of_local_sgd(runs))
+    names = SettingLabels(
+        headings=headings, texts=texts, local_sgd=_shared_name_of_local_sgd(runs), has_scripts=any(is_script(runs))
+    )
     shown = {*(name for name in runs.columns if not yields_name(name)), *logged_modes(runs), *formatting.KNOWN_COLUMNS}
     for name, text in headings.items():
         if any(formatting.column_format(other, names).heading == text for other in shown - {name}):

@@ -56,6 +56,7 @@ class SettingLabels:
         column_key: The column of `--columns`. Each of its values is a task of its own.
         compared_keys: The columns that `--rows` and `--baseline` name. The user compares their values.
         local_sgd: The name that all runs of that exchange share, such as DiLoCo.
+        has_scripts: Whether any run is a script, whose key `tokens` may mean anything.
         size_keys: In a paper's ladder, the columns that tell its sizes apart. Each size is a task of its own.
         length_key: In a ladder, the column with the runs' lengths. Each length is a task of its own.
     """
@@ -67,6 +68,7 @@ class SettingLabels:
     column_key: str = ""
     compared_keys: frozenset[str] = frozenset()
     local_sgd: str = "local SGD"
+    has_scripts: bool = False
     size_keys: Sequence[str] = ()
     length_key: str = ""
 
@@ -90,7 +92,7 @@ class SettingLabels:
             return (
                 f"no {self.key(name)}" if text == "none" else _SPELLING_BY_LETTERS.get(_normalize_spelling(text), text)
             )
-        if name == TOKENS_COLUMN and is_number(value):
+        if name == TOKENS_COLUMN and self._is_length(name) and is_number(value):
             text = format_tokens(value, digits)
         elif isinstance(value, float) and not is_missing(value):
             return repr(float(f"{value:.{digits}g}")).removesuffix(".0")
@@ -109,9 +111,12 @@ class SettingLabels:
             return text
         if name == "world_size" and name not in self.headings:
             return f"{text} rank{'s' * (value != 1)}"
-        if name in {*_LENGTH_UNITS, self.length_key} and name not in self.headings and is_number(value):
+        if self._is_length(name) and name not in self.headings and is_number(value):
             return f"{text} {_LENGTH_UNITS.get(name, self.key(name))}"
         return self.key(name) if value is True else f"{self.key(name)} {text}"
+
+    def _is_length(self, name: str) -> bool:
+        return name == self.length_key or (name in _LENGTH_UNITS and not self.has_scripts)
 
     def settings(self, rows: Sequence[Mapping[str, Any]]) -> list[str]:
         """Return a unique label for each setting, given by its values. Numbers have three digits if that suffices."""

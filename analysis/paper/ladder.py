@@ -12,7 +12,7 @@ from structlearn.analysis.paper.doubts.of_training import METHOD_KEY
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_selection import resolve_column
-from structlearn.analysis.what_ran import has_token_budget, is_script
+from structlearn.analysis.what_ran import has_token_budget
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -32,12 +32,15 @@ def length_cost(against: str) -> str:
 def find_ladder(runs: pd.DataFrame, names: SettingLabels, options: ReportOptions, against: str) -> SettingLabels:
     """Return the labels with the `size_keys` and the `length_key` of the runs, if these make a ladder.
 
-    Keys that `--rows`, `--baseline` or `--against` name stay in the rows, as the user compares their values. A script's
-    key is a length only if `--against` asks for one, and only then does a ladder override the layout of `--columns`.
+    Keys that `--rows`, `--baseline` or `--against` name stay in the rows, as the user compares their values. `steps`
+    and a script's `tokens` are keys like any other, unless `--against` asks for what only a ladder has: speed-ups over
+    a baseline, or a cost that is no key. Only `--against` lets a ladder override the layout of `--columns`.
     """
     is_asked = bool(length_cost(against))
     lengths = [key for key in grouping.LENGTH_COLUMNS if key in runs and all(map(grouping.is_number, runs[key]))]
-    if not lengths or names.column_key == VARIANT or (not is_asked and (names.column_key or is_script(runs).any())):
+    if not lengths or names.column_key == VARIANT or (names.column_key and not is_asked):
+        return names
+    if not has_token_budget(runs) and not (is_asked and (options.baseline or f"config.{against}" not in lengths)):
         return names
     length = f"config.{against}" if f"config.{against}" in lengths else lengths[0]
     compared = {VARIANT, *names.compared_keys}.intersection(runs.columns)
@@ -50,24 +53,20 @@ def find_ladder(runs: pd.DataFrame, names: SettingLabels, options: ReportOptions
     task_of = {run: task.label for task in split_by_task(runs, ladder) for run in task.runs["run"]}
     runs, within = runs.assign(**{_TASK: runs["run"].map(task_of)}), [_TASK, *compared]
     sizes = _find_size_keys(runs, names, length, within)
-    has_variants = VARIANT in runs and grouping.differs(runs[VARIANT])
-    if not grouping.varies_within(runs, length, [*within, *sizes]):
-        is_axis = is_asked and grouping.differs(runs[length])  # each size has its own length
-        return replace(names, size_keys=sizes) if has_variants and has_token_budget(runs) and not is_axis else names
-    shares_lengths = has_variants and grouping.varies_within(runs, VARIANT, [_TASK, *sizes, length])
-    if shares_lengths or has_token_budget(runs) or (is_asked and options.baseline):
+    if grouping.varies_within(runs, length, [*within, *sizes]):
         return replace(ladder, size_keys=sizes, length_key=length)
-    return names
+    has_variants = VARIANT in runs and grouping.differs(runs[VARIANT])
+    is_axis = is_asked and grouping.differs(runs[length])  # each size has its own length
+    return replace(names, size_keys=sizes) if has_variants and has_token_budget(runs) and not is_axis else names
 
 
 def _find_size_keys(runs: pd.DataFrame, names: SettingLabels, length: str, within: list[str]) -> list[str]:
     """Return the fewest keys that tell the models of one method apart. Of keys that change together, that is one."""
     sizes: list[str] = []
-    has_scripts = is_script(runs).any()
     for key in names.keys:
         if key == length or not grouping.varies_within(runs, key, [*within, *sizes]):
             continue
-        if not has_scripts:
+        if not names.has_scripts:
             is_size = key.startswith("config.model.")
         else:  # no record says what a script's key means, and runs that differ in a task must not be mixed
             pairs = ((key, length), (length, key))

@@ -294,15 +294,16 @@ Each has a csv file, in which an untuned method has 0 trials. Beside trials on a
 By default, these figures are 17 cm wide if they have more than two panels. More than 12 panels make several figures.
 If runs start from another variant's models, each cost is shown again as a total that includes that first training.
 
-Ladders: if variants train at several lengths (`tokens` or `steps`), each size and length is compared on its own. A
+Ladders: if runs have several values of `tokens`, each size and length is compared on its own. A
 table has a row for each variant, a column for each length, and a block for each size, without a geometric mean. Runs
 with `tokens` and a single length have a column for each size. A size is a value of the `model` keys that vary within a
 variant. `compute.tex` draws the first score against the training FLOPs, for all sizes. Curves of runs with `tokens` are
 drawn against tokens. Sizes and lengths that share their trials share a row of `tuning.tex`.
 A key that `--rows`, `--baseline` or `--against` names stays in the rows, and `--columns` replaces
 the layout; `--against tokens` or `steps` keeps it. `--rows variant` takes the best of other keys, such as the rate, in
-each cell. Scripts make a ladder only with `--against tokens` or `steps`, and need a key of one of these names. Their
-sizes are the other keys that all runs have and that vary within a variant, except usual ones of a method, such as `lr`.
+each cell. Runs with `steps`, and scripts with a key `tokens` or `steps`, make a ladder only with `--baseline` and
+`--against tokens` or `steps`, or if `--against` names the one of these that is not their key. A script's sizes are the
+other keys that all runs have and that vary within a variant, except usual ones of a method, such as `lr`.
 
 Finished runs: in a ladder, `--baseline variant=AdamW --against tokens` adds `speedup_finished.tex`: the tokens that the
 baseline needs for a run's first score of the table, over the tokens that this run took (Wen et al. 2025).

@@ -20,6 +20,7 @@ from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.size_figure import build_size_figure
 from structlearn.analysis.paper.tuned_methods import Method, TunedMethods, merge_rungs
 from structlearn.analysis.run_costs import spent
+from structlearn.analysis.run_selection import parse_labels
 from structlearn.analysis.setting_labels import format_tokens
 from structlearn.arguments.exchange_labels import describe_exchange
 
@@ -94,6 +95,22 @@ def test_a_ladder_has_a_row_for_each_variant_and_a_column_for_each_size_and_leng
 def test_keys_that_follow_from_the_length_are_in_no_label(ladder) -> None:
     comparison = load_comparison(ladder, columns="model.embedding", only="model.embedding=256")
     assert comparison.rows[:2] == ["AdamW, 500M tokens", "AdamW, 1B tokens"]
+
+
+def test_steps_stay_in_the_rows_unless_speedups_between_finished_runs_are_asked_for(ladder) -> None:
+    runs = ladder.runs.assign(**{"config.steps": ladder.runs["config.tokens"] // 10**6}).drop(columns="config.tokens")
+    records, only = replace(ladder, runs=runs), ["model.embedding=256", "steps<=1000"]
+    for against in ("", "steps"):
+        comparison = load_comparison(records, only=only, against=against)
+        assert (comparison.rows[:2], len(comparison.tasks)) == (["AdamW, steps 500", "AdamW, steps 1000"], 1)
+    assert list(load_comparison(records, only=only, against="tokens").tasks) == ["500 steps", "1000 steps"]
+    cell = cell_of(finished_speedups(records, "steps", only=only), "Muon", "500 steps")
+    assert cell["speedup"] == pytest.approx(2 * MUON, rel=0.02)
+
+
+def test_a_key_tokens_of_a_script_is_labeled_like_any_other(ladder) -> None:
+    runs = ladder.runs[["config.tokens"]].assign(**{"config.command": "python train.py"})
+    assert parse_labels(runs, []).phrase("config.tokens", 16384) == "tokens 16384"
 
 
 def test_a_speedup_is_the_factor_of_a_power_law_and_is_never_extrapolated(ladder) -> None:
