@@ -2,19 +2,23 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
-from pydantic import BeforeValidator, Discriminator, Tag
+from pydantic import BeforeValidator, Discriminator, Field, Tag
 from pydantic_core import PydanticCustomError
 
 from structlearn.methods.options import Count, Positive, section
+
+_MAX_TOKENS: Final = 10**18
+"""Counts of tokens and steps must fit into the record's 64-bit integers."""
+_MAX_PER_PARAMETER: Final = 10**6
 
 
 @section
 class TokensPerParameter:
     """A length that follows the size of the model."""
 
-    per_parameter: Positive
+    per_parameter: Annotated[Positive, Field(le=_MAX_PER_PARAMETER)]
     """Training tokens for each parameter; Hoffmann et al. 2022 found about 20 to be compute-optimal. All parameters of
     the model count as it is built, before any pruning: also embeddings and frozen ones, and shared ones once."""
 
@@ -32,6 +36,7 @@ def _to_whole_number(value: Any) -> Any:
 
 
 Tokens = Annotated[
-    Annotated[Count, BeforeValidator(_to_whole_number), Tag("number")] | Annotated[TokensPerParameter, Tag("section")],
+    Annotated[Count, Field(le=_MAX_TOKENS), BeforeValidator(_to_whole_number), Tag("number")]
+    | Annotated[TokensPerParameter, Tag("section")],
     Discriminator(lambda value: "section" if isinstance(value, Mapping | TokensPerParameter) else "number"),
 ]

@@ -55,7 +55,9 @@ def test_all_spellings_of_a_number_are_one_run():
         assert resolve_config(config_to_dict(config)) == config
 
 
-@pytest.mark.parametrize("tokens", [2.5, 0, True, "2B", float("inf"), [1], {}, {"per_parameter": 0}])
+@pytest.mark.parametrize(
+    "tokens", [2.5, 0, True, "2B", float("inf"), 1e30, [1], {}, {"per_parameter": 0}, {"per_parameter": 2e9}]
+)
 def test_a_bad_number_of_tokens_gets_one_error(tokens):
     with pytest.raises(ConfigError) as caught:
         resolve_config({"tokens": tokens})
