@@ -30,6 +30,7 @@ from structlearn.analysis.records.listed_rows import copy_shared_runs, join_metr
 from structlearn.analysis.records.record_schema import (
     COMMUNICATION,
     CUSTOM_METHODS,
+    HAS_USER_ROOT,
     LOGGED,
     METRICS,
     MONITOR,
@@ -385,6 +386,8 @@ def _optional_columns(runs: Sequence[RunRecord]) -> dict[str, Any]:
         columns[COMMUNICATION] = exchanges
     if any(run.attributes.get(CUSTOM_METHODS) for run in runs):
         columns[CUSTOM_METHODS] = [run.attributes.get(CUSTOM_METHODS, "") for run in runs]
+    if any(run.attributes[HAS_USER_ROOT] for run in runs):
+        columns[HAS_USER_ROOT] = [True if run.attributes[HAS_USER_ROOT] else None for run in runs]
     if any(run.series for run in runs):
         columns[SERIES_COLUMN] = ["\n".join(run.series) for run in runs]
     if any(run.warnings for run in runs):

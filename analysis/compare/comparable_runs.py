@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import pandas as pd
 
+from structlearn._compat.record_settings import USER_FILE_DATASETS
 from structlearn.analysis import grouping, tables
 from structlearn.analysis.metric_columns import (
     ACCURACIES,
@@ -19,7 +20,7 @@ from structlearn.analysis.metric_columns import (
     monitored,
 )
 from structlearn.analysis.plots.drawing import metric_name
-from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.records.record_schema import HAS_USER_ROOT, VARIANT
 from structlearn.analysis.records.sweep_files import TUNED_KEYS
 from structlearn.analysis.run_selection import label_runs
 from structlearn.analysis.what_ran import list_names
@@ -27,7 +28,6 @@ from structlearn.analysis.what_ran import list_names
 if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
 
-USER_FILE_DATASETS: Final = ("images", "tabular", "text", "tokens")  # of others, the root is only where a copy lies
 SCRIPT_TASK_COLUMNS: Final = tuple(
     f"config.{key}" for key in ("data", "dataset", "dataset.name", "task", "task.name", "env", "env_id", "environment")
 )
@@ -120,6 +120,12 @@ def describe_unranked(task: ComparableRuns) -> str:
     return f"Not ranked, for lack of a {metric_name(task.chosen_by)}: {list_names(task.unranked)}."
 
 
+def has_user_root(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the runs whose `data.root` names the user's files. That of others is only where a copy lies."""
+    is_old_kind = runs.filter(["config.data.name"]).isin(USER_FILE_DATASETS).any(axis=1)
+    return grouping.has_any_key(runs, [HAS_USER_ROOT]) | is_old_kind
+
+
 def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:
     """Split runs from `group_runs` by their dataset, by their value of `--columns`, and by a ladder's rungs."""
     keys = list(filter(None, [names.column_key, *names.size_keys]))
@@ -166,7 +172,7 @@ def _split_by_data(runs: pd.DataFrame, names: SettingLabels) -> list[tuple[str, 
     comparable = classes | (has_common | ~scored).groupby(kind).transform("all")
     for name in data.columns:
         if name == "config.data.root":
-            data.loc[~kind.isin(USER_FILE_DATASETS), name] = float("nan")
+            data.loc[~has_user_root(runs), name] = float("nan")
         elif not name.startswith(_DATA_COLUMNS):
             data[name] = data[name].astype(object).mask(comparable)
     within, whole = ["config.data.name"], data.copy()

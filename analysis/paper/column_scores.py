@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Final
 
-from structlearn.analysis.compare.comparable_runs import SCRIPT_TASK_COLUMNS, USER_FILE_DATASETS
+from structlearn.analysis.compare.comparable_runs import SCRIPT_TASK_COLUMNS, has_user_root
 from structlearn.analysis.grouping import differs
 from structlearn.analysis.paper.comparison import COLUMN
 from structlearn.analysis.report_options import OptionError, unknown_value_error
@@ -44,7 +44,7 @@ def _names_of(comparison: Comparison, column: str) -> list[str]:
     run = runs.iloc[0]
     shared = [run[key] for key in _DATA_COLUMNS if key in runs and not differs(runs[key])]
     names = [column, comparison.tasks[column].data, *shared]
-    if run.get("config.data.name") in USER_FILE_DATASETS:
+    if has_user_root(runs).iloc[0]:
         file = PurePath(str(run.get("config.data.root") or ""))
         names += [file.name, file.stem]
     return [name for name in names if isinstance(name, str) and name]

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from structlearn.analysis import grouping
-from structlearn.analysis.compare.comparable_runs import USER_FILE_DATASETS, ComparableRuns, split_by_task
+from structlearn.analysis.compare.comparable_runs import ComparableRuns, has_user_root, split_by_task
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.hidden_secrets import describe_hidden_keys, hide_secrets
 from structlearn.analysis.load import Records, load
@@ -130,10 +130,11 @@ class Comparison:
 
     def _shared_name(self, key: str) -> str:
         """Name the model or the data. The user's data go by their file, as `tabular` is only a format."""
-        name = self.names.value(key, self.runs[key].iloc[0])
-        if name in USER_FILE_DATASETS and "config.data.root" in self.runs:
+        value = self.runs[key].iloc[0]
+        name = self.names.value(key, value)
+        if key == "config.data.name" and name == value and "config.data.root" in self.runs:  # a label comes first
             roots = self.runs["config.data.root"]
-            if not grouping.differs(roots):
+            if has_user_root(self.runs).all() and not grouping.differs(roots):
                 return Path(str(roots.iloc[0])).stem or name
         return name
 

@@ -91,6 +91,8 @@ SHARED_BEGINNING: Final = "shared_beginning"
 """The attribute with the shorter `run` from whose checkpoint a run has begun, and the `costs` until then, as JSON."""
 SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES, SCORED_SAMPLES, SCORE_CODE, SHARED_BEGINNING)
 """They are also columns of `Records.sources`."""
+HAS_USER_ROOT: Final = "has_user_root"
+"""The attribute that is 1 if `data.root` names the user's files. `Records.runs` has it, if any record does."""
 SCRIPT_SECONDS: Final = "seconds"
 """The attribute with the time of a script's whole command, which may end long after its last row; else 0."""
 OPTIONAL_ATTRIBUTES: Final[dict[str, int | float | str]] = {
@@ -108,6 +110,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | float | str]] = {
     MONITOR_MODE: "",
     MONITOR_ANSWER: "",
     SCRIPT_SECONDS: 0.0,
+    HAS_USER_ROOT: 0,
     **CODE_ATTRIBUTES,
     **dict.fromkeys(SOURCE_ATTRIBUTES, ""),
 }

@@ -20,7 +20,7 @@ from structlearn.hpc.config.default_optimizer import keys_against_auto, sets_sec
 from structlearn.hpc.config.default_sets import active_rules, restore_earlier_defaults
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import IN_MEMORY_IMAGES, CustomData, SequenceFiles, Tabular
+from structlearn.hpc.config.sections.data import SMALL_IMAGES, CustomData, SequenceFiles
 from structlearn.hpc.config.sections.metrics import Monitor
 from structlearn.hpc.config.sections.model import (
     IMAGENET_SIDE,
@@ -235,7 +235,7 @@ def move_channels_for_image_models(config: Config, _given: Collection[str]) -> M
         takes_images = config.model.name.partition(":")[0].partition(".")[0] in {"torchvision", "timm"}
     else:
         takes_images = not isinstance(config.model, Mlp | TokenModel)
-    return {"data.move_channels": "auto"} if takes_images and isinstance(config.data, Tabular | CustomData) else {}
+    return {"data.move_channels": "auto"} if takes_images and hasattr(config.data, "move_channels") else {}
 
 
 @_rule
@@ -247,7 +247,7 @@ def carry_lstm_state(config: Config, _given: Collection[str]) -> Mapping[str, An
 @_rule
 def evaluate_beginning_of_text(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Score the first `evaluation.samples` of a text or of token ids (`evaluation.subset`), whatever the seed."""
-    applies = isinstance(config.data, SequenceFiles) and config.evaluation.samples is not None
+    applies = config.data.facts.inputs == "tokens" and config.evaluation.samples is not None
     return {"evaluation.subset": "first"} if applies else {}
 
 
@@ -273,7 +273,7 @@ def judge_language_models_by_loss(config: Config, _given: Collection[str]) -> Ma
 
 def is_language_model(config: Config) -> bool:
     """Return whether the data or the model make it certain that a run trains a language model."""
-    if isinstance(config.data, SequenceFiles) or isinstance(config.model, Gpt | Llama):
+    if config.data.facts.inputs == "tokens" or isinstance(config.model, Gpt | Llama):
         return True
     module, _, attribute = config.model.name.partition(":")
     return module.partition(".")[0] == "transformers" and attribute.partition(".")[0].endswith(LANGUAGE_MODEL_HEADS)
@@ -292,8 +292,8 @@ def _has_variational(config: Config) -> bool:
 
 
 def _may_be_regression(config: Config) -> bool:
-    """Return whether a run is a regression, or may turn out to be one when its data are loaded."""
-    return isinstance(config.data, Tabular | CustomData) and config.data.task in {"regression", "auto"}
+    """Return whether a run can standardize its targets, and is a regression or may turn out to be one."""
+    return hasattr(config.data, "standardize_targets") and config.data.facts.task in {"regression", "auto"}
 
 
 def stem_for_weights(config: Config) -> str | None:
@@ -315,7 +315,7 @@ def _stem_for_side(side: int) -> str:
 
 def _stem_for_dataset(name: str, size: int | None) -> str | None:
     """Return what `stem: auto` means for a data set; None if that depends on the loaded samples."""
-    if name in IN_MEMORY_IMAGES:
+    if name in SMALL_IMAGES:
         return "cifar"
     return None if size is None else _stem_for_side(size)
 

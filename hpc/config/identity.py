@@ -10,7 +10,6 @@ import hashlib
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields, is_dataclass
-from pathlib import Path
 from typing import Any, Final
 
 from structlearn._compat.identity_keys import ALWAYS_HASHED
@@ -18,8 +17,6 @@ from structlearn.hpc.config.default_sets import VERSION_KEY, first_change
 from structlearn.hpc.config.dotted_keys import FoundSection, flatten_keys, iter_sections
 from structlearn.hpc.config.input_paths import with_original_paths
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import MnistM, SequenceFiles, Tabular
-from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.config.sections.exchange import HOST_BUCKET_MB, Sync
 from structlearn.hpc.config.sections.model import BuiltinModel, default_norm
 
@@ -56,7 +53,7 @@ NON_IDENTITY_KEYS: Final = frozenset(
 )
 """Keys that do not affect the result of a run: with other values it is the same experiment, and is resumed.
 
-``data.root`` may change too, except for its last component if the data are a text, a table or `images`.
+``data.root`` may change too, except for its last component if it names the user's own files (`DataFacts`).
 ``compute.threads`` may not, because it changes the order of sums, nor may ``record.every_steps``: the record would
 change its interval halfway.
 """
@@ -79,14 +76,10 @@ def run_identity(config: Config) -> dict[str, Any]:
         values["exchange.bucket_mb"] = HOST_BUCKET_MB  # it follows the backend, which is no part of the identity
     # The data's folder does not matter: the run's fingerprint shows whether the data are the same. But the name of the
     # user's own file is all that tells one experiment from another.
-    if isinstance(config.data, SequenceFiles | Tabular):
-        values["data.root"] = Path(config.data.root).name
-    elif isinstance(config.data, CustomImages):
-        values["data.root"] = Path(config.data.root).name.removesuffix(".h5")  # a folder equals its packed file
-    else:
+    user_files = {f"data.{key}": name for key, name in config.data.facts.user_files.items()}
+    if "data.root" not in user_files:
         values.pop("data.root", None)
-    if isinstance(config.data, MnistM):
-        values["data.backgrounds"] = Path(config.data.backgrounds).name
+    values.update(user_files)
     return values
 
 

@@ -4,7 +4,6 @@ import math
 from dataclasses import dataclass
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.exchange import count_workers
 from structlearn.hpc.config.sections.tokens import TokensPerParameter
 
@@ -16,7 +15,8 @@ def samples_per_step(config: Config, ranks: int) -> int:
 
 def tokens_per_step(config: Config, ranks: int) -> int | None:
     """Return the training tokens of all ranks in one step; None if the configuration does not fix them."""
-    return samples_per_step(config, ranks) * config.data.length if isinstance(config.data, SequenceFiles) else None
+    length = config.data.facts.tokens_per_sample
+    return None if length is None else samples_per_step(config, ranks) * length
 
 
 def known_steps(config: Config, ranks: int, parameters: int | None = None) -> int | None:

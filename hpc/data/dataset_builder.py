@@ -1,14 +1,21 @@
 """From the ``data`` section to a ``DataSet``: choose the reader, split the samples, and compute their statistics.
 
-To add a data source:
+To add a kind of data:
 
-1. In ``hpc/config/sections/data.py``, add its section with a documented key ``root``, and its tag in `DataConfig`.
-2. In ``hpc/config/data_files/locate.py``, add a case to `locate_data_files` that finds its files.
-3. In ``hpc/config/data_files/dataset_metadata.py``, add a case with the sizes that are known without reading them.
-4. Add a module with a function that returns a `RawDataset`, and call it from `read_dataset` here. Its parts are
+1. In ``hpc/config/sections/data.py``, add a subclass of `DataSection` with a `name`, a documented key `root` and the
+   property `facts`, and add it to `DataConfig`. The run's id, defaults, checks and tables follow from its `DataFacts`.
+   The keys `normalize` and `standardize_targets` work once you declare them, as in `CustomData`.
+2. In ``hpc/config/data_files/locate.py``, add a case to `locate_data_files`. Return every file or folder that you will
+   read, so that a change is noticed, and raise `ConfigError` if one is missing.
+3. Add a module with a function that returns a `RawDataset`, and call it from `read_dataset` here. Its parts are
    `TensorSamples` of tensors or `LazyRows`. Otherwise subclass `LazySamples`, with the abstract methods,
-   `read_examples` and, for classes, `strata`. Splitting, scaling, prefetching, resuming and scoring need no more.
-5. Test it in ``tests/unit/hpc/data/``, on files that the test writes.
+   `read_examples` and, for classes, `strata`. Several threads read those, unless you declare a key `threads`.
+   Splitting, scaling, prefetching, resuming and scoring need no more.
+4. Test it in ``tests/unit/hpc/data/``, on files that the test writes. ``tests/contract/test_data_kinds.py`` names a
+   step that you have left out. Run `make reference`.
+
+If the files' headers give the sizes, add a case to ``hpc/config/data_files/dataset_metadata.py``, so that `submit`
+checks them. Otherwise the run does.
 
 ``published/__init__.py`` has the steps for another published image dataset.
 """
@@ -100,7 +107,7 @@ def load_dataset(
     pretrained = prior.pretrained
     data_seed = pretrained.data_seed(config, seed) if pretrained else seed
     source = read_dataset(config, data_seed, prior, check_files=check_files, comm=comm, report=report, limits=limits)
-    if isinstance(config, CustomData | Tabular):
+    if config.facts.excludes_overlap:
         source = mark_overlap(source, config, overlap_handler(config))
     if source.train.is_stream:  # the data's seed holds out what pretrained weights have not seen
         assert isinstance(config, CustomData)
@@ -363,17 +370,18 @@ def _input_mean_std(inputs: Rows, config: DataConfig) -> tuple[Tensor, Tensor]:
 
     Custom uint8 inputs are taken for pixels and divided by 255, because few models learn on values from 0 to 255.
     """
+    normalize = getattr(config, "normalize", "channel")
     if inputs.dtype == torch.int64:
-        if isinstance(getattr(config, "normalize", None), MeanStd):
+        if isinstance(normalize, MeanStd):
             raise ConfigError("data.normalize: the inputs are int64, which stand for tokens; leave it out")
         return torch.zeros(()), torch.ones(())
-    if isinstance(config, InMemoryImages | CustomData) and config.normalize not in {"channel", "none"}:
-        numbers = config.normalize if isinstance(config.normalize, MeanStd) else IMAGENET_MEAN_STD
+    if normalize not in {"channel", "none"}:
+        numbers = normalize if isinstance(normalize, MeanStd) else IMAGENET_MEAN_STD
         white = DIGITS_WHITE if isinstance(config, Digits) else 255 if inputs.dtype == torch.uint8 else 1
         return configured_mean_std(numbers, tuple(inputs.shape[1:]), white)
-    if isinstance(config, InMemoryImages) and config.normalize == "none":
+    if normalize == "none" and config.facts.inputs == "images":
         shape = (inputs.shape[1], 1, 1)
         return torch.zeros(shape), torch.ones(shape)
-    if isinstance(config, CustomData) and config.normalize == "none":
+    if normalize == "none":
         return torch.zeros(()), torch.tensor(255.0 if inputs.dtype == torch.uint8 else 1.0)
     return mean_std(inputs)

@@ -11,8 +11,7 @@ import torch
 from torch import Tensor
 
 from structlearn._compat.data.metadata import stored_input_range, stored_input_type
-from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
-from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, row_blocks
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
@@ -70,7 +69,7 @@ def input_converter(
 
     if stored_input_type(metadata) == "int64":
         return to_tokens
-    trained = stored_input_range(metadata, are_images=isinstance(config, InMemoryImages | ImageFolders))
+    trained = stored_input_range(metadata, are_images=config.facts.inputs == "images")
     given = trained and value_range(examples)
     examples = _sampled_rows(examples) if isinstance(examples, LazyRows) else examples
     if ranges := metadata.get("pixel_ranges"):

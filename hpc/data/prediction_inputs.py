@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 from structlearn.hpc.config.data_files.channel_axis import channels_first_shape
 from structlearn.hpc.config.data_files.image_roots import is_pattern
 from structlearn.hpc.config.data_files.locate import is_table
-from structlearn.hpc.config.sections.data import DataConfig, SequenceFiles
+from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.channels_first import choose_channels, to_channels_first
 from structlearn.hpc.data.custom import arrays
@@ -144,7 +144,7 @@ def _tensor_inputs(values: Any, what: str, config: DataConfig, metadata: dict[st
     if not len(inputs):
         raise ConfigError(f"{what} are none; give one or more")
     inputs = input_converter(inputs, config, metadata, what)(inputs)
-    if isinstance(config, SequenceFiles) and (bad := (inputs < 0) | (inputs >= metadata["outputs"])).any():
+    if config.facts.inputs == "tokens" and (bad := (inputs < 0) | (inputs >= metadata["outputs"])).any():
         raise ConfigError(
             f"{what} have {int(inputs[bad][0])} at {bad.nonzero()[0].tolist()}, but the characters of the training are "
             f"numbered from 0 to {metadata['outputs'] - 1}; number them as in training"

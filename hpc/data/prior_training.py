@@ -7,8 +7,7 @@ from typing import Any, Final, Self
 import torch
 from torch import Tensor
 
-from structlearn.hpc.config.sections.data import CustomData, DataConfig, InMemoryImages
-from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.sections.data import CustomData, DataConfig
 from structlearn.hpc.data.image_preprocessing import Zca
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.standardization import TargetScaler
@@ -102,9 +101,7 @@ class PretrainedData:
             return "data.normalize asks for another scaling; leave it out to keep that of the weights"
         if mean.dim() and old_mean.dim() and mean.shape != old_mean.shape:
             return f"its samples have the shape {tuple(self.metadata['input_shape'])}"
-        if (
-            isinstance(config, InMemoryImages | ImageFolders) and config.name == self.metadata["name"]
-        ):  # pixels in the same units
+        if config.facts.inputs == "images" and config.name == self.metadata["name"]:  # pixels in the same units
             return ""
         if not (_has_names(columns) and _has_names(self.metadata.get("columns", []))):
             spread, offset = float((std / old_std).median()), float(((mean - old_mean) / old_std).abs().median())

@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 from torch.utils.data import Subset
 
-from structlearn.hpc.config.sections.data import CustomData, Tabular
+from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
@@ -27,7 +27,7 @@ def exclude_overlap(overlap: Indices, fault: str) -> tuple[Indices, str]:
     return overlap, f"data: {fault}; they are not trained on"
 
 
-def mark_overlap(source: RawDataset, config: CustomData | Tabular, handle: OverlapHandler) -> RawDataset:
+def mark_overlap(source: RawDataset, config: DataConfig, handle: OverlapHandler) -> RawDataset:
     """Return a dataset with its ``overlap``, and notes on it. At least half of the training samples remain."""
     given = {"test": source.test, "valid": source.valid if config.validation else None}
     parts = {name: part for name, part in given.items() if part}

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
-from structlearn.hpc.config.sections.data import DataConfig, SequenceFiles
+from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, Task
 from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_hashing import Keys
@@ -49,7 +49,7 @@ def split_dataset(
     """
     if source.train.is_large:
         return _large_split(source, config, seed, inherited)
-    if isinstance(config, SequenceFiles) and config.train_size is None and inherited is None:
+    if config.facts.inputs == "tokens" and config.train_size is None and inherited is None:
         return _published_split(source, config, seed)
     splitter = _Splitter(source, config)
     indices, split_seed, notes = splitter.by_seed(seed), seed, list[str]()
@@ -97,20 +97,16 @@ def _large_split(source: RawDataset, config: DataConfig, seed: int, inherited: P
 
 def draw_subset(part: Samples, count: int, config: DataConfig, task: Task, rng: np.random.Generator) -> Indices:
     """Draw indices that are stratified by class. For a text with carried state, draw one contiguous piece."""
-    if part.is_large and not _is_continuous(config):
+    if part.is_large and not config.carries_state:
         return np.sort(rng.choice(len(part), count, replace=False))
     return _subset_indices(_strata_of(part, task), count, config, rng)
 
 
 def _subset_indices(strata: Indices, count: int, config: DataConfig, rng: np.random.Generator) -> Indices:
-    if _is_continuous(config):
+    if config.carries_state:
         first = int(rng.integers(len(strata) - count + 1))
         return np.arange(first, first + count)
     return hold_out(strata, len(strata) - count, rng)[0]
-
-
-def _is_continuous(config: DataConfig) -> bool:
-    return isinstance(config, SequenceFiles) and config.carry
 
 
 def _strata_of(part: Samples, task: Task) -> Indices:
@@ -221,7 +217,7 @@ def _inherit_split(
     edited = _edited_samples(history, keys, roles, splitter.pool) if related else splitter.pool[:0]
     roles[edited] = history.roles[edited]
     train, *held = splitter.by_roles(roles, seed) if roles[splitter.pool].any() else splitter.by_seed(seed)
-    removable = history.identifies_samples and not _is_continuous(splitter.config)
+    removable = history.identifies_samples and not splitter.config.carries_state
     (valid, test), warnings = _without_trained(held, roles, inherited.source, removable=removable)
     unknown = int((roles[np.concatenate([valid, test])] == SampleRole.UNUSED).sum())
     if len(edited):

@@ -103,6 +103,9 @@ ATTRIBUTES: Final = {
         "for the same samples in any order. That of a table covers its file and the row numbers, and all others cover "
         "the inputs. Scripts and older records lack it.",
     ),
+    "has_user_root": Field(
+        int, "1 if `data.root` names your own files, and not a copy of a published data set. Other records lack it."
+    ),
     "score_code": Field(
         str,
         "Only if your own files compute a metric or the loss. JSON: for each such score, the import path as `name`, "

@@ -18,7 +18,6 @@ from structlearn.arguments.option_error import OptionError
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
-from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig, TokenModel
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.config.sections.regularization import CustomMethod
@@ -173,7 +172,7 @@ def build_training(
         model = build_plain_model(config, data, example, task)
     for layer in model.modules():
         if isinstance(layer, Recurrent):
-            layer.carries = isinstance(config.data, SequenceFiles) and config.data.carry
+            layer.carries = config.data.carries_state
     load(model)
     enter_training_mode(model)
     frozen = build_model.freeze_patterns(config.model, model)

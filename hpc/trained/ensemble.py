@@ -20,7 +20,6 @@ import numpy as np
 
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import run_identity
-from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.metrics import MetricConfig
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.dataset import PartName, TensorSamples
@@ -149,7 +148,7 @@ class SharedSamples:
                     f"{network.run_dir}: its {split.name} samples are not those of the members before it: the data "
                     f"differ, or depend on the seed; give samples that do not, to evaluate with --data or to predict"
                 )
-        return splits if self.carry else list(map(_without_carry, splits))
+        return splits if self.carry else [replace(split, config=split.config.without_carry()) for split in splits]
 
 
 class Ensemble:
@@ -195,7 +194,7 @@ class Ensemble:
         for number, network in enumerate(self.load_each()):
             splits = [each for each in splits_to_score(network, data, quiet=number > 0) if each.name in names]
             unseen = {each.name: each.positions[~_trained_on(each)] for each in splits}
-            carry = carry and all(map(_carries_state, splits))
+            carry = carry and all(split.config.carries_state for split in splits)
             if not number:
                 first, shared = {each.name: each.positions for each in splits}, unseen
             shared = {name: ours[np.isin(ours, unseen.get(name, ()))] for name, ours in shared.items()}
@@ -232,7 +231,7 @@ def score_ensemble(
             task = task_of_outputs(splits[0].task())
             scores.append({})
             for split in splits:
-                with means[split.name].adding(network, carry_state=_carries_state(split)) as model:
+                with means[split.name].adding(network, carry_state=split.config.carries_state) as model:
                     scores[-1] |= split.score(model, task)
         found: dict[str, Any] = {}
         for split in splits:
@@ -242,16 +241,6 @@ def score_ensemble(
         "members": [{"run_dir": str(run), **each} for run, each in zip(members, scores, strict=True)],
         "members_mean": {key: _mean([each[key] for each in scores]) for key in found},
     }
-
-
-def _carries_state(split: ScoredSplit) -> bool:
-    return isinstance(split.config, SequenceFiles) and split.config.carry
-
-
-def _without_carry(split: ScoredSplit) -> ScoredSplit:
-    return (
-        replace(split, config=replace(split.config, carry=False)) if isinstance(split.config, SequenceFiles) else split
-    )
 
 
 def _mean(values: Sequence[float | None]) -> float | None:

@@ -17,7 +17,6 @@ from structlearn.folding.batch_norm_merging import MergedBatchNorm, merge_batch_
 from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.folding.output_rescaling import rescale_by_hook, rescale_outputs
 from structlearn.hpc.config.identity import compute_run_id
-from structlearn.hpc.config.sections.data import CustomData, Tabular
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data.image_preprocessing import save_zca, zca_path
 from structlearn.hpc.data.standardization import TargetScaler
@@ -233,7 +232,7 @@ def _preprocessor_source(finished: FinishedRun) -> PreprocessorSource:
     config, data, images = finished.config, finished.data, None
     if not isinstance(config.model, CustomModel):
         return PreprocessorSource()
-    if len(data["input_shape"]) == 3 and not isinstance(config.data, CustomData | Tabular):
+    if len(data["input_shape"]) == 3 and config.data.facts.inputs == "images":
         channels = data["input_shape"][0]
         mean, std = (torch.tensor(data[key]).flatten().expand(channels).tolist() for key in ("mean", "std"))
         images = ImageInputs(tuple(data["input_shape"]), mean, std, is_only_scaled=finished.preprocessing is None)

@@ -20,7 +20,6 @@ from onnxruntime import quantization
 from torch import Tensor, nn
 
 from structlearn.hpc import data
-from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.files.hardware_names import processor_name
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -127,8 +126,7 @@ def _calibration_batches(network: TrainedModel) -> list[Batch]:
         batches: Iterable[Batch] = islice(loader.training_batches(0), -(-CALIBRATION_SAMPLES // config.batch_size))
     else:
         chosen = np.sort(make_generator(seed, "probe").permutation(len(dataset.train))[:CALIBRATION_SAMPLES])
-        independent = replace(config, carry=False) if isinstance(config, SequenceFiles) else config
-        batches = network.batches(dataset.train.select(torch.from_numpy(chosen)), independent)
+        batches = network.batches(dataset.train.select(torch.from_numpy(chosen)), config.without_carry())
     return [map_tensors(torch.clone, batch) for batch in batches]  # a loader may reuse its buffers
 
 

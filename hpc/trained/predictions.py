@@ -13,7 +13,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from structlearn.hpc.config.sections.data import CustomData, SequenceFiles
+from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.channels_first import choose_channels
 from structlearn.hpc.data.dataset import Samples, TensorSamples
@@ -282,7 +282,7 @@ def _predict_model(
 
     def batches(model: ForwardFn) -> Iterator[Arrays]:
         predictor = Predictor(model, task, labels, network.scaler, probabilities)
-        independent = replace(config, carry=False) if isinstance(config, SequenceFiles) else config
+        independent = config.without_carry()
         start = 0
         for batch in _collate(inputs, network) if samples is None else network.batches(samples, independent):
             exact = None

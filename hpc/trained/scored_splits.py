@@ -16,8 +16,9 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import config_to_dict, validate_config
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.python_values import GivenObject
-from structlearn.hpc.config.sections.data import IN_MEMORY_IMAGES, CustomData, DataConfig, InMemoryImages, SequenceFiles
+from structlearn.hpc.config.sections.data import CustomData, DataConfig, InMemoryImages
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.sections.named_unions import section_names, section_types
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.data.data_object import name_data
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
@@ -75,7 +76,7 @@ class ScoredSplit:
             return self
         order = np.argsort(self.positions)
         index = order[np.searchsorted(self.positions, positions, sorter=order)]
-        config = replace(self.config, carry=False) if isinstance(self.config, SequenceFiles) else self.config
+        config = self.config.without_carry()
         return replace(self, samples=self.samples.select(torch.from_numpy(index)), config=config, positions=positions)
 
     def batches(self) -> Iterator[Batch]:
@@ -213,13 +214,14 @@ def _data_section(network: TrainedModel, changes: Mapping[str, Any]) -> DataConf
 
 def _preprocessing_keys(network: TrainedModel, own: Mapping[str, Any], name: str) -> dict[str, Any]:
     """Return the keys with which data of another name are prepared as the run's were. `own` is the run's section."""
-    if name in IN_MEMORY_IMAGES and network.finished.preprocessing is not None:
+    kind = next((kind for kind in section_types(DataConfig) if name in section_names(kind)), CustomData)
+    if issubclass(kind, InMemoryImages) and network.finished.preprocessing is not None:
         steps = asdict(network.finished.preprocessing.steps)
         crop = steps.pop("crop")
         return {**steps, "augment": {"crop": crop}}
-    if name not in {"images", "imagenet"}:
-        is_arrays = name == "tabular" or ":" in name
-        return {"move_channels": own["move_channels"]} if is_arrays and "move_channels" in own else {}
+    if not issubclass(kind, ImageFolders):
+        can_move = hasattr(kind, "move_channels")
+        return {"move_channels": own["move_channels"]} if can_move and "move_channels" in own else {}
     if isinstance(network.config.data, ImageFolders):
         return {field.name: own[field.name] for field in fields(ImageFolders) if field.name != "root"}
     shape = sample_shape(network.about)
@@ -227,8 +229,7 @@ def _preprocessing_keys(network: TrainedModel, own: Mapping[str, Any], name: str
 
 
 def _knows_pixel_range(network: TrainedModel) -> bool:
-    are_images = isinstance(network.config.data, InMemoryImages | ImageFolders)
-    return stored_input_range(network.about, are_images=are_images) is not None
+    return stored_input_range(network.about, are_images=network.config.data.facts.inputs == "images") is not None
 
 
 def _all_samples(source: RawDataset, network: TrainedModel) -> Samples:
@@ -285,7 +286,7 @@ def _output_indices(
         return torch.tensor([column if column >= 0 else next(renamed) for column in columns])
     position = {name: i for i, name in reversed(list(enumerate(known)))}
     numbers = list(range(len(known))) if list(source.labels) == known else [position.get(x, -1) for x in source.labels]
-    used = _used_classes(scored, len(numbers), text=isinstance(config, SequenceFiles))
+    used = _used_classes(scored, len(numbers), text=config.facts.inputs == "tokens")
     if unknown := [source.labels[i] for i in used if numbers[i] < 0]:
         raise ConfigError(
             f"data: the network does not know the class {unknown[0]!r} ({len(unknown)} of {len(used)} are "
@@ -340,4 +341,4 @@ def _renumber_batches(
             targets = targets[:, numbers]
         else:
             targets = torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, numbers[targets.clamp(min=0)])
-        yield (numbers[inputs], targets) if isinstance(config, SequenceFiles) else with_targets(batch, targets)
+        yield (numbers[inputs], targets) if config.facts.inputs == "tokens" else with_targets(batch, targets)

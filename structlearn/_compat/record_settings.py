@@ -58,6 +58,9 @@ NEWER_IN_LISTS: Final[dict[str, dict[str, object]]] = {
 INSTEAD: Final[dict[str, str]] = {"share": "strength", "first_layer": "layers"}
 """Keys of these that mean nothing where another key is given, which they stand in for."""
 
+USER_FILE_DATASETS: Final = ("images", "tabular", "text", "tokens")
+"""The data with a `root` of the user's own, before records said so in `has_user_root`. The list is closed."""
+
 _BUCKET_KEY: Final = "exchange.bucket_mb"
 _EARLIER_BUCKET_MB: Final = 2.0
 """The default before null. Runs with either are one setting, as they have one identity."""

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Final
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.exchange import Sync
 from structlearn.hpc.runtime.console import format_count
 
@@ -40,7 +39,7 @@ def balance_obstacles(config: Config) -> dict[str, str]:
     found = {}
     if config.compute.shard > 1:
         found["compute.shard"] = "ranks gather their weights together for each batch; give compute.shard: 1"
-    if isinstance(config.data, SequenceFiles) and config.data.carry:
+    if config.data.carries_state:
         found["data.carry"] = "each batch needs the state of its rank's previous one; give data.carry: false"
     return found
 

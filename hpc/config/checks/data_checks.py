@@ -11,14 +11,7 @@ from structlearn.hpc.config.data_files.image_roots import is_shard
 from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import check_padding, split_sizes, steps_per_epoch
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import (
-    CustomData,
-    DataConfig,
-    InMemoryImages,
-    SequenceFiles,
-    Tabular,
-    TokenFiles,
-)
+from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages, TokenFiles
 from structlearn.hpc.config.sections.data_common import MeanStd, channel_problems
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.model import (
@@ -41,35 +34,33 @@ _RECENT_CORPORA: Final[dict[tuple[Path, str | None, int], tuple[float, DatasetMe
 
 def unused_data_key_problems(config: Config) -> Iterator[str]:
     """Check for data keys that belong to another task or model."""
-    data = config.data
-    if isinstance(data, Tabular | CustomData) and data.standardize_targets and data.task not in {"regression", "auto"}:
-        yield f"data.standardize_targets: true is for a regression, but data.task is {data.task}; leave it out"
-    if isinstance(data, SequenceFiles) and data.carry and not isinstance(config.model, Lstm):
+    data, task = config.data, config.data.facts.task
+    if getattr(data, "standardize_targets", False) and task not in {"regression", "auto"}:
+        yield f"data.standardize_targets: true is for a regression, but data.task is {task}; leave it out"
+    if data.carries_state and not isinstance(config.model, Lstm):
         yield f"data.carry: true is for the state of model.name: lstm, but it is {config.model.name}; leave it out"
 
 
 def model_data_problems(config: Config) -> Iterator[str]:
     """Check that the model accepts this kind of data."""
-    data, model = config.data, config.model
-    images = isinstance(data, InMemoryImages | ImageFolders) or (
-        isinstance(data, Tabular) and _table_metadata(data).image is not None
-    )
-    if config.compute.channels_last and not images and not isinstance(data, CustomData):
+    data, model, inputs = config.data, config.model, config.data.facts.inputs
+    images = inputs == "images" or (inputs == "arrays" and _array_metadata(data).image is not None)
+    if config.compute.channels_last and not images and inputs != "unknown":
         yield f"compute.channels_last: only images have channels, but data.name is {data.name}; leave it false"
-    if isinstance(model, CustomModel) or isinstance(data, CustomData):  # what a function returns is checked when it has
+    if isinstance(model, CustomModel) or inputs == "unknown":  # these are checked when they are loaded
         return
-    if isinstance(data, SequenceFiles) != isinstance(model, TokenModel):
-        fitting = "lstm, gpt or llama" if isinstance(data, SequenceFiles) else "any network but lstm, gpt and llama"
+    if (inputs == "tokens") != isinstance(model, TokenModel):
+        fitting = "lstm, gpt or llama" if inputs == "tokens" else "any network but lstm, gpt and llama"
         yield f"model.name: {model.name} does not take the data set {data.name}; use {fitting}"
     elif not images and not isinstance(model, Mlp | TokenModel):
         yield (
-            f"model.name: {model.name} needs images, but data.name is tabular; use mlp, or an npz file whose x is "
+            f"model.name: {model.name} needs images, but data.name is {data.name}; use mlp, or an npz file whose x is "
             f"(samples, channels, height, width)"
         )
 
 
-def _table_metadata(data: Tabular) -> DatasetMetadata:
-    """Return a table's metadata; empty if its files are missing, which another check reports."""
+def _array_metadata(data: DataConfig) -> DatasetMetadata:
+    """Return the sizes of arrays; empty if their files are missing, which another check reports."""
     try:
         return read_dataset_metadata(data, locate_data_files(data))
     except ConfigError:

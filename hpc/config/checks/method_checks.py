@@ -10,7 +10,6 @@ from typing import Any
 
 from structlearn import methods
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.model import (
     Lstm,
     effective_norm,
@@ -65,7 +64,8 @@ def method_problems(
     if optimizer is None:
         lr = getattr(given, "lr", 1.0)  # without this key, the rate is a factor
         optimizer = OptimizerSummary(given.name, given.is_sgd, lr, given.weight_decay)
-    task: Any = "custom" if config.task else getattr(config.data, "task", "classification")
+    facts = config.data.facts  # to a method, the next token is a class
+    task: Any = "custom" if config.task else "classification" if facts.inputs == "tokens" else facts.task
     context = _RunContext(
         task=None if task == "auto" else task,
         custom_loss=" and ".join(key for key in ("loss", "task") if getattr(config, key) is not None),
@@ -133,7 +133,7 @@ def regularizer_problems(config: Config) -> Iterator[str]:
                 f"regularizers.{number}.name: shade is for units before a rectifier, and {has}; take an activation "
                 f"such as relu, or leave shade out"
             )
-        if isinstance(method, methods.input_noise) and isinstance(config.data, SequenceFiles):
+        if isinstance(method, methods.input_noise) and config.data.facts.inputs == "tokens":
             yield f"regularizers.{number}.name: input_noise is for numbers, and a text has characters; leave it out"
         if isinstance(method, methods.norm_noise) and not _may_have_batch_norm(config):
             yield (

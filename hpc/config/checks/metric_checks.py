@@ -7,7 +7,6 @@ from typing import get_args
 
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.metrics import (
     DEFAULT_REGRESSION_METRICS,
     RESERVED_NAMES,
@@ -27,7 +26,7 @@ _REGRESSION_METRICS = ", ".join(get_args(RegressionMetricName))
 
 def metric_problems(config: Config) -> Iterator[str]:
     """Check that each metric suits the task, and has a name of its own."""
-    kind = "sequence" if isinstance(config.data, SequenceFiles) else getattr(config.data, "task", "classification")
+    kind = config.data.facts.task
     is_known = kind not in {"auto", "custom"} and config.task is None
     for number, metric in enumerate(config.metrics):
         key = f"metrics.{number}"
@@ -66,7 +65,7 @@ def monitor_problems(config: Config) -> Iterator[str]:
             yield f"monitor.mode: got {monitor.mode}, but that of {monitor.name} is {mode}; leave it out"
     elif config.task is None and not any(isinstance(each, CustomMetric) for each in config.metrics):
         names = ["loss", "accuracy", *map(recorded_name, config.metrics)]
-        if getattr(config.data, "task", "") in {"regression", "auto"}:
+        if config.data.facts.task in {"regression", "auto"}:
             names += [name for name in DEFAULT_REGRESSION_METRICS if name not in names]
         if monitor.score not in names:
             yield unknown_monitor_message(monitor, names)

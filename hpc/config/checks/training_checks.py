@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.exchange import Sync, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, PlateauSchedule, StepSchedule, WsdSchedule
 from structlearn.methods.unit_pruning import prunes_by_epochs
@@ -39,7 +38,7 @@ def combination_problems(config: Config) -> Iterator[str]:
 
 def _token_problems(config: Config) -> Iterator[str]:
     """Check that a length in tokens can be converted to steps, and that nothing else needs them earlier."""
-    if not isinstance(config.data, SequenceFiles):
+    if config.data.facts.tokens_per_sample is None:
         yield (
             f"tokens: it is for data.name: tokens or text, whose steps all have the same number of tokens, but the "
             f"data are {config.data.name}; give steps in place of tokens"

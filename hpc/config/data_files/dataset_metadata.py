@@ -18,16 +18,7 @@ from typing import Any, Final
 from structlearn.hpc.config.data_files.channel_axis import channels_first_shape, moves_channels
 from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
 from structlearn.hpc.config.data_files.token_shards import shards_by_split
-from structlearn.hpc.config.sections.data import (
-    CustomData,
-    DataConfig,
-    Digits,
-    ImageFiles,
-    MnistM,
-    Tabular,
-    TextFiles,
-    TokenFiles,
-)
+from structlearn.hpc.config.sections.data import DataConfig, Digits, ImageFiles, MnistM, Tabular, TextFiles, TokenFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.runtime.errors import RunError
 
@@ -53,14 +44,14 @@ class _UnknownSize(Exception):  # noqa: N818 - not an error for the user
     """Raised when a file's header does not give the expected numbers."""
 
 
-def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> DatasetMetadata:
+def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> DatasetMetadata:  # noqa: PLR0911
     """Return the sizes of a data set, given the files that ``locate_data_files`` has found."""
     try:
         match config:
             case Digits():
                 return DatasetMetadata((1797, None, None), (8, 8))
-            case ImageFolders() | CustomData():  # to count files takes as long as the run's own start
-                return DatasetMetadata(image=(config.size, config.size) if isinstance(config, ImageFolders) else None)
+            case ImageFolders():  # to count files takes as long as the run's own start
+                return DatasetMetadata(image=(config.size, config.size))
             case TextFiles() | TokenFiles():
                 return _window_metadata(config, files)
             case Tabular():
@@ -74,6 +65,8 @@ def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> Data
                 return DatasetMetadata(_nonempty_counts(rows[main], rows.get("valid"), rows.get("test")), image)
             case ImageFiles() | MnistM():
                 return _image_metadata(config.name, files)
+            case _:  # the sizes are checked when the data are loaded
+                return DatasetMetadata()
     except (_UnknownSize, OSError, EOFError, ValueError, LookupError, struct.error, zlib.error, zipfile.BadZipFile):
         return DatasetMetadata()
 

@@ -4,8 +4,7 @@ The configuration checks call these functions before any rank starts, with the c
 ``structlearn.hpc.data`` calls them again for the loaded samples, and splits them by the same numbers.
 """
 
-from structlearn.hpc.config.sections.data import CustomData, DataConfig, InMemoryImages, Tabular
-from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -47,8 +46,8 @@ def split_sizes(config: DataConfig, train: int, valid: int | None, test: int | N
 
 def held_out_test_fraction(config: DataConfig, *, has_validation: bool) -> float:
     """Return the fraction of the samples that becomes the test split, for data that have none."""
-    fraction = config.test if isinstance(config, Tabular | CustomData | ImageFolders) else DEFAULT_TEST_FRACTION
-    if fraction is None:  # images: with a folder for validation alone, all others are trained on
+    fraction = config.facts.test_fraction
+    if fraction is None:  # with a split for validation alone, all other samples are trained on
         return 0.0 if has_validation else DEFAULT_TEST_FRACTION
     return fraction
 

@@ -1,14 +1,24 @@
 """The section ``data``: the data set that a run trains on."""
 
 import re
-from typing import Annotated, Any, Literal
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Tag
 from pydantic_core import PydanticCustomError
 
 from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
-from structlearn.hpc.config.sections.data_common import ColumnName, DataSection, MoveChannels, Normalize, as_text
+from structlearn.hpc.config.sections.data_common import (
+    ColumnName,
+    DataFacts,
+    DataSection,
+    MoveChannels,
+    Normalize,
+    as_text,
+    image_facts,
+)
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageNet
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
 from structlearn.methods.options import Count, Flag, Fraction, Natural, PathText, Text, section
@@ -52,6 +62,11 @@ class Digits(InMemoryImages):
 
     name: Literal["digits"] = "digits"
 
+    @property
+    def facts(self) -> DataFacts:
+        """The images are published."""
+        return image_facts(user_files={})
+
 
 @section
 class ImageFiles(InMemoryImages):
@@ -64,6 +79,11 @@ class ImageFiles(InMemoryImages):
     name: Literal["fashion-mnist", "mnist", "cifar10", "cifar100", "svhn"]
     root: Annotated[PathText | None, IfNull(reason="the files are in a default location")] = None
     """The folder that holds the files; null: the default locations."""
+
+    @property
+    def facts(self) -> DataFacts:
+        """The images are published."""
+        return image_facts(user_files={})
 
 
 @section
@@ -84,6 +104,11 @@ class MnistM(InMemoryImages):
     more than 500, a fixed random choice is used. Damaged images, those smaller than a digit, and other files are left
     out, with a note."""
 
+    @property
+    def facts(self) -> DataFacts:
+        """Only the photographs are the user's."""
+        return image_facts(user_files={"backgrounds": Path(self.backgrounds).name})
+
 
 @section
 class SequenceFiles(DataSection):
@@ -97,6 +122,21 @@ class SequenceFiles(DataSection):
     """Carry the model's state from each sample to the next one in the text (truncated backpropagation through time). A
     batch then continues the previous one, at `batch_size` positions of the text. false: samples come in random order,
     and each starts with a zero state. Only for `lstm`, where the default is true."""
+
+    @property
+    def carries_state(self) -> bool:
+        """The key `carry`."""
+        return self.carry
+
+    def without_carry(self) -> Self:
+        """Return the section with `carry` off."""
+        return replace(self, carry=False)
+
+    @property
+    def facts(self) -> DataFacts:
+        """The samples are windows of `length` tokens or characters."""
+        user_files = {"root": Path(self.root).name}
+        return DataFacts("tokens", "sequence", user_files, self.length, test_fraction=None, excludes_overlap=False)
 
 
 @section
@@ -235,6 +275,11 @@ class Tabular(DataSection):
     legacy_reader: Flag = False
     """Read as earlier versions did: a workbook's first sheet, and 1.234 as a fraction unless plain numbers at the start
     of a text file have decimal commas. Their runs set this by themselves when they resume, and say if it matters."""
+
+    @property
+    def facts(self) -> DataFacts:
+        """The samples are rows, or the arrays of an .npz file."""
+        return DataFacts("arrays", self.task, {"root": Path(self.root).name}, None, self.test, excludes_overlap=True)
 
 
 def is_collate_name(value: Any) -> bool:
@@ -389,9 +434,15 @@ class CustomData(CustomSection, DataSection):
     """Read as earlier versions did: train on samples that `valid` or `test` has too, and number the classes of all but
     pairs from 0 to the largest target. Their runs set this by themselves when they resume, and say if it matters."""
 
+    @property
+    def facts(self) -> DataFacts:
+        """The function's name and options are hashed as they are."""
+        return DataFacts("unknown", self.task, {}, None, self.test, excludes_overlap=True)
+
 
 IMAGE_FILES = ("fashion-mnist", "mnist", "cifar10", "cifar100", "svhn")
-IN_MEMORY_IMAGES = ("digits", "mnist-m", *IMAGE_FILES)
+SMALL_IMAGES = ("digits", "mnist-m", *IMAGE_FILES)
+"""Data whose images are known to be small before they are read. For all others, the loaded samples decide."""
 
 DataConfig = Annotated[
     Annotated[Digits, Tag("digits")]

@@ -1,12 +1,32 @@
-"""Keys of the section ``data`` that several data sets share: batch size, splits, placement and ``normalize``."""
+"""What the kinds of the section ``data`` share: their facts, batch size, splits, placement and ``normalize``."""
 
-from collections.abc import Iterator
-from typing import Annotated, Any, Final, Literal, Self
+import inspect
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, Final, Literal, NamedTuple, Self
 
 from pydantic import BeforeValidator, Discriminator, Field, Strict, Tag, model_validator
 
 from structlearn.arguments.used_values import IfNull
 from structlearn.methods.options import Count, Flag, Fraction, Positive, Text, section
+
+
+class DataFacts(NamedTuple):
+    """What is known of some data without reading them. No fact has a default, so each kind of data decides them all."""
+
+    inputs: Literal["images", "tokens", "arrays", "unknown"]
+    """Pixels; windows of token ids in three given splits, with the next ids as targets; other numbers, which are
+    images only if `read_dataset_metadata` says so; or anything, which is checked when it is loaded."""
+    task: str
+    """The task of the reader's `RawDataset`; `auto` if that depends on the samples."""
+    user_files: Mapping[str, str]
+    """Each key with the path of the user's own data, and the name by which the run's id knows it, without the folder.
+    A `root` that is not here says only where a copy of a published data set lies, and is no part of the id."""
+    tokens_per_sample: int | None
+    """None unless the keys fix it. A length in `tokens` needs it."""
+    test_fraction: float | None
+    """The part that is held out if the data have no test split; None: a fifth, or none beside a validation split."""
+    excludes_overlap: bool
+    """Whether to search given validation and test splits for training samples, and leave those out of training."""
 
 
 @section
@@ -24,14 +44,37 @@ class DataSection:
     continue_order: Flag = False
     """With `model.weights` from a run or its export, continue the order of the samples where that training ended, so
     that the samples which it has not seen come first. The default is then true. This holds through a chain of runs,
-    and for another batch size or number of ranks, but needs the same `seed` and number of samples: otherwise the order
-    is another one anyway. A run with `epochs` begins with the next whole pass. false: begin at the start of the order,
-    and so with that training's first batches."""
+    and for another batch size or number of ranks. It needs the same `seed`, and the same samples in each split:
+    otherwise the run begins its own order. A run with `epochs` begins with the next whole pass. false: begin at the
+    start of the order, and so with that training's first batches."""
     placement: Literal["auto", "device", "host"] = "auto"
     """Where samples are kept: on the `device`, or on the `host` with prefetching. `auto`: on the device if they take at
     most a quarter of its free memory. On a CPU, large arrays and texts stay in their files unless this is `device`."""
     prefetch: Count = 2
     """Number of batches prepared ahead of the step, if samples are kept on the host or read on demand."""
+
+    @property
+    def facts(self) -> DataFacts:
+        """What other code asks in place of testing for a class. A section with a `name` must define it."""
+        raise NotImplementedError
+
+    @property
+    def carries_state(self) -> bool:
+        """Whether each batch continues the one before."""
+        return False
+
+    def without_carry(self) -> Self:
+        """Return the section for batches that are independent of each other."""
+        return self
+
+    def __init_subclass__(cls) -> None:
+        if "name" in inspect.get_annotations(cls) and cls.facts is DataSection.facts:
+            raise TypeError(f"{cls.__name__} lacks the property `facts`, a DataFacts of {', '.join(DataFacts._fields)}")
+
+
+def image_facts(user_files: Mapping[str, str], test_fraction: float | None = None) -> DataFacts:
+    """Return the facts of images with one class each."""
+    return DataFacts("images", "classification", user_files, None, test_fraction, excludes_overlap=False)
 
 
 def as_text(value: Any) -> Any:

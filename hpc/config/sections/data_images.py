@@ -1,11 +1,12 @@
 """The section ``data`` for images that are files: class folders, tar shards, a table of paths, or one packed file."""
 
+from pathlib import Path
 from typing import Annotated, Final, Literal
 
 from pydantic import Field, Strict
 
 from structlearn.arguments.used_values import OFF, IfNull
-from structlearn.hpc.config.sections.data_common import ColumnName, DataSection, Normalize
+from structlearn.hpc.config.sections.data_common import ColumnName, DataFacts, DataSection, Normalize, image_facts
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, PathText, Text, section
 
 Share = Annotated[float, Strict(), Field(gt=0, le=1)]
@@ -157,6 +158,11 @@ class CustomImages(ImageFolders):
     columns: ImageColumns = NO_COLUMNS
     """The columns of a table of paths and labels."""
 
+    @property
+    def facts(self) -> DataFacts:
+        """A folder and its packed file are the same data."""
+        return image_facts({"root": Path(self.root).name.removesuffix(".h5")}, self.test)
+
 
 @section
 class ImageNet(ImageFolders):
@@ -169,3 +175,8 @@ class ImageNet(ImageFolders):
     name: Literal["imagenet"] = "imagenet"
     validation: Fraction = 0.01
     """Fraction of the training images held out for validation, drawn from the seed. 0: no validation."""
+
+    @property
+    def facts(self) -> DataFacts:
+        """The images are published."""
+        return image_facts({}, self.test)

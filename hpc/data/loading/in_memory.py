@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad as pad_with
 
-from structlearn.hpc.config.sections.data import Augment, DataConfig, InMemoryImages, SequenceFiles
+from structlearn.hpc.config.sections.data import Augment, DataConfig, InMemoryImages
 from structlearn.hpc.data.dataset import DataSet, PartName, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import (
     EVALUATION_BATCH,
@@ -92,7 +92,7 @@ class InMemoryLoader(BatchLoader):
         self._config, self._device = config, device
         self._channels_last, self._sharing = channels_last, sharing
         self._augment = config.augment if isinstance(config, InMemoryImages) and config.augment != Augment() else None
-        self._carry = isinstance(config, SequenceFiles) and config.carry
+        self._carry = config.carries_state
         self._scaled = dataset.input_type != "int64"
         self._mean, self._std = dataset.mean.to(device), dataset.std.to(device)
         self._preprocessing = None if dataset.preprocessing is None else dataset.preprocessing.to(device)

@@ -5,10 +5,8 @@ import math
 import torch
 
 from structlearn.hpc.config.sections.data import (
-    CustomData,
     DataConfig,
 )
-from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.data.loading.in_memory import InMemoryLoader
@@ -67,6 +65,6 @@ def build_loader(
     loader = StreamLoader if dataset.train.is_stream else PrefetchingLoader
     return loader(
         dataset, config.batch_size, device, seed=seed, rank=rank, world_size=world_size, channels_last=channels_last,
-        threads=(isinstance(config, ImageFolders | CustomData) and config.threads) or cores, ahead=config.prefetch,
+        threads=getattr(config, "threads", None) or cores, ahead=config.prefetch,
         deadline_s=deadline_s,
     )  # fmt: skip

@@ -104,7 +104,7 @@ class Halving:
                 f"sweep.halving: it compares runs by {metric}, but data.validation is 0; hold some samples out, "
                 f"for example data.validation: 0.1"
             )
-        if metric == "valid_accuracy" and any(getattr(each.data, "task", "") == "regression" for each in configs):
+        if metric == "valid_accuracy" and any(each.data.facts.task == "regression" for each in configs):
             yield "sweep.halving.metric: a regression has no valid_accuracy; give valid_loss"
         for key in ("name", "target", "task"):
             if len({getattr(config.data, key, None) for config in configs}) > 1:
@@ -151,7 +151,7 @@ def _ranking_scores(config: Config) -> list[str]:
     """Return the scores that a run is certain to record with a direction."""
     directed = [each for each in config.metrics if not isinstance(each, CustomMetric) or each.mode]
     names = [f"valid_{name}" for name in ("accuracy", "loss", *map(recorded_name, directed))]
-    if getattr(config.data, "task", "") == "regression" and config.loss is None and config.task is None:
+    if config.data.facts.task == "regression" and config.loss is None and config.task is None:
         names += [f"valid_{name}" for name in DEFAULT_REGRESSION_METRICS]
     return list(dict.fromkeys([*names, *([config.monitor.name] if config.monitor else [])]))
 

@@ -186,7 +186,7 @@ def _find_steering(config: Config) -> dict[str, str]:
     monitor.
     """
     watched = "valid_loss"
-    merit = "valid_loss" if getattr(config.data, "task", "") == "regression" else "valid_accuracy"
+    merit = "valid_loss" if config.data.facts.task == "regression" else "valid_accuracy"
     if monitor := config.monitor:
         has_direction = monitor.mode and monitor.score not in STANDARD_SCORES
         watched = merit = f"{monitor.mode} {monitor.name}" if has_direction else monitor.name
@@ -324,12 +324,13 @@ class TrainingKind:
 
     def check_duplicate(self, run: SweepRun, earlier: SweepRun) -> None:
         """Raise ConfigError if the runs read different data although their identities, which lack the folder, agree."""
-        folder, earlier_folder = (getattr(each.config.data, "backgrounds", None) for each in (run, earlier))
-        if folder != earlier_folder:
-            raise ConfigError(
-                f"data.backgrounds: {earlier_folder} and {folder} end in the same name, by which runs are told apart; "
-                f"rename one"
-            )
+        for key in run.config.data.facts.user_files:
+            path, earlier_path = (getattr(each.config.data, key) for each in (run, earlier))
+            if key != "root" and path != earlier_path:
+                raise ConfigError(
+                    f"data.{key}: {earlier_path} and {path} end in the same name, by which runs are told apart; "
+                    f"rename one"
+                )
         root, other = (getattr(each.config.data, "root", None) for each in (run, earlier))
         if root == other:
             return

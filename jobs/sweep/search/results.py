@@ -200,7 +200,7 @@ def choose_objective(sample: ExpandedSweep, user: str) -> Objective:
             f"{user} compares runs by {name}, but data.validation is 0; hold some samples out, for example "
             f"data.validation: 0.1"
         )
-    is_loss = name == "valid_loss" or any(getattr(each.data, "task", "") == "regression" for each in configs)
+    is_loss = name == "valid_loss" or any(each.data.facts.task == "regression" for each in configs)
     if is_loss and name in {"valid_loss", "valid_accuracy"} and sample.kind.loss_columns(sample.runs):
         raise ConfigError(
             f"{user} would compare runs by valid_loss, but the loss varies over them; make one of their "
