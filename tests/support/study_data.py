@@ -17,9 +17,9 @@ SAMPLES = 100
 
 
 def write_study_data(root, *, full_counts):
-    """Write all data sets. With `full_counts`, MNIST and CIFAR are sparse files of their published lengths."""
+    """Write all data sets. With `full_counts`, MNIST, CIFAR and FineWeb are sparse files of their published lengths."""
     random = np.random.default_rng(0)
-    for name in ("mnist", "cifar10", "cifar100", "svhn", "ptb", "backgrounds", "resnet101"):
+    for name in ("mnist", "cifar10", "cifar100", "svhn", "ptb", "backgrounds", "resnet101", "fineweb"):
         (root / name).mkdir(parents=True)
     _write_mnist(root / "mnist", random, 60_000 if full_counts else SAMPLES)
     (root / "fashion-mnist").symlink_to("mnist")
@@ -33,6 +33,7 @@ def write_study_data(root, *, full_counts):
     _write_tables(root, random)
     (root / "shakespeare.txt").write_text("".join(random.choice(list("abcdefg \n"), 30_000)))
     np.random.default_rng(0).integers(50, size=30_000, dtype="<u2").tofile(root / "shakespeare_words.bin")
+    _write_fineweb(root / "fineweb", 100_000_000 if full_counts else SAMPLES * 10)
     model = resnet101((3, 224, 224), 6, width=WIDTH, stem="imagenet")
     save_file(model.state_dict(), root / "resnet101/model.safetensors")
 
@@ -58,6 +59,16 @@ def _write_cifar(root, random, count):
         records[:, :labels] = np.arange(SAMPLES)[:, None] % 10
         records.tofile(root / name)
         os.truncate(root / name, count * records.shape[1])
+
+
+def _write_fineweb(folder, count):
+    """Write as few shards as the study asks for, with llm.c's header."""
+    header = struct.pack("<256i", 20240520, 1, count, *[0] * 253)
+    random = np.random.default_rng(0)
+    for number in range(82):
+        shard = folder / f"fineweb_{'train' if number else 'val'}_{number:06}.bin"
+        shard.write_bytes(header + random.integers(50, size=SAMPLES * 10, dtype="<u2").tobytes())
+        os.truncate(shard, len(header) + 2 * count)
 
 
 def _write_photographs(root, random):

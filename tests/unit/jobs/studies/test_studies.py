@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.dotted_keys import flatten_keys
@@ -21,6 +22,7 @@ from structlearn.jobs.ranks.start_training import run_training
 from structlearn.jobs.rehearsal.short_runs import group_into_kinds
 from structlearn.jobs.studies.catalog import describe_study, study_files
 from structlearn.jobs.sweep.file.expansion import build_run, load_sweep, load_sweep_source
+from structlearn.models import build
 from tests.support.study_data import WIDTH, write_study_data
 
 MNIST = "wolinski-pruning-mnist"
@@ -31,8 +33,10 @@ FEW_STEPS = {
     "data.batch_size": 4,
     "data.train_size": None,
     "compute.device": "cpu",
+    "compute.compile": False,
 }
 SMALLER = {"model.width": WIDTH, "schedule.warmup_steps": 1}
+TINY_LLAMA = {"model.layers": 1, "data.length": 16, "data.vocab_size": 50, "accumulate": 2}
 
 
 @pytest.fixture(scope="module")
@@ -55,6 +59,7 @@ def test_studies_are_listed_without_their_data(capsys):
     assert list(listed) == list(study_files())
     assert {study["source"] for study in listed.values()} >= {"Wolinski 2020", "Blot 2018", "ShrinkNets draft"}
     assert listed["blot-maxmin-mnist"]["runs"] == 2 * (2 + 3)
+    assert listed["pretraining"]["runs"] == 3 * 2 * 55 + 3 * 4 * 3 * 3  # the lengths share their trials
     assert all(study["hours"] > 0 for study in listed.values())
     assert (listed["wolinski-alrao-imagenet"]["hours"], listed[MNIST]["device"]) == (1100, "GPU")
 
@@ -70,6 +75,7 @@ def test_init_gives_the_cost_and_the_rehearsal_before_the_submission(capsys):
     [
         ("optimizers", " --columns model"),
         ("blot-weldon-imagenet", " --score test_accuracy,test_top5_accuracy"),
+        ("pretraining", " --baseline variant=AdamW --against tokens"),
         (MNIST, " --rows variant"),
         ("blot-maxmin-mnist", ""),
     ],
@@ -113,12 +119,34 @@ def test_a_study_passes_a_dry_run_for_gpus_without_a_warning(name, data, capsys)
     assert printed.err == ""
 
 
+def test_the_cost_of_pretraining_follows_from_its_models():
+    path = study_files()["pretraining"]
+    source = load_sweep_source(path, defer_inputs=True)
+    sizes = source.file.sweep.zip
+    flops = 0
+    for embedding, layers, heads in zip(
+        *(sizes[f"model.{key}"] for key in ("embedding", "layers", "heads")), strict=True
+    ):
+        with torch.device("meta"):
+            model = build("llama", (1024,), 50304, embedding=embedding, layers=layers, heads=heads)
+        weights = sum(map(torch.numel, model.parameters())) - 50304 * embedding
+        flops += 6 * weights + 12 * layers * embedding * 1024
+    lengths = [float(tokens) for tokens in source.file.sweep.grid["tokens"]]
+    with_decays = lengths[-1] + 0.2 * sum(lengths[:-1])
+    trials = 2 * 20 * float(source.file.sweep.tuning.proxy["tokens"])
+    tokens = source.file.sweep.seeds * (2 * with_decays + lengths[-1]) + trials
+    assert describe_study(path).hours == pytest.approx(flops * tokens / 125e12 / 3600, rel=0.02)
+
+
 def shortened(run):
     """Return the run that a rehearsal makes of this one, with even fewer steps."""
     (kind,) = group_into_kinds([run], Path(run.config.run_dir))
     values = config_to_dict(kind.short_run.config)
     given = flatten_keys(values)
-    for key, value in (FEW_STEPS | {key: value for key, value in SMALLER.items() if given.get(key)}).items():
+    changes = FEW_STEPS | {key: value for key, value in SMALLER.items() if given.get(key)}
+    if run.config.tokens:
+        changes |= TINY_LLAMA
+    for key, value in changes.items():
         set_dotted_key(values, key, value)
     return values
 
@@ -142,7 +170,8 @@ def test_each_variant_trains_each_of_its_models(name, data, environment, capfd):
             command = [sys.executable, "-m", "structlearn.jobs", "train", "short.yaml", "--json", "--ranks", "2"]
             subprocess.run([*command, "--progress", "none"], env=environment, timeout=300, check=True)
         result = json.loads(capfd.readouterr().out.splitlines()[-1])  # prodigyopt prints a line before it
-        assert result["test_loss"] is not None, run.label
+        split = "valid" if name == "pretraining" else "test"  # FineWeb's shards have no test split
+        assert result[f"{split}_loss"] is not None, run.label
 
 
 def test_the_published_values_follow_another_file_name():

@@ -1,0 +1,51 @@
+# Source: structlearn
+# Table: speed-ups over AdamW in pre-training
+# Data: FineWeb
+# Cost: 1,050 GPU-hours, estimated as 4.7e20 FLOPs at 125 TFLOP/s, which is 40 % of an A100's peak in bfloat16
+#
+# Llamas of three sizes train for four lengths. No GPU has run this file, so rehearse it first.
+# `paper --baseline variant=AdamW --against tokens` writes speedup_finished.tex, and draws the loss against compute.
+# A method that beats AdamW's longest run gets only a lower bound there.
+#
+# The data are the shards of llm.c and modded-nanogpt, with 100 million of GPT-2's tokens each. Put
+# fineweb_val_000000.bin and at least 81 files fineweb_train_*.bin (16 GB) into data/fineweb. Then no token repeats.
+#
+# The cost of a token is 6 FLOPs for each weight outside the token embedding, and 12 x layers x embedding x length:
+#     parameters          77M      162M     305M     together
+#     FLOPs for a token   0.36e9   0.85e9   1.72e9   2.93e9
+# Each size trains on 160e9 tokens:
+#     3 seeds x (9.4e9 + 9.4e9 + 8e9) for AdamW, Muon and auto. The four lengths share their beginnings, or each
+#         of these numbers would be 15e9.
+#     40 trials x 2e9, if the climbs of AdamW and Muon take 20 each. Their limit is 55.
+# Evaluations, compilation and the optimizers' own steps come on top. `--only model.embedding=512` costs an eighth.
+#
+# The largest size should need under 50 GB: 20 for a batch's logits, 22 for its other activations, and 5 for weights,
+# gradients and AdamW. On a smaller GPU, halve both batch sizes and double `accumulate`.
+run_dir: runs/pretraining
+data: {name: tokens, root: data/fineweb/fineweb_train_*.bin, length: 1024, vocab_size: 50304, batch_size: 32}
+accumulate: 16   # 524,288 tokens a step
+model: {name: llama}
+optimizer: {name: adamw, lr: 0.002, betas: [0.9, 0.95], weight_decay: 0.1, decay: weights, clip_norm: 1}
+schedule: {name: wsd, warmup_steps: 500}
+evaluation: {samples: 10240, batch_size: 32}   # the first 10,485,760 tokens, as in those projects
+answer: last
+compute: {precision: bfloat16, compile: true}
+resources: {gpus_per_rank: 1, cpus_per_rank: 4, mem_gb: 32, timeout_min: 240}
+sweep:
+  seeds: 3
+  zip:
+    model.embedding: [512, 768, 1024]
+    model.layers: [8, 12, 16]
+    model.heads: [8, 12, 16]
+  grid:
+    tokens: [1e9, 2e9, 4e9, 8e9]
+  tuning: {proxy: {tokens: 2e9}, keep_models: false}   # each size has its own winner, for all its lengths
+  variants:
+    AdamW: {tune: [optimizer.lr, optimizer.weight_decay]}
+    Muon:   # for the blocks' matrices; the embedding, the norms and the output layer stay with the AdamW above, untuned
+      optimizer.groups: [{match: "*.branch", ndim: 2, name: "torch.optim:Muon", lr: 0.01, weight_decay: 0.1}]
+      tune: [optimizer.groups.0.lr, optimizer.groups.0.weight_decay]
+    auto: {optimizer: {name: auto}, schedule: {name: constant}}
+    # Mine:
+    #   optimizer: {name: "mine:Optimizer", lr: 0.002, weight_decay: 0.1, clip_norm: 1}
+    #   tune: [optimizer.lr, optimizer.weight_decay]
