@@ -18,7 +18,7 @@ from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table, compared_scores
 from structlearn.analysis.paper.size_figure import build_size_figure
 from structlearn.analysis.paper.stacked_sizes import stack_sizes
-from structlearn.analysis.paper.tuned_methods import arrange_methods, merge_rungs
+from structlearn.analysis.paper.tuned_methods import arrange_methods, merge_shared_searches
 from structlearn.analysis.paper.tuning_figures import build_tuning_figures
 from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.paper.tuning_table import build_tuning_table
@@ -72,7 +72,7 @@ def write_paper(
     figures |= _build_result_figures(comparison, results, scores, against, width_cm)
     study = arrange_methods(comparison.loaded, comparison.options, comparison.column_key)
     if study:
-        merged = merge_rungs(study, comparison)
+        merged = merge_shared_searches(study, comparison)
         tables["tuning"] = build_tuning_table(merged, comparison.options.x)
         caveats = essential(describe_tuning(study.loaded, study.cells, study.names))
         for kind, parts in build_tuning_figures(merged).items():

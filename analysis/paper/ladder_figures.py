@@ -71,7 +71,8 @@ def build_compute_figure(
     if numbers.empty:
         return None
     tasks = [comparison.tasks[label] for label in numbers["column"]]
-    points = numbers.assign(data=[task.data for task in tasks], size=[task.size * bool(task.length) for task in tasks])
+    sizes = [task.size if task.length else "" for task in tasks]  # with a single length, a line joins the sizes
+    points = numbers.assign(data=[task.data for task in tasks], size=sizes)
     panels, styles = points.groupby(["data", "score"], sort=False), line_styles(comparison.finished, ROW)
     with figure_style():
         figure, all_axes = make_panels(figure_inches(width_cm), panels.ngroups)

@@ -103,7 +103,7 @@ def arrange_methods(loaded: Records, options: ReportOptions, columns: str = "") 
     return TunedMethods(loaded, names, runs, methods)
 
 
-def merge_rungs(study: TunedMethods, comparison: Comparison) -> TunedMethods:
+def merge_shared_searches(study: TunedMethods, comparison: Comparison) -> TunedMethods:
     """Return the methods in the rows of a ladder, with one entry for all sizes and lengths that share their trials.
 
     Any other study stays as it is, and so does a ladder until each of its methods has a run in the table.
@@ -123,11 +123,11 @@ def merge_rungs(study: TunedMethods, comparison: Comparison) -> TunedMethods:
         if cell:
             search = repr([[path_of.get(run, run) for run in cell.trial_runs], cell.inherited, cell.sources])
         alike.setdefault((row, search), []).append(replace(method, row=row, column=column))
-    methods = [replace(same[0], column=_name_rungs(comparison, same)) for same in alike.values()]
+    methods = [replace(same[0], column=_name_columns(comparison, same)) for same in alike.values()]
     return replace(study, runs=runs, methods=methods)
 
 
-def _name_rungs(comparison: Comparison, methods: Sequence[Method]) -> str:
+def _name_columns(comparison: Comparison, methods: Sequence[Method]) -> str:
     """Return what the columns of some methods of one row have in common; nothing if the row has no others."""
     columns = list(dict.fromkeys(method.column for method in methods))
     tasks = [comparison.tasks[column] for column in comparison.runs.loc[comparison.runs[ROW] == methods[0].row, COLUMN]]

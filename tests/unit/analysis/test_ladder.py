@@ -18,7 +18,7 @@ from structlearn.analysis.paper.comparison import COLUMN, load_comparison
 from structlearn.analysis.paper.ladder_figures import build_compute_figure, build_length_figure
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.size_figure import build_size_figure
-from structlearn.analysis.paper.tuned_methods import Method, TunedMethods, merge_rungs
+from structlearn.analysis.paper.tuned_methods import Method, TunedMethods, merge_shared_searches
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.run_selection import parse_labels
 from structlearn.analysis.setting_labels import format_tokens
@@ -246,7 +246,8 @@ def test_lengths_that_share_their_trials_share_a_row_of_the_tuning(ladder) -> No
         cell = SimpleNamespace(space={"lr": []}, proxy={"tokens": 1}, final=[run], trial_runs=trials)
         vars(cell).update(inherited={}, sources={})
         methods.append(Method(run, "", cell, {}))
-    merged = merge_rungs(TunedMethods(ladder, comparison.names, comparison.runs, methods), comparison).methods
+    study = TunedMethods(ladder, comparison.names, comparison.runs, methods)
+    merged = merge_shared_searches(study, comparison).methods
     assert [(method.row, method.column) for method in merged] == [("AdamW", f"embedding {n}") for n in (256, 512)]
 
 
