@@ -26,7 +26,7 @@ from structlearn.analysis.records.column_table import model_sizes
 from structlearn.analysis.report_options import split_words
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from pathlib import Path
 
     from structlearn.analysis.paper.comparison import Comparison
@@ -94,8 +94,13 @@ def write_paper(
     if appendix.name != "appendix.tex":
         notes.append(f"your own appendix.tex is kept, and the study's is {appendix}")
     notes += [*renew_files(out, files, _WRITER, _OPTIONAL_FILES), *_describe_other_files(out)]
-    text = "\n\n".join(table.as_text().to_string(index=False) for table in tables.values())
-    return [out / name for name in files], [text, *(f"note: {note}" for note in dict.fromkeys(notes))]
+    return [out / name for name in files], [_join_tables(tables), *(f"note: {note}" for note in dict.fromkeys(notes))]
+
+
+def _join_tables(tables: Mapping[str, ScoreTable]) -> str:
+    """Return the results as text, and then each further table under its file's name."""
+    texts = {name: table.as_text().to_string(index=False) for name, table in tables.items()}
+    return "\n\n".join(text if name == "table" else f"{name}.tex:\n{text}" for name, text in texts.items())
 
 
 def _build_result_figures(
