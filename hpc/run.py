@@ -46,7 +46,7 @@ from structlearn.hpc.config.rehearsal_log import is_rehearsal
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength, tokens_per_step, with_known_steps
-from structlearn.hpc.config.sections.data import DataConfig, SequenceFiles
+from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.exchange import AutoExchange, Gossip, count_workers
 from structlearn.hpc.config.source_checksums import custom_source_checksums
@@ -314,7 +314,7 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
         cores=device_setup.cores_per_rank(comm),
         keep=not config.uses_custom_code,
     ).with_accumulation(config.accumulate)
-    loader, order_note = data_inheritance.continue_order(loader, config, dataset, pretrained)
+    loader, order_note = data_inheritance.continue_order(loader, config, dataset, fingerprint, pretrained)
     if order_note:
         show_and_save(Path(config.run_dir), comm.rank, notify, "notes", order_note)
     built = build_run_model(config, dataset, loader, pretrained, device, comm, notify, groups)
@@ -445,7 +445,7 @@ def _load_data_and_weights(
         if dataset.preprocessing is not None and dataset.preprocessing.zca is not None:
             save_zca(dataset.preprocessing.zca, run_dir)
         history = None
-        has_many_windows = isinstance(config.data, SequenceFiles) and len(dataset.train) > MAX_RECORDED_WINDOWS
+        has_many_windows = config.data.facts.inputs == "tokens" and len(dataset.train) > MAX_RECORDED_WINDOWS
         if not has_many_windows and not dataset.train.is_large:
             history = SampleHistory.from_dataset(dataset, inherited.history if inherited else None)
         data_inheritance.save_inheritance(run_dir, history, inherited, dataset.outputs)
@@ -510,6 +510,7 @@ def _build_rank_components(
             "added_keys": json.dumps(added_key_defaults(given), separators=(",", ":")),
             "versions": _versions_json(comm.vendor, comm.transport, device),
             **splits,
+            **({"has_user_root": 1} if "root" in given.data.facts.user_files else {}),
             **custom_method_attributes(given),
         }
 

@@ -277,7 +277,6 @@ class DataSet:
             **self.details,
             **(self.preprocessing.metadata() if self.preprocessing else {}),
             **({"split": self.split.to_dict()} if self.split else {}),
-            **({"large_corpus": True} if self.train.is_large else {}),
             **({"order": dict(self.order)} if self.order else {}),
             **({"targets": self.scaler.to_dict()} if self.scaler else {}),
         }

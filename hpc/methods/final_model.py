@@ -271,9 +271,7 @@ def _split_settings(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]
 
 def _order_positions(config: Config, shared: Mapping[str, Any]) -> dict[str, list[int]]:
     """Return how far a run, and those that its weights come from, have got in each order of samples."""
-    data = shared["data"]
-    positions = dict(data.get("order", {}))
-    name = order_name(config.seed, data.get("split", {}).get("samples", 0), is_large="large_corpus" in data)
+    positions, name = dict(shared["data"].get("order", {})), order_name(config.seed, shared["samples"])
     positions[name] = max(stored_order_position(config, shared), positions.get(name, []))
     return positions
 

@@ -34,7 +34,6 @@ replaces them only if none has changed.
 | `table` | the column names, targets and decimal mark of its file |
 | `targets` | of a regression: the `mean` and `std` by which training standardized them |
 | `split` | how the samples were split: `samples`, `seed`, `data_seed`, and whether the split is `inherited` |
-| `large_corpus` | true for a large corpus of tokens, and absent otherwise |
 | `order` | for each order of the samples, the pass and the number of its samples at which training ended |
 | `constant` | the score of the best constant prediction |
 

@@ -211,9 +211,9 @@ class BatchLoader(ABC):
         return range(0) if rank is None else evaluation_shard(samples, rank, ranks)
 
 
-def order_name(seed: int, samples: int, *, is_large: bool) -> str:
-    """Return what tells an order from others, given the master seed and the number of samples in all splits."""
-    return f"seed {seed}, {samples} samples" + (" of a large corpus" if is_large else "")
+def order_name(seed: int, fingerprint: str) -> str:
+    """Return what tells an order of samples from others, given the master seed and ``DataSet.fingerprint``."""
+    return f"seed {seed}, samples {fingerprint}"
 
 
 def permute(places: npt.NDArray[np.int64], samples: int, generator: np.random.Generator) -> npt.NDArray[np.int64]:

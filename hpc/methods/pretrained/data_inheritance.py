@@ -29,6 +29,10 @@ _CONTINUES: Final = "model.weights: the order of {} continues, after {} (data.co
 _UNKNOWN_END: Final = (
     "model.weights: {} does not say where its training ended, so its batches may come again; give its run's folder"
 )
+_OTHER_ORDER: Final = (
+    "model.weights: {} had another seed, other data or other splits (or data.legacy_reader), so this run begins its "
+    "own order. Any samples that the weights have seen may come again"
+)
 
 
 def inherit_data_settings(pretrained: PretrainedWeights | None, config: DataConfig) -> PretrainedData | None:
@@ -80,7 +84,7 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
 
 
 def continue_order(
-    loader: BatchLoader, config: Config, dataset: DataSet, pretrained: PretrainedWeights | None
+    loader: BatchLoader, config: Config, dataset: DataSet, fingerprint: str, pretrained: PretrainedWeights | None
 ) -> tuple[BatchLoader, str]:
     """Return a loader that begins where the training of ``model.weights`` has ended, and a note for a new run.
 
@@ -88,47 +92,28 @@ def continue_order(
         loader: one that begins at the start of the order.
         config: the run.
         dataset: its samples.
+        fingerprint: their checksum, before ``evaluation.samples`` limits them.
         pretrained: the weights that it starts from; None if it has none, or resumes.
     """
     if not config.data.continue_order:
         return loader, ""
-    if dataset.train.is_stream:  # a resumed run has its position in the checkpoint
-        return loader, "" if pretrained is None else _continue_stream(loader, dataset, pretrained)
-    assert dataset.split is not None
-    position = dataset.order.get(order_name(config.seed, dataset.split.samples, is_large=dataset.train.is_large))
-    if position is None:
-        return loader, "" if pretrained is None else _other_order_note(dataset, pretrained)
-    loader = loader.starting_at(position, whole_epoch=config.length_key == "epochs")
-    if pretrained is None:
+    position = None if dataset.train.is_stream else dataset.order.get(order_name(config.seed, fingerprint))
+    if position is not None:
+        loader = loader.starting_at(position, whole_epoch=config.length_key == "epochs")
+    if pretrained is None or not pretrained.about:  # a resumed stream has its position in the checkpoint
         return loader, ""
-    passes, samples = loader.position_after(0)
-    return loader, _CONTINUES.format(pretrained.source, f"{samples:,} samples of pass {passes + 1}")
-
-
-def _continue_stream(loader: BatchLoader, dataset: DataSet, pretrained: PretrainedWeights) -> str:
-    """Move the loader to where the weights' training has ended, if that read the same stream. Return a note."""
-    if (pretrained.about or {}).get("split", {}).get("checksum") != dataset.fingerprint():
-        return ""
-    if not pretrained.stream:
-        return _UNKNOWN_END.format(pretrained.source)
-    loader.load_state_dict(pretrained.stream, 0)
-    return _CONTINUES.format(pretrained.source, f"{pretrained.stream['position']:,} samples of the stream")
-
-
-def _other_order_note(dataset: DataSet, pretrained: PretrainedWeights) -> str:
-    """Return why a run on as many samples as its weights had does not continue their order, if that matters."""
-    assert dataset.split is not None
-    about = pretrained.about or {}
-    if about.get("split", {}).get("samples") != dataset.split.samples:
-        return ""
-    if "order" not in about:
-        return _UNKNOWN_END.format(pretrained.source)
-    if dataset.task != "sequence":  # other data are seen many times anyway
-        return ""
-    return (
-        f"model.weights: {pretrained.source} had another order (by its seed or data.legacy_reader), so the samples "
-        f"that it has seen come again at random"
-    )
+    if position is not None:
+        passes, samples = loader.position_after(0)
+        return loader, _CONTINUES.format(pretrained.source, f"{samples:,} samples of pass {passes + 1}")
+    if pretrained.about.get("split", {}).get("checksum") == fingerprint:
+        if pretrained.stream:
+            loader.load_state_dict(pretrained.stream, 0)
+            place = f"{pretrained.stream['position']:,} samples of the stream"
+            return loader, _CONTINUES.format(pretrained.source, place)
+        if dataset.train.is_stream or "order" not in pretrained.about:
+            return loader, _UNKNOWN_END.format(pretrained.source)
+    is_seen_often = dataset.task != "sequence"
+    return loader, "" if is_seen_often else _OTHER_ORDER.format(pretrained.source)
 
 
 def save_inheritance(

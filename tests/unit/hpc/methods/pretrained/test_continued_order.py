@@ -91,10 +91,26 @@ def test_another_seed_has_its_own_order_and_the_first_one_is_remembered(train):
     assert train("back", "other", steps=2) == whole[8:]
 
 
+def test_other_tokens_of_the_same_number_get_a_whole_pass_of_their_own(train, tmp_path):
+    train("first", steps=9)
+    np.arange(WINDOWS + 1, dtype="<u2")[::-1].repeat(2).tofile(tmp_path / "train.bin")
+    assert len(set(train("second", "first", steps=12))) == WINDOWS
+    assert "passes" not in "".join(path.read_text() for path in (tmp_path / "second").rglob("*.log"))
+
+
+def test_samples_that_are_split_by_the_seed_and_scaled_continue_too(train, tmp_path):
+    digits = {"name": "digits", "train_size": 40}
+    keys = {"callbacks": [], "steps": 2}
+    train("first", None, digits, model={"name": "mlp"}, **keys)
+    train("second", None, digits, model={"name": "mlp", "weights": str(tmp_path / "first")}, **keys)
+    assert list(TrainedModel(tmp_path / "second").about["order"].values()) == [[0, 16]]
+
+
 def test_a_stream_continues_too(train):
     stream = {"name": "continued_order:stream", "task": "sequence", "test": 0}
-    seen = train("first", None, stream, steps=2) + train("second", "first", stream, steps=1)
-    assert seen + train("second", "first", stream, steps=3) == list(range(20))
+    keys = {"evaluation": {"every_steps": 100, "samples": 1}}
+    seen = train("first", None, stream, steps=2, **keys) + train("second", "first", stream, steps=1, **keys)
+    assert seen + train("second", "first", stream, steps=3, **keys) == list(range(20))
 
 
 def test_a_custom_loss_takes_tokens_that_stay_in_their_file(train):
