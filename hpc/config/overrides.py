@@ -1,7 +1,7 @@
 """Command-line overrides of the form ``--KEY.SUBKEY VALUE``. Sweeps set the keys that vary in the same way."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from structlearn.hpc.config import yaml_io
@@ -35,6 +35,13 @@ def parse_overrides(arguments: Sequence[str]) -> list[tuple[str, Any]]:
         pairs.append((key, yaml_io.parse_yaml(value, f"--{key}")))
     verify_keys([{key: value} for key, value in pairs])
     return pairs
+
+
+def check_one_length(keys: Iterable[str], where: str = "") -> None:
+    """Raise ConfigError if keys of equal rank have `tokens` and another length, so that one would replace the other."""
+    lengths = [key for key in keys if key.partition(".")[0] in LENGTH_KEYS]
+    if len(lengths) > 1 and any(key.partition(".")[0] == "tokens" for key in lengths):
+        raise ConfigError(f"{where}got {' and '.join(lengths)}, but a run has one length; leave one out")
 
 
 def set_dotted_key(values: dict[str, Any], dotted: str, value: Any, *, literal: bool = False) -> None:

@@ -125,7 +125,7 @@ def _check_tokens_left(state: RunState, before: Config, now: Config) -> None:
     """Raise ConfigError if changed ``tokens`` leave no step to take."""
     if before.tokens != now.tokens and state.progress.step >= state.length.steps:
         raise ConfigError(
-            f"tokens: they take {state.length.steps:,} steps, but {state.progress.step:,} are done in {now.run_dir}; "
+            f"tokens: they end at step {state.length.steps:,}, but {now.run_dir} is at step {state.progress.step:,}; "
             f"give more"
         )
 

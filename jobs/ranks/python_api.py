@@ -20,7 +20,7 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, resolve_run_config
 from structlearn.hpc.config.loading import load_raw_values
-from structlearn.hpc.config.overrides import set_dotted_key
+from structlearn.hpc.config.overrides import check_one_length, set_dotted_key
 from structlearn.hpc.config.python_values import convert_argument, find_objects
 from structlearn.hpc.config.run_config import Config, ProgressMode
 from structlearn.hpc.config.user_paths import expand_user_path
@@ -187,6 +187,7 @@ def _config_values(config: Mapping[str, Any] | str | Path | None, keys: Mapping[
             f"got {type(config).__name__}, but a configuration is a dict, or the path of a YAML file; "
             "objects go by keyword: model=..., data=..."
         )
+    check_one_length(key for key, value in keys.items() if value is not None)
     for key, value in keys.items():
         if key not in _SHORT_KEYS:
             set_dotted_key(values, key, convert_argument(key, value))

@@ -16,7 +16,7 @@ from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.loading import load_raw_values, validate_section
-from structlearn.hpc.config.overrides import set_dotted_key
+from structlearn.hpc.config.overrides import check_one_length, set_dotted_key
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, Code, script_has_code_key
@@ -243,6 +243,12 @@ def _normalize_and_draw(
             f"sweep: {twice} varies, and is also drawn with {inner[fold_spelling(twice)]}; remove one of them"
         )
     variants = {name: given or {} for name, given in sweep.variants.items()}
+    if not isinstance(kind, ScriptKind):
+        _check_lengths(varied, "sweep")
+        for name, fixed in variants.items():
+            _check_lengths({key: [value] for key, value in fixed.items()}, f"sweep.variants.{name}")
+        for name, search in searches.items():
+            _check_lengths(search.columns(), f"sweep.variants.{name}")
     with_seeds = varied if sweep.seeds is None else varied | {"seed": []}
     find_problems = partial(variant_problems, is_script=isinstance(kind, ScriptKind))
     problems = [problem for name in variants for problem in find_problems(name, variants[name], with_seeds)]
@@ -261,6 +267,12 @@ def _normalize_and_draw(
         rules = [resolve_variant_rule(rule, list(variants)) for rule in rules]
     exclude = [found for rule in rules for found in expand_exclude_rule(rule, columns, variants, random)]
     return replace(sweep, variants=dict(variants), exclude=exclude), settings
+
+
+def _check_lengths(columns: Mapping[str, Sequence[Any]], where: str) -> None:
+    """Raise ConfigError if these keys give each of their runs two lengths. In a zip, nulls may let them take turns."""
+    always = [key for key, column in columns.items() if None not in column and EXPLICIT_NULL not in column]
+    check_one_length(always, f"{where}: ")
 
 
 def build_run(source: SweepSource, combination: Combination, defaults_version: int) -> Run:

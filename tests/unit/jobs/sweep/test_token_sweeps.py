@@ -6,6 +6,7 @@ import yaml
 
 from structlearn.hpc.config.rehearsal_log import LaunchCosts
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.ranks.python_api import train
 from structlearn.jobs.rehearsal.estimate import count_steps, with_measured_steps
 from structlearn.jobs.rehearsal.short_runs import STEPS, group_into_kinds
 from structlearn.jobs.sweep.file.expansion import load_sweep
@@ -34,6 +35,33 @@ def expand(tmp_path, monkeypatch):
 
 def lengths(runs):
     return [(run.config.length_key, run.config_with_steps.steps) for run in runs]
+
+
+@pytest.mark.parametrize(
+    "sweep",
+    [
+        {"grid": {"steps": [2, 4], "tokens": [3200]}},
+        {"variants": {"A": {"tokens": 3200, "epochs": 2}}},
+        {"variants": {"A": {"tokens": {"per_parameter": 2}, "steps": 2}}},
+    ],
+)
+def test_tokens_beside_another_length_are_refused(expand, sweep):
+    with pytest.raises(ConfigError, match="one length"):
+        expand(sweep)
+
+
+def test_python_refuses_tokens_beside_another_length(tmp_path):
+    with pytest.raises(ConfigError, match="one length"):
+        train(run_dir=tmp_path, tokens=500, steps=2)
+
+
+def test_a_variant_replaces_the_length_of_the_one_that_it_extends(expand):
+    variants = {
+        "A": {"steps": 2},
+        "B": {"extends": "A", "tokens": 3200},
+        "C": {"extends": "A", "grid": {"tokens": [64]}},
+    }
+    assert lengths(expand({"variants": variants})) == [("steps", 2), ("tokens", 100), ("tokens", 2)]
 
 
 def test_a_grid_of_tokens_replaces_the_length_of_the_file(expand):
