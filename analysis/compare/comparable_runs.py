@@ -127,7 +127,7 @@ def has_user_root(runs: pd.DataFrame) -> pd.Series[bool]:
 
 
 def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:
-    """Split runs from `group_runs` by their dataset, by their value of `--columns`, and by a ladder's rungs."""
+    """Split runs from `group_runs` by their dataset, by their value of `--columns`, and as a ladder asks."""
     keys = list(filter(None, [names.column_key, *names.size_keys]))
     values = pd.Series(label_runs(runs, names, keys) if keys else "", index=runs.index)
     parts = [
