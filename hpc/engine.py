@@ -423,7 +423,8 @@ class Engine:
         progress.seconds = self.reporter.seconds()
         monitor = components.config.monitor
         state.record.declare_metrics(components.metrics.modes, monitor.name if monitor else "")
-        state.record["epochs"].append(
+        series = self.reporter.collect_series()
+        row = dict(
             epoch=progress.epoch,
             step=progress.step,
             seconds=progress.seconds,
@@ -431,11 +432,12 @@ class Engine:
             lr=lr,
             **components.training.strengths,
             **self.reporter.count_size(),
-            **self.reporter.collect_series(),
-            **self.reporter.count_costs(),  # after the series, which may have taken a column
+            **self.reporter.count_costs(),
             **valid.by_name("valid_"),
             **test.by_name("test_"),
         )
+        own = {name: value for name, value in row.items() if name not in state.record.series}  # a series keeps its name
+        state.record["epochs"].append(**own, **series)
 
     def _adjust_strengths(self, train_loss: float, valid: Score) -> None:
         training, config = self.components.training, self.components.config

@@ -135,7 +135,7 @@ class Record:
                 self["epochs"].add_column(f"{part}_{name}")
 
     def declare_series(self, names: Iterable[str]) -> None:
-        """Give /epochs a column for each new series. One that is named like a cost takes that column over."""
+        """Give /epochs a column for each new series. One that is named like a newer column takes that over."""
         for name in names:
             if name not in self.series:
                 self.series.append(name)

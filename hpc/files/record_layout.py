@@ -6,9 +6,11 @@ A value that belongs to one method needs no column here: return it from the meth
 (``hpc/reporting/method_series.py``). To add a column to /epochs for all runs:
 
 1. Add a float `Field` with ``optional=True``, so that older checkpoints resume without it.
-2. Give its value in `Engine._record_epoch`.
+2. Give its value in `Engine._record_epoch`, which all ranks run. Count a total in ``hpc/state/run_costs.py`` instead,
+   and name it in `COST_COLUMNS` there, so that checkpoints keep it.
 3. Give it a heading, a role, a unit and a direction in ``analysis/records/column_table.py``. It then reaches `Records`,
    the loggers, `--score` and, if it is a cost, `--x`. ``tests/contract/test_record_contract.py`` fails until then.
+4. Name a cost in the help of `--x`, in ``jobs/cli/analysis_commands.py``. Run `make reference`.
 
 ## Record
 

@@ -14,16 +14,19 @@ from typing import Any, Final
 
 import torch
 
-from structlearn._compat.run_states import FREE_SERIES_NAMES
 from structlearn.hpc.config.user_code import describe_user_error
-from structlearn.hpc.files.record_file import COLUMNS
 from structlearn.hpc.state.components import Components
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
 
 MAX_SERIES: Final = 256
 _NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_./]{0,99}")
-_TAKEN: Final = frozenset({*COLUMNS["epochs"], "run", "group", "self", "loss", "bytes_sent"}) - FREE_SERIES_NAMES
-"""The record's own columns, and the names that frames and figures use beside them."""
+_TAKEN: Final = frozenset(
+    {"epoch", "step", "seconds", "train_loss", "parameters", "lr", "flops", "samples"}
+    | {"shade_strength", "dropout_rate", "penalty_strength", "weight_decay"}
+    | {"run", "group", "self", "loss", "bytes_sent"}
+)
+"""Columns of the record, and names that frames and figures use beside them. Do not add a new column: a released method
+may have a series of that name, which keeps it."""
 
 
 class MethodSeries:

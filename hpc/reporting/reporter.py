@@ -175,11 +175,9 @@ class Reporter:
         return values
 
     def count_costs(self) -> dict[str, float]:
-        """Return the costs for the epoch's row, except those whose column a series has. Collective."""
+        """Return the costs for the epoch's row. Collective."""
         self.state.costs.gather(self.components.comm)
-        return {
-            name: value for name, value in self.state.costs.as_row().items() if name not in self.state.record.series
-        }
+        return self.state.costs.as_row()
 
     def record_devices(self) -> None:
         """Add the kinds of device of this attempt's ranks to the record. Collective."""

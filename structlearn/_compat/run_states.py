@@ -5,8 +5,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 ADDED_EPOCH_COLUMNS: Final = ("valid_top5_accuracy", "test_top5_accuracy")
-FREE_SERIES_NAMES: Final = frozenset({"tokens", "network_bytes", "train_seconds"})
-"""Columns that a method's `metrics()` could have before the record counted them. Such a series keeps its name."""
 
 
 def upgrade_shared_state(shared: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 To add a published image dataset:
 
 1. In ``hpc/config/sections/data.py``, add its name to `ImageFiles` and `IMAGE_FILES`. A dataset with keys of its own
-   needs a section, with its tag in `DataConfig`.
+   needs a section with `facts`, and its tag in `DataConfig`.
 2. In ``hpc/config/data_files/locate.py``, add its files and how to get them to `PUBLISHED_DATASETS`.
 3. Add a module here with a function that returns a `RawDataset`. Check sizes, types and ranges, and raise `RunError`
    with the file's name. Call it from `read_dataset` in ``hpc/data/dataset_builder.py``.
