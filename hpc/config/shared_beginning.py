@@ -8,13 +8,15 @@ shorter run. The shorter run keeps a checkpoint of that step, and the next longe
 there. On CPUs it ends with the same weights, bit for bit, as if it had trained alone. A longer length can be added
 later.
 
-The longer run's record has the evaluations of the shorter ones, and then its own. Its costs are those of a whole run,
-and its attribute `shared_beginning` has the part that it has not spent itself.
+The longer run's record has the evaluations of the shorter ones, and then its own; `answer: best` selects among all of
+them. Its costs are those of a whole run, and its attribute `shared_beginning` has the part that it has not spent
+itself.
 
 Runs train separately if anything else that changes the weights may depend on the length, or on the steps at which
 they are evaluated. `submit --dry-run` names the key. It can be:
 
 - another schedule, or a warm-up that is a share of the length;
+- with `steps` or `tokens`, a key that counts epochs: `warmup_epochs`, `drop_heads_after` or `binarize_after`;
 - `pruning`, `sparsity`, `swa`, `early_stopping` or an automatic strength;
 - a callback, or a regularizer or exchange of your own, since these can read the length;
 - an exchange or a `balance` that depends on timing, or `compute.fault_tolerance`;
@@ -23,7 +25,8 @@ they are evaluated. `submit --dry-run` names the key. It can be:
 The checkpoint only saves time. A run takes that of an even shorter run, or begins at its first step, if the checkpoint
 is gone or damaged, or if the shorter run had other data, starting weights, ranks or code of yours. The same holds if
 that run has diverged, was resumed with other keys, or has drawn from torch's random generator in an evaluation. A
-custom model or task must not change its own state in an evaluation in any other way.
+custom model or task must not change its own state in an evaluation in any other way. As for any resume, all state that
+its training depends on, such as a counter of steps, must be in its `state_dict`.
 
 Under `wsd`, the checkpoint is kept in addition to `checkpoint.keep`. `clean` removes it once no longer run waits.
 """
@@ -40,6 +43,7 @@ from structlearn.hpc.config.run_config import LENGTH_KEYS, Config
 from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY
 from structlearn.hpc.config.sections.exchange import PerSyn, Sync
 from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, WsdSchedule
+from structlearn.hpc.config.sections.model import BuiltinModel
 from structlearn.hpc.config.sections.tokens import TokensPerParameter
 from structlearn.hpc.run_folder import MANIFEST_FILE, complete_checkpoints
 
@@ -64,8 +68,13 @@ def find_length_dependence(config: Config) -> Iterator[str]:
         yield f"schedule.name: {schedule.name}"
     if schedule.warmup_fraction:
         yield "schedule.warmup_fraction"
-    if schedule.warmup_epochs and config.length_key != "epochs":
-        yield "schedule.warmup_epochs"
+    if config.length_key != "epochs":  # an epoch then ends with each evaluation
+        in_epochs = {
+            "schedule.warmup_epochs": schedule.warmup_epochs,
+            "optimizer.drop_heads_after": config.optimizer.drops_heads,
+            "model.binarize_after": isinstance(config.model, BuiltinModel) and config.model.binarize_after,
+        }
+        yield from (key for key, is_set in in_epochs.items() if is_set)
     if config.pruning.name != "none":
         yield "pruning"
     yield from (key for key in ("sparsity", "swa", "early_stopping", "callbacks") if getattr(config, key))
