@@ -82,6 +82,8 @@ class Revision:
         runs = draft.runs
         settled = [draft.listed[run] for run in sorted(draft.settled - draft.expanded.run_ids)]
         wanted: list[Run | PlannedRun] = [*runs, *settled]
+        self._waiting = self._find_waiting()
+        draft.states |= self._waiting
         self.states = code.review(wanted, [draft.states[run.id] for run in wanted], file.variants)
         self.expanded = replace(draft.expanded, runs=tuple(map(self._check_start, runs, self.states)))
         self.stopped = draft.stopped
@@ -99,6 +101,22 @@ class Revision:
                 f"the record of {format_count(lost, 'finished run')} is missing or damaged. Submitting restores it "
                 f"from the last checkpoint, or else trains the run again"
             )
+
+    def _find_waiting(self) -> dict[str, RunStatus]:
+        """Return the states of the runs that still wait for a shorter one with a job. They count as queued for that."""
+        draft, folder = self._draft, self._file.folder
+        after = {} if folder.is_halted else Backlog.read(folder).after
+
+        def find_job(run: str) -> str:
+            state = draft.states.get(run)
+            if state is None or state.cancelled or draft.listed[run].obsolete:
+                return ""
+            if state.kind == "new" and run in after:
+                return find_job(after[run])
+            return state.job if state.is_active else ""
+
+        jobs = {state.id: find_job(state.id) for state in draft.states.values() if state.kind == "new"}
+        return {run: replace(draft.states[run], kind="pending", job=job) for run, job in jobs.items() if job}
 
     def _drop_earlier_runs(self) -> None:
         """Outside a study, earlier runs stay in the tables, unless the file repeats them or they have competed."""
@@ -192,7 +210,8 @@ class Revision:
         self._draft.trainings.save(listed, touched=listed)
         stop_obsolete_runs(folder, self.stopped)
         backlog = Backlog.read(folder)
-        backlog.discard(state.id for state in self.states)  # the caller gives the idle ones jobs
+        # The caller gives the idle ones jobs.
+        backlog.discard(state.id for state in self.states if state.id not in self._waiting)
         backlog.discard(run.id for run in listed.values() if run.obsolete)
         backlog.save()
         save_defaults_version(folder.path, self.expanded.defaults_version)

@@ -113,7 +113,9 @@ class RunQueue:
             assignment = self._take_most_urgent(plan, assigned)
             plan.save()
             needs_jobs = plan.needs_jobs(is_leaving=assignment is None)
-        if self.resources and needs_jobs:
+        # A requeued job passes its finished runs again, and is then free to take a waiting one itself.
+        is_passing = assignment is not None and read_status(assignment[0]).get("state") == "done"
+        if self.resources and needs_jobs and not is_passing:
             self._request_jobs(folder, if_due=assignment is not None)
         return assignment
 
