@@ -367,7 +367,7 @@ def _draw_curves(study: ReportData, task: ComparableRuns, *, with_first_training
             names = _labels_in_color_order(study, task)
             points = rows if unit == "epoch" else rows.rename(columns={"step": "epoch"})
             draw, runs, notes = partial(plot, rows, task.runs), task.runs, list[str]()
-            if cost := study.options.x or _default_cost(task.runs):
+            if cost := study.options.x or _default_cost(task.runs, study.records.epochs):
                 costs = spent(study.records, table, cost)
                 points, notes = against_cost(runs, rows, costs, cost, with_first_training=with_first_training)
                 if points.empty:
@@ -385,12 +385,16 @@ def _draw_curves(study: ReportData, task: ComparableRuns, *, with_first_training
             yield Section(title, " ".join(filter(None, [curves_caption(task.runs, unit), *notes])), draw)
 
 
-def _default_cost(runs: pd.DataFrame) -> str:
+def _default_cost(runs: pd.DataFrame, epochs: pd.DataFrame) -> str:
     """Return the unit of the runs' length if their epochs are only evaluations, and may lie at different steps."""
     if has_token_budget(runs):
         return "tokens"
     has_steps = grouping.has_any_key(runs, ["config.steps"]) & ~is_script(runs)
-    return "steps" if has_steps.all() and grouping.differs(runs["config.steps"]) else ""
+    if not has_steps.all():
+        return ""
+    # Equally long runs differ too, if only some have taken over the evaluations of a shorter one.
+    points = epochs.loc[epochs["run"].isin(runs["run"]), ["epoch", "step"]].drop_duplicates()
+    return "steps" if grouping.differs(runs["config.steps"]) or points["epoch"].duplicated().any() else ""
 
 
 def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLabels:

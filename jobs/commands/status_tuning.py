@@ -1,13 +1,14 @@
 """The part of ``structlearn status`` about a study: how far both stages are, the winners, and what holds a cell."""
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from rich.text import Text
 
 from structlearn.arguments.tuning_messages import advise_on_diverged_seeds
+from structlearn.hpc.config.run_config import LENGTH_KEYS
 from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.commands.status_table import printable
 from structlearn.jobs.sweep.file.run_labels import make_labels
@@ -29,20 +30,46 @@ def render_study(about: Mapping[str, Any], path: Path, *, has_jobs: bool, everyt
     if about["replaced"]:
         text.append(f"; replaced by a new winner: {format_count(about['replaced'], 'run')}")
     folder = shlex.quote(str(path))
-    rows = [(cell, [*_describe_changes(cell), *_cell_problems(cell, folder)]) for cell in about["cells"]]
+    rows = all_rows = _list_rows(about["cells"], folder)
     if len(rows) > MAX_CELLS and not everything:
         rows = sorted(rows, key=lambda row: (not row[1], row[0]["decided"]))[:MAX_CELLS]
     for cell, problems in rows:
         text.append("\n" + printable(f"{cell['label']}: {_cell_progress(cell)}"))
         for problem in problems:
             text.append(f"\n  {printable(problem)}", "yellow")
-    if len(rows) < len(about["cells"]):
-        text.append(f"\nand {len(about['cells']) - len(rows):,} more; status --all shows them", "dim")
+    if len(rows) < len(all_rows):
+        text.append(f"\nand {len(all_rows) - len(rows):,} more; status --all shows them", "dim")
     stalled = any(map(_is_due, about["cells"]))
     # With stopped, lost or new runs, the advice at the end of the status names `retry` already.
     if stalled and not has_jobs and SUBMITTABLE_STATES.isdisjoint([*about["tuning"], *about["final"]]):
         text.append(f"\nstructlearn retry {printable(folder)}   continues the study", "yellow")
     return text
+
+
+def _list_rows(cells: Sequence[Mapping[str, Any]], folder: str) -> list[tuple[Mapping[str, Any], list[str]]]:
+    """Return each cell with its problems. One stands for all that differ only in their length, and say the same."""
+    alike: dict[str, list[Mapping[str, Any]]] = {}
+    problems = {}
+    for cell in cells:
+        rest = {key: None if _is_length(key) else value for key, value in cell["point"].items()}
+        found = [*_describe_changes(cell), *_cell_problems(cell, folder)]
+        said = repr([cell["variant"], rest, _cell_progress(cell), found])
+        alike.setdefault(said, []).append(cell)
+        problems[said] = found
+    return [({**group[0], "label": _join_labels(group)}, problems[said]) for said, group in alike.items()]
+
+
+def _join_labels(cells: Sequence[Mapping[str, Any]]) -> str:
+    """Return one label for cells that differ only in their length: "AdamW tokens=1e9,2e9"."""
+    first = cells[0]
+    if len(cells) == 1:
+        return str(first["label"])
+    lengths = {key: [cell["point"][key] for cell in cells] for key in first["point"] if _is_length(key)}
+    return f"{first['variant']} {make_labels([first['point'] | lengths], complete=False)[0]}"
+
+
+def _is_length(key: str) -> bool:
+    return key.partition(".")[0] in LENGTH_KEYS
 
 
 def _is_due(cell: Mapping[str, Any]) -> bool:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from decimal import Decimal
 from functools import partial
 from typing import Any
 
@@ -17,6 +18,8 @@ def make_labels(combinations: Sequence[Mapping[str, Any]], *, complete: bool = T
     """
     short = _short_keys(list(dict.fromkeys(key for chosen in combinations for key in chosen)))
     columns = {key: [chosen.get(key) for chosen in combinations] for key in short}
+    if "tokens" in columns:
+        columns["tokens"] = list(map(_shorten_count, columns["tokens"]))
     texts = {key: _format_column(each) if complete else list(map(_format_value, each)) for key, each in columns.items()}
     return [
         " ".join(f"{short[key]}={texts[key][number]}" for key in chosen) or "the only run"
@@ -48,6 +51,15 @@ def _short_keys(keys: Sequence[str]) -> dict[str, str]:
         found[key] = ".".join(words[start:])
     often = Counter(found.values())
     return {key: word if often[word] == 1 else key for key, word in found.items()}
+
+
+def _shorten_count(value: Any) -> Any:
+    """Write a whole number exactly, with a power of ten if that is shorter: 4096, 8e5, 1.6e6. Other values stay."""
+    if isinstance(value, list):
+        return list(map(_shorten_count, value))
+    if type(value) is int or (isinstance(value, float) and value.is_integer()):
+        return min(str(int(value)), f"{Decimal(int(value)).normalize():e}".replace("e+", "e"), key=len)
+    return value
 
 
 def _format_column(values: Sequence[Any]) -> list[str]:

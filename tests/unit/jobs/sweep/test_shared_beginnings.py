@@ -10,6 +10,7 @@ from structlearn.hpc.config.shared_beginning import SHORTER_RUNS_VARIABLE
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.submit import submit_sweep
+from structlearn.jobs.sweep.file.run_labels import make_labels
 from structlearn.jobs.sweep.planning.shared_beginnings import name_shorter_runs
 from tests.support.study_lab import Lab
 
@@ -73,6 +74,8 @@ def test_each_seed_has_one_job_that_trains_its_lengths_from_the_shortest_on(lab)
         {"schedule": {"name": "cosine"}},
         {"schedule": {"name": "wsd", "warmup_fraction": 0.1}},
         {"schedule": {"name": "constant", "warmup_epochs": 1}},
+        {"optimizer": {"name": "alrao", "drop_heads_after": 2}},
+        {"model": {"name": "mlp", "binarize": "features.2", "binarize_after": 2}, "answer": "last"},
         {"swa": {}},
         {"early_stopping": {}},
         {"pruning": {"name": "budget", "flops": 0.5}},
@@ -96,6 +99,37 @@ def test_a_length_that_is_added_waits_for_the_job_that_is_under_way(lab):
     lab.send_lengths([10, 20, 40])
     assert lab.finish() == {"done": 3}
     assert lab.order() == [(10, []), (20, [10]), (40, [20, 10])]
+
+
+def test_a_waiting_run_counts_as_queued_when_its_file_is_submitted_again(lab, capsys):
+    lab.send_lengths([10, 20, 80])
+    capsys.readouterr()
+    submit_sweep(lab.file, (), "slurm", dry_run=False, as_json=True)
+    summary = json.loads(capsys.readouterr().out)
+    assert (summary["submitted"], summary["before"]) == (0, {"pending": 3})
+    lab.send_lengths([10, 20, 40, 80])
+    assert lab.finish_in_turns() == {"done": 4}
+    assert lab.order()[-1] == (80, [40, 20, 10])
+
+
+@pytest.mark.parametrize("named", [(), (10,), (20,)], ids=["all", "the first", "a waiting one"])
+def test_submitting_again_undoes_a_cancellation(lab, named):
+    lab.send_lengths([10, 20, 40])
+    cancel_sweep(lab.folder.path, list(map(lab.run_of, named)))
+    lab.send_lengths([10, 20, 40])
+    assert lab.finish_in_turns() == {"done": 3}
+    assert set(lab.starts.values()) == {1}
+
+
+def test_a_requeued_job_keeps_its_chain(lab):
+    lab.send_lengths([10, 20, 40])
+    for _ in range(3):
+        lab.step()
+    lab.busy.clear()
+    newest_first = [lab.folder.run_dir(lab.run_of(steps)) for steps in (20, 10)]
+    lab.jobs["job0"] = lab._job("job0", newest_first, lab.folder.runs()[lab.run_of(10)].resources)
+    assert lab.finish() == {"done": 3}
+    assert lab.started == {"job0"}
 
 
 def test_a_longer_run_with_other_resources_gets_its_job_once_the_shorter_has_ended(lab):
@@ -160,6 +194,20 @@ def test_the_runs_of_a_winner_share_their_beginning_and_those_of_a_new_winner_th
         (20, [10]),
         (40, [20, 10]),
     ]
+
+
+def test_status_has_one_line_for_the_lengths_that_share_their_search(lab, capsys):
+    tuned = {"variants": {"SGD": {"tune": {"optimizer.lr": [0.01, 0.1]}}}, "tuning": {"proxy": {"steps": 5}}}
+    lab.send_lengths([], sweep=tuned | {"grid": {"data.batch_size": [10, 20], "steps": [10, 20]}})
+    said = lab.status(capsys)
+    assert [said.count(f"SGD batch_size={size} steps=10,20:") for size in (10, 20)] == [1, 1]
+    assert said.count("of 2 trials") == 2
+
+
+def test_labels_write_tokens_alike_and_exactly():
+    counts = [4096, 800_000, 8e5, 16e5, 1234567.0, 2e9, {"per_parameter": 20}]
+    texts = ["4096", "8e5", "8e5", "1.6e6", "1234567", "2e9", "(per_parameter=20)"]
+    assert make_labels([{"tokens": count} for count in counts]) == [f"tokens={text}" for text in texts]
 
 
 @pytest.mark.parametrize(
