@@ -9,6 +9,7 @@ import pandas as pd
 import pytest
 
 from structlearn.analysis import exports, load, paper
+from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.report import report
 from structlearn.analysis.report_options import OptionError
 
@@ -152,6 +153,15 @@ def test_a_caption_names_the_users_data_and_an_optimizer_that_all_share(prices, 
     assert "Optimizer: auto." in (tmp_path / "t.tex").read_text()
     paper.figure(prices, tmp_path / "f.pdf", label="data:tabular=Sales")
     assert "Validation RMSE of MLP on Sales" in (tmp_path / "f.tex").read_text()
+
+
+@pytest.mark.parametrize(("attributes", "data_sets"), [({"has_user_root": 1}, 2), ({}, 1)])
+def test_two_roots_are_two_data_sets_if_the_record_says_that_they_are_the_users(
+    tmp_path, write_run, config_of, attributes, data_sets
+) -> None:
+    for name in ("birds", "whales"):
+        write_run(tmp_path / name, config=config_of(data={"name": "sounds", "root": f"{name}.wav"}), **attributes)
+    assert len(load_comparison(tmp_path).tasks) == data_sets
 
 
 @pytest.mark.usefixtures("unrendered")
