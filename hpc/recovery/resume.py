@@ -27,6 +27,7 @@ from structlearn.hpc.methods.torch_state import set_rng_states
 from structlearn.hpc.recovery.merge_ranks import load_consensus
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement
 from structlearn.hpc.run_folder import INHERITED_FILE, RECORD_FILE
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunProgress, RunState, build_schedule
@@ -125,8 +126,8 @@ def _check_tokens_left(state: RunState, before: Config, now: Config) -> None:
     """Raise ConfigError if changed ``tokens`` leave no step to take."""
     if before.tokens != now.tokens and state.progress.step >= state.length.steps:
         raise ConfigError(
-            f"tokens: they end at step {state.length.steps:,}, but {now.run_dir} is at step {state.progress.step:,}; "
-            f"give more"
+            f"tokens: they take {format_count(state.length.steps, 'step')}, but {state.progress.step:,} are done in "
+            f"{now.run_dir}; give more"
         )
 
 
