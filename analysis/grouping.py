@@ -62,7 +62,7 @@ def has_any_key(runs: pd.DataFrame, columns: Sequence[str]) -> pd.Series[bool]:
     for name in columns:
         if name in runs:
             found |= runs[name].notna().to_numpy()
-    return pd.Series(found, index=runs.index)
+    return pd.Series(found, index=runs.index).astype(bool)
 
 
 def differing_columns(runs: pd.DataFrame) -> list[str]:

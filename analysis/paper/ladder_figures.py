@@ -102,7 +102,7 @@ def _place_means(comparison: Comparison, means: pd.DataFrame, positions: pd.Seri
 
 def _name_size(axes: Axes, size: str, points: pd.DataFrame, score: str) -> None:
     """Write a size above the first points of its lines."""
-    first = points[points["column"] == points.loc[points["x"].idxmin(), "column"]]
+    first = points[points["column"] == points["column"].iloc[int(points["x"].argmin())]]
     height = (100 if score in drawing.ACCURACY_TITLES else 1) * first["mean"].max()
     text, place = drawing.escape_math(size), (first["x"].min(), height)
     axes.annotate(text, place, (-2, 4), textcoords="offset points", fontsize=6.5, color=GREY)

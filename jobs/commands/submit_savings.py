@@ -26,7 +26,7 @@ def describe_shared_beginnings(file: Submitted) -> Iterator[str]:
         if isinstance(run, SweepRun):
             identity = identity_without_length(run.config, run.identity()) | {"ranks": run.resources.ranks}
             groups[hash_identity(identity)][given_length(run.config)[1]] = run
-    sentences = {}
+    sentences = []
     for by_length in groups.values():
         if len(by_length) < 2:
             continue
@@ -39,8 +39,8 @@ def describe_shared_beginnings(file: Submitted) -> Iterator[str]:
         else:
             condition = ", if their tuned values agree" if id(runs[0]) in searched else ""
             sentence = f"{subject} share their beginning{condition}{_describe_saving(runs)}"
-        sentences[sentence] = None
-    yield from sentences
+        sentences.append(sentence)
+    yield from dict.fromkeys(sentences)
 
 
 def _describe_saving(runs: Sequence[SweepRun]) -> str:

@@ -64,6 +64,7 @@ def test_a_given_stem_and_that_of_a_begun_run_stay(tmp_path):
     weights = write_header(tmp_path / "w.safetensors", shapes_of("resnet18", "imagenet"))
     assert resolve_config(values("resnet18", weights, 64, stem="cifar")).model.stem == "cifar"
     given = values("resnet18", weights, 64)
+    given["data"]["continue_order"] = False  # the other default that weights bring
     earlier, today = validate_config(given), resolve_config(given)
     assert resolve_for_resume(given, earlier) == earlier
     (tmp_path / "w.safetensors").unlink()
