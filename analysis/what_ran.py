@@ -174,7 +174,8 @@ def _group_messages(runs: pd.DataFrame, column: str) -> list[str]:
     lines = []
     for message, groups in sorted(settings.items(), key=lambda item: -len(item[1])):
         count = "1 run" if len(groups) == 1 else f"{len(groups)} runs"
-        lines.append(f"{list_names(groups)} ({count}): {message}")
+        whose = f"all {count}" if 1 < len(groups) == len(runs) else f"{list_names(groups)} ({count})"
+        lines.append(f"{whose}: {message}")
     return lines
 
 

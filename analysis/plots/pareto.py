@@ -85,6 +85,9 @@ def format_spent_axis(axes: Axes, points: pd.DataFrame, label: str, cost: str = 
     _format_x_axis(axes, label, log=is_wide or cost == "compute")
     if cost in _TICK_FORMATS:
         axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: _TICK_FORMATS[cost](value)))
+    if cost == "compute" and points["epoch"].max() < 5 * points["epoch"].min():
+        # In so narrow a range, a LogLocator falls back to more ticks than these long labels have room for.
+        axes.xaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
     axes.autoscale(axis="x")
 
 

@@ -3,7 +3,7 @@
 import json
 import math
 from dataclasses import replace
-from itertools import product
+from itertools import pairwise, product
 from types import SimpleNamespace
 
 import numpy as np
@@ -19,9 +19,11 @@ from structlearn.analysis.paper.ladder_figures import build_compute_figure, buil
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.size_figure import build_size_figure
 from structlearn.analysis.paper.tuned_methods import Method, TunedMethods, merge_shared_searches
+from structlearn.analysis.records.record_schema import NOTES
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.run_selection import parse_labels
 from structlearn.analysis.setting_labels import format_tokens
+from structlearn.analysis.what_ran import describe_notes
 from structlearn.arguments.exchange_labels import describe_exchange
 
 LENGTHS = (500_000_000, 1_000_000_000, 2_000_000_000, 4_000_000_000)
@@ -194,6 +196,25 @@ def test_the_figure_against_compute_has_each_cell_at_six_times_parameters_times_
     assert figure.numbers.query("setting == 'Muon'")["x"].tolist() == pytest.approx(expected)
     assert figure.figure.axes[0].get_xscale() == "log"
     assert "optimizer" in figure.caption
+
+
+def test_the_labels_of_a_narrow_range_of_compute_do_not_overlap(ladder) -> None:
+    comparison = load_comparison(ladder, only=["model.embedding=256", f"tokens={LENGTHS[2]},{LENGTHS[3]}"])
+    scores = dict.fromkeys(comparison.tasks, "valid_loss")
+    figure = build_compute_figure(comparison, build_table(comparison, ()).numbers, scores, None).figure
+    figure.draw_without_rendering()
+    low, high = figure.axes[0].get_xlim()
+    labels = [label for label in figure.axes[0].get_xticklabels() if low <= label.get_position()[0] <= high]
+    boxes = [label.get_window_extent() for label in labels]
+    assert len(boxes) >= 2
+    assert all(left.x1 < right.x0 for left, right in pairwise(boxes))
+
+
+def test_a_note_of_all_runs_names_none_of_them() -> None:
+    runs = pd.DataFrame({"group": ["AdamW", "Muon"], NOTES: ["shared", "shared\nown"]})
+    shared, own = describe_notes(runs)
+    assert "AdamW" not in shared
+    assert "Muon" in own
 
 
 def test_compute_follows_the_cuts_of_a_run(tmp_path, write_run, columns_of) -> None:
