@@ -121,10 +121,11 @@ class ScriptOptions:
     attempts. After a preemption or the time limit it is requeued, whatever the code.
 
     **Signals.** To stop a script, the job sends SIGTERM and waits nine tenths of `resources.signal_s`, unless the
-    site's grace time is shorter. A script that uses `structlearn.job()` is asked first, and gets SIGTERM after three
-    quarters of that time. The children of a shell script get it too, and up to 20 s once the shell has exited. SIGUSR2
-    is ignored unless the script handles it. On Linux, every process that a script has started ends with it; elsewhere,
-    only its process group.
+    site's grace time is shorter. A script that uses `job.epochs`, `job.load`, `job.should_stop` or a `JobCallback` is
+    asked first, and gets SIGTERM after three quarters of `signal_s`. One that only calls `job.log` gets it at once.
+    The children of a shell script get it too, and up to 20 s once the shell has exited. SIGUSR2 is ignored unless the
+    script handles it. On Linux, every process that a script has started ends with it; elsewhere, only its process
+    group.
     """
 
     run_dir: PathText
