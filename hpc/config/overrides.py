@@ -63,7 +63,7 @@ def set_dotted_key(values: dict[str, Any], dotted: str, value: Any, *, literal: 
     first = dotted.lower().partition(".")[0]
     if first in LENGTH_KEYS and value is not None and not literal:
         for key in LENGTH_KEYS:
-            if key != first or "." in dotted:  # `tokens.per_parameter` also replaces a number of tokens
+            if key != first or dotted.lower().startswith("tokens."):  # that also replaces a number of tokens
                 values.pop(_existing_key(values, key), None)
     _set_in_section(values, [], dotted.split("."), value, literal)
 
