@@ -182,6 +182,9 @@ class Feed:
     def evaluation_batches(self, part: str, **_: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         yield from ()
 
+    def position_after(self, step: int) -> tuple[int, int]:
+        return step, 0
+
     def state_dict(self, step: int) -> dict[str, Any]:
         return {}
 
