@@ -161,9 +161,7 @@ def shared_out(strategy: Any, steps: int, epoch: int, total: int, before: int) -
     state = SimpleNamespace(
         progress=RunProgress(epoch=epoch), steps_per_epoch=steps, recurrent_state=RecurrentState(None)
     )
-    redistribute_steps(
-        state, SimpleNamespace(comm=strategy.comm, exchange=strategy, config=SimpleNamespace(steps=None)), total, before
-    )
+    redistribute_steps(state, SimpleNamespace(comm=strategy.comm, exchange=strategy, config=Config()), total, before)
     return state
 
 
