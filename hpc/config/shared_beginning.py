@@ -28,7 +28,7 @@ that run has diverged, was resumed with other keys, or has drawn from torch's ra
 custom model or task must not change its own state in an evaluation in any other way. As for any resume, all state that
 its training depends on, such as a counter of steps, must be in its `state_dict`.
 
-Under `wsd`, the checkpoint is kept in addition to `checkpoint.keep`. `clean` removes it once no longer run waits.
+Under `wsd`, the checkpoint is kept in addition to `checkpoint.keep`. `clean` keeps it only while a longer run waits.
 """
 
 import json

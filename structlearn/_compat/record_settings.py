@@ -59,7 +59,7 @@ INSTEAD: Final[dict[str, str]] = {"share": "strength", "first_layer": "layers"}
 """Keys of these that mean nothing where another key is given, which they stand in for."""
 
 USER_FILE_DATASETS: Final = ("images", "tabular", "text", "tokens")
-"""The data with a `root` of the user's own, before records said so in `has_user_root`. The list is closed."""
+"""The kinds of data with a custom `root`, for old records that lack `has_user_root`. Add no new kind here."""
 
 _BUCKET_KEY: Final = "exchange.bucket_mb"
 _EARLIER_BUCKET_MB: Final = 2.0

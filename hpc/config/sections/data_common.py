@@ -19,7 +19,7 @@ class DataFacts(NamedTuple):
     task: str
     """The task of the reader's `RawDataset`; `auto` if that depends on the samples."""
     user_files: Mapping[str, str]
-    """Each key with the path of the user's own data, and the name by which the run's id knows it, without the folder.
+    """Each key with a path to custom data, and the file name that stands for this path in the run's id.
     A `root` that is not here says only where a copy of a published data set lies, and is no part of the id."""
     tokens_per_sample: int | None
     """None unless the keys fix it. A length in `tokens` needs it."""

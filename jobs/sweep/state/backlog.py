@@ -67,7 +67,7 @@ class Backlog:
 
     @property
     def runs(self) -> list[str]:
-        """Those that a job may take now."""
+        """The pending runs that a job may take now."""
         return [run for run in self.pending if run not in self.after]
 
     @property
