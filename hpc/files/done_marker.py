@@ -38,7 +38,8 @@ def fingerprint_inputs(config: Config) -> str:
             return ""  # a table may name images anywhere
     except (ConfigError, OSError):  # the data loader reports this
         return ""
-    return _fingerprint_files(repr(config_to_dict(config) | {"run_dir": None}), paths)
+    further = [Path(getattr(data, key)).expanduser() for key in data.facts.user_files if key != "root"]
+    return _fingerprint_files(repr(config_to_dict(config) | {"run_dir": None}), [*paths, *further])
 
 
 def write_done_marker(run_dir: Path, inputs: str) -> None:

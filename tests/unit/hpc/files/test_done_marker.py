@@ -56,3 +56,11 @@ def test_own_code_and_many_files_have_no_done_marker(tmp_path, monkeypatch):
     assert done_marker.fingerprint_inputs(images) not in {before, ""}
     monkeypatch.setattr(done_marker, "MAX_FILES", 2)
     assert not done_marker.fingerprint_inputs(images)
+
+
+def test_a_file_under_another_key_than_root_is_noticed(tmp_path, monkeypatch):
+    monkeypatch.setattr(done_marker, "locate_data_files", lambda _: {})
+    config = resolve_config({"data": {"name": "mnist-m", "backgrounds": str(tmp_path)}})
+    before = done_marker.fingerprint_inputs(config)
+    (tmp_path / "photo.jpg").touch()
+    assert done_marker.fingerprint_inputs(config) not in {before, ""}
