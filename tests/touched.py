@@ -17,13 +17,15 @@ MAIN_BRANCHES = ("refs/heads/main", "refs/remotes/origin/main")
 PAGE_FIXTURES = Path("tests/docs/fixtures")
 
 
-def git(*words, root):
-    """Return the lines that git prints; none where it fails, or is not installed."""
+def git(*words, root, must_work=False):
+    """Return the lines that git prints; none where it is not installed, or fails and need not work."""
     command = ["git", "-c", "core.quotePath=false", *words]
     try:
         done = subprocess.run(command, cwd=root, capture_output=True, encoding="utf-8", timeout=120, check=False)
     except FileNotFoundError:
         return []
+    if done.returncode and must_work:
+        sys.exit(f"git cannot say what has changed; repair this clone, or make a new one:\n{done.stderr}")
     return [] if done.returncode else done.stdout.splitlines()
 
 
@@ -64,8 +66,9 @@ def find_base(since, root):
 
 def changed_files(base, root):
     """Return the files that differ from a commit, or are new. A renamed file counts with both names."""
-    edited = git("diff", "--name-only", "--no-renames", "--relative", base, "--", root=root)
-    return [Path(name) for name in edited + git("ls-files", "--others", "--exclude-standard", root=root)]
+    edited = git("diff", "--name-only", "--no-renames", "--relative", base, "--", root=root, must_work=True)
+    new = git("ls-files", "--others", "--exclude-standard", root=root, must_work=True)
+    return [Path(name) for name in edited + new]
 
 
 def find_tests(root):

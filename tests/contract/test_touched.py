@@ -167,3 +167,10 @@ def test_without_git_nothing_is_added(project, tmp_path, missing, monkeypatch, a
     else:
         project = shutil.copytree(project / "tests", project / "unpacked/tests").parent
     assert added(project) == set()
+
+
+@needs_git
+def test_a_clone_whose_changes_git_cannot_list_ends_the_gate(project, added):
+    (project / ".git/index").write_text("damaged")
+    with pytest.raises(SystemExit, match="index"):
+        added(project)
