@@ -149,8 +149,8 @@ even paused ones, and the next best setting or a new draw takes their place.
 CLEAN: Final = unwrap("""
 Records and states always stay. Even with `--all`, a run keeps its last checkpoint if halving has paused it, if another
 variant has yet to start from its model, if the file of the unfinished sweep names its folder, or if it is shared with a
-row that `--only` leaves out. It skips runs that are unfinished or in use, anything behind a link, and runs whose newest
-checkpoint is damaged.
+row that `--only` leaves out. The checkpoint of a shared beginning stays while a longer run waits for it. `clean` skips
+runs that are unfinished or in use, anything behind a link, and runs whose newest checkpoint is damaged.
 
 A trial counts as finished once it is obsolete or cancelled by its id. With `sweep.tuning.keep_models: false`, finished
 trials lose their models without `--all`.

@@ -17,7 +17,7 @@ from structlearn.jobs.sweep.file.expansion import ExpandedSweep, SweepSource
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.sweep_section import Tuning
 from structlearn.jobs.sweep.search.tuning.cell import Cell
-from structlearn.jobs.sweep.search.tuning.file_cells import sample_finals, sample_run
+from structlearn.jobs.sweep.search.tuning.file_cells import sample_finals, sample_run, trials_key
 from structlearn.jobs.sweep.state.sweep_folder import RUNS_FILE, SUBMISSIONS_FILE, SweepFolder
 
 _LOG_BYTES_PER_EPOCH: Final = 120
@@ -206,10 +206,12 @@ def _list_groups(source: SweepSource, sweep: ExpandedSweep, cells: Sequence[Cell
     groups = {run: _Group(run, 1, 1, 1) for run in results}
     added, finals = [], sample_finals(source, sweep, cells)
     seeds = (source.file.sweep.tuning or Tuning()).seeds
+    counted = set[tuple[str, str]]()
     for cell in cells:
         for run in cell.trial_runs:
             groups.setdefault(run, _Group(run, 1, 1, 1, cell.key, is_trial=True))
-        if cell.trial_limit:
+        if cell.trial_limit and trials_key(cell, sweep) not in counted:
+            counted.add(trials_key(cell, sweep))
             search = source.searches[cell.variant]
             climbs, keys = seeds * len(search.candidates), len(search.climbed)
             width = climbs * (1 + 2 * keys)  # the first round: the start and its neighbors

@@ -184,6 +184,11 @@ def sample_finals(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[
     return finals
 
 
+def trials_key(cell: Cell, expanded: ExpandedSweep) -> tuple[str, str]:
+    """Return a key that cells with shared trials have in common: the proxy makes them equal, and no model differs."""
+    return cell.variant, sample_run(cell, expanded).id if cell.proxy and not cell.starts_from else cell.key
+
+
 def stand_in_runs(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Cell]) -> tuple[list[Run], list[Run]]:
     """Return a stand-in for each trial run that undecided cells may still add, and for each of their final runs."""
     finals = sample_finals(source, expanded, cells)
@@ -192,10 +197,8 @@ def stand_in_runs(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[
     finals_to_come = []
     for cell in cells:
         if not cell.decided:
-            sample = sample_run(cell, expanded)
-            # Cells that the proxy makes equal share their trials, unless these start from different models.
-            search = cell.variant, sample.id if cell.proxy and not cell.starts_from else cell.key
-            trials = [sample] * max(0, cell.trial_limit - len(cell.trials)) * seeds
+            search = trials_key(cell, expanded)
+            trials = [sample_run(cell, expanded)] * max(0, cell.trial_limit - len(cell.trials)) * seeds
             trials_by_search[search] = max(trials, trials_by_search.get(search, []), key=len)
             finals_to_come += [finals[cell.key]] * cell.runs_to_come
     return [run for trials in trials_by_search.values() for run in trials], finals_to_come

@@ -118,6 +118,16 @@ def test_the_forecast_is_near_what_a_tuned_study_takes(rehearsed, tmp_path, monk
     assert report["limit_bytes"] > report["peak_bytes"]
 
 
+def test_trials_that_a_proxy_lets_two_searches_share_are_forecast_once(rehearsed):
+    tuned = {"tuning": {"proxy": {"epochs": 1}}, "variants": {"SGD": {"tune": ["optimizer.lr"]}}}
+    one, two = (
+        rehearsed(optimizer={"name": "sgd", "lr": 0.05}, sweep={"grid": {"epochs": lengths}, **tuned})[1]
+        for lengths in ([2], [2, 3])
+    )
+    assert two["expected_trial_runs"] == one["expected_trial_runs"] > 0
+    assert two["disk_files"] > one["disk_files"]
+
+
 def test_one_kind_is_cut_and_resumed_while_another_fails_to_resume(rehearsed, tmp_path, monkeypatch):
     (tmp_path / "cannot_resume.py").write_text(CANNOT_RESUME)
     monkeypatch.syspath_prepend(tmp_path)
