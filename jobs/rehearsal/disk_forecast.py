@@ -48,7 +48,7 @@ class _Group(NamedTuple):
 def typical_trials(keys: int) -> int:
     """Return how many trials a climb is assumed to take.
 
-    In ``benchmarks/``, two keys took 15 trials from a good start and 25 from one that was 100 times off, and four
+    In ``benchmarks/``, two keys took 16 trials from a good start and 25 from one that was 100 times off, and four
     took 53. The limit is about three times as many, and so says little about what a study will leave.
     """
     return max(1, keys * (8 + keys))

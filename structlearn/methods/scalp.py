@@ -27,9 +27,11 @@ class scalp(UnitPruning, Scaled):
     Train with ``optimizer: {name: sgd, lr: 1, momentum: 0}``. In a transformer it removes hidden units and heads; heads
     stay if the model computes their size from the width.
 
-    With a `target`, keep the default `scaling`. `init_std` is then 0.1, and the default optimizer is `auto`. It stays
-    SGD for a pretrained model, if an option of the optimizer or a run's `schedule` is given, beside what `auto` refuses
-    (`ema`, `swa`, proximal steps), and in a loop with an exchange like `gossip`. Give AdamW a rate near 0.01.
+    With a `target`, keep the default `scaling`. `init_std` is then 0.1. Give AdamW a rate near 0.01.
+
+    A run has its usual default optimizer. In your own loop, a `target` makes `auto` the default. There it stays SGD for
+    a pretrained model, if an option of the optimizer is given, beside what `auto` refuses (`ema`, `swa`, proximal
+    steps), and with an exchange like `gossip`.
     """
 
     name: Literal["scalp"] = "scalp"

@@ -402,7 +402,7 @@ class Training(TrainingCore):
     # --- results ---------------------------------------------------------------------------------------
 
     def export_model(self, size: float | str | None = None) -> nn.Module:
-        """Return the trained model as a copy made of standard torch layers, in evaluation mode.
+        """Return the trained model as a copy made of standard torch layers, except for MaxMin, in evaluation mode.
 
         It has the averaged weights of `auto`, `ema` or `swa`, scalings and switches folded into the weights, Alrao's
         best head, and no regularizers. Removed blocks are deleted where that is safe, and a model of transformers gets

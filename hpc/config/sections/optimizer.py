@@ -90,9 +90,10 @@ class OptimizerSection(MethodFacts):
     layer_decay: Annotated[Annotated[float, Strict(), Field(gt=0, le=1)] | None, OFF] = None
     """Layer-wise decay (Bao 2022): each layer's learning rate is that of the layer above it times this factor, also in
     `groups`. In a model with repeated blocks, the layers are all modules before the blocks, each block, and all modules
-    after them. Otherwise each module with a weight matrix or filters is a layer, with the normalization after it. The
-    order is that in which the model registers its modules; if its forward pass has another, use `groups`. The record's
-    `lr` is that of the top layer with parameters in no group. null: none. Not with Alrao or `prodigy`."""
+    after them. Otherwise each module with a weight matrix or filters is a layer, with the normalization after it. That
+    is so in the built-in `gpt` and `vit`, too, whose blocks lie within a single numbered module. The order is that in
+    which the model registers its modules; if its forward pass has another, use `groups`. The record's `lr` is that of
+    the top layer with parameters in no group. null: none. Not with Alrao or `prodigy`."""
 
     key = "optimizer"
     is_sgd: ClassVar[bool] = False
