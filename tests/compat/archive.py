@@ -5,6 +5,8 @@ import shutil
 import tarfile
 from pathlib import Path
 
+from structlearn.hpc.config.shared_beginning import list_beginnings
+
 RELEASES = Path(__file__).with_name("releases")
 NEXT = Path(__file__).with_name("next")
 ARCHIVE = "stored.tar.xz"
@@ -18,14 +20,19 @@ FILES_WITH_PATHS = (
     "tuning.json",
     "code.json",
     "code/*.json",
+    "files/*.json",
 )
 
 
 def pack(folder, release):
-    """Archive what a folder has beyond the release's own files. Only the newest checkpoint of each run is kept."""
+    """Archive what a folder has beyond the release's own files. A run keeps its newest checkpoint and its beginning."""
     for checkpoints in list(folder.rglob("checkpoints")):
+        beginnings = {each.folder for each in list_beginnings(checkpoints.parent)}
         for older in sorted(checkpoints.glob("step-*"))[:-1]:
-            shutil.rmtree(older)
+            if older not in beginnings:
+                shutil.rmtree(older)
+    for reserve in folder.glob("*/sweep/reserve"):  # its random bytes do not compress
+        reserve.unlink()
     _replace_paths(folder, str(folder), STORED_FOLDER)
     with lzma.open(release / ARCHIVE, "wb") as file, tarfile.open(fileobj=file, mode="w") as archive:
         for path in sorted(folder.iterdir()):

@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 from PIL import Image
 
-from structlearn import __version__
+from structlearn import __version__, analysis
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from tests.compat.archive import NEXT, RELEASES, pack
 from tests.compat.surface import whole_surface
@@ -52,6 +52,11 @@ def structlearn(folder, arguments, **options):
     return python(folder, f"-m structlearn.jobs {arguments}", **options)
 
 
+def save_epochs(runs, *columns):
+    """Write some columns of a run's or sweep's epochs beside its folder."""
+    analysis.load(runs).epochs[list(columns)].to_csv(f"{runs}-epochs.csv", index=False)
+
+
 def make_data(folder):
     """Write a table and a packed file of images, both of random numbers."""
     rng = np.random.default_rng(0)
@@ -74,11 +79,14 @@ def make_runs(folder):
         command = f"train {name}.yaml --ranks {ranks} --json"
         if name in REPRODUCIBLE:
             (folder / f"{name}.json").write_text(structlearn(folder, command))
+            if name == "custom":
+                save_epochs(folder / name, "step", "samples", "network_bytes")
             shutil.rmtree(folder / name)
         structlearn(folder, command, code=EXIT_STOPPED, STOP_AT=str(step))
     structlearn(folder, "predict table houses.csv --out table-predictions.csv")
     for name in ("sweep", "search", "scripted"):
         structlearn(folder, f"submit {name}.yaml --cluster debug")
+    structlearn(folder, "submit requeued.yaml --cluster debug", code=1, REQUEUE="1")
     structlearn(folder, "collect sweep --out sweep.h5")
     for program in (folder / "programs/methods.py", *folder.glob("programs/load_*.py")):
         python(folder, f"programs/{program.name} store")
@@ -109,6 +117,19 @@ def make_climb(folder):
     shutil.rmtree(folder / "paper")
 
 
+def make_lengths(folder):
+    """Finish a study of three lengths. Then train it anew, and stop it just after the second one's decay has begun."""
+    python(folder, "corpus.py")
+    structlearn(folder, "submit lengths.yaml --cluster debug")
+    save_epochs(folder / "lengths", "run", "step", "samples", "tokens", "valid_loss")
+    structlearn(folder, "paper lengths --out lengths-paper --against tokens")
+    for drawing in folder.glob("lengths-paper/*.pdf"):
+        drawing.unlink()
+    shutil.rmtree(folder / "lengths")
+    structlearn(folder, "submit lengths.yaml --cluster debug", code=1, STOP_AT="17")
+    shutil.rmtree(folder / "corpus")
+
+
 def main():
     release = RELEASES / __version__
     if release.exists():
@@ -121,6 +142,7 @@ def main():
         make_runs(folder)
         make_study(folder)
         make_climb(folder)
+        make_lengths(folder)
         shutil.copytree(NEXT, release)
         pack(folder, release)
     (release / "surface.txt").write_text("".join(f"{line}\n" for line in added))

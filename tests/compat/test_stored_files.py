@@ -34,6 +34,13 @@ def read_json(path):
     return json.loads(Path(path).read_text())
 
 
+def assert_stored_epochs(name, **tolerance):
+    """Check that a run or sweep has the epochs that it had without a stop."""
+    expected = pd.read_csv(f"{name}-epochs.csv", dtype={"run": str})
+    epochs = analysis.load(name).epochs[expected.columns]
+    pd.testing.assert_frame_equal(epochs, expected, check_dtype=False, **tolerance)
+
+
 @pytest.fixture
 def resume(structlearn):
     """Start a stored run again, check that its recorded epochs stay, and return its summary."""
@@ -72,6 +79,8 @@ def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
     assert summary.keys() >= expected.keys()
     assert (summary["steps"], summary["parameters"]) == (expected["steps"], expected["parameters"])
     assert summary["test_loss"] == pytest.approx(expected["test_loss"], abs=tolerance)
+    if Path(f"{name}-epochs.csv").exists():  # the counted costs, from 0.5.0 on
+        assert_stored_epochs(name, check_exact=True)
 
 
 @pytest.mark.parallel
@@ -211,13 +220,35 @@ def test_a_climb_gives_the_table_that_it_gave_with_its_added_scores(structlearn,
     pd.testing.assert_frame_equal(pd.read_csv("paper/table.csv")[expected.columns], expected)
 
 
-@releases_with("attributes.yaml")
+@pytest.mark.parametrize(("release", "name"), [pytest.param(RELEASES / "0.4.0", "attributes", id="0.4.0-attributes")])
 def test_a_run_that_began_without_counted_costs_gets_none_and_keeps_its_device(resume, name):
     hardware = json.loads(analysis.load(name).sources.versions[0])["hardware"]
     resume(name)
     with h5py.File(f"{name}/record.h5") as record:
         assert not {"samples", "network_bytes", "train_seconds"} & set(record["epochs"])
         assert json.loads(record.attrs["devices"])[0] == hardware
+
+
+@releases_with("lengths.yaml")
+def test_a_stopped_study_of_lengths_ends_as_without_a_stop_and_shares_its_beginnings(python, structlearn, name):
+    python("corpus.py")
+    structlearn(f"submit {name}.yaml --cluster debug")
+    assert_stored_epochs(name, rtol=0, atol=1e-4)
+    shared_steps = []
+    for file in Path(name).glob("*/record.h5"):
+        with h5py.File(file) as record:
+            shared_steps.append(json.loads(record.attrs.get("shared_beginning", "{}")).get("step", 0))
+    assert sorted(shared_steps) == [0, 8, 16]
+
+
+@releases_with("lengths.yaml")
+def test_paper_removes_its_outdated_files_and_copies_only_the_edited_one(structlearn, name):
+    folder = Path(f"{name}-paper")
+    assert (folder / "against.tex").exists()
+    (folder / "table.tex").write_text("edited")
+    structlearn(f"paper sweep.h5 --out {folder}")
+    assert not (folder / "against.tex").exists()
+    assert {file.name: file.read_text() for file in folder.glob("replaced/*")} == {"table.tex": "edited"}
 
 
 @releases_with("search.yaml")
@@ -231,3 +262,15 @@ def test_the_paused_runs_of_a_script_resume_and_repeat_no_epoch(structlearn, nam
     structlearn(f"submit {name}.yaml --cluster debug --sweep.halving null")
     epochs = Path("epochs.txt").read_text().splitlines()
     assert len(epochs) == len(set(epochs)) == 18
+
+
+@releases_with("requeued.yaml")
+def test_a_requeued_script_keeps_the_rows_and_the_time_before_its_own_checkpoint(structlearn, name):
+    before = analysis.load(name).epochs.seconds.tolist()
+    assert len(before) == 5  # its checkpoint is that of the fourth epoch
+    structlearn(f"retry {name} --failed")
+    epochs = analysis.load(name).epochs
+    assert epochs.valid_loss.tolist() == [6, 5, 4, 3, 2, 1]
+    assert epochs.samples.tolist() == [10, 20, 30, 40, 50, 60]
+    assert epochs.seconds.tolist()[:4] == before[:4]
+    assert epochs.seconds.is_monotonic_increasing
