@@ -33,5 +33,5 @@ def test_a_slow_rank_gets_fewer_batches_without_a_wait_for_the_device(train, tmp
     assert load(tmp_path / "run").shares["batches"].tolist() == [2, 2, 3, 1]
     for rank in range(2):
         seen = json.loads((tmp_path / "run" / f"waits-{rank}.jsonl").read_text())
-        assert seen["waits"].pop("InMemoryLoader.epoch_batches") == 1  # at the change
+        assert seen["waits"].pop("InMemoryLoader._index_rows") == 1  # at the change
         assert not (seen["nccl"] and seen["waits"])
