@@ -15,6 +15,7 @@ In `shared.h5`:
 | `data` | [what a user of the model needs to know](#data-description) |
 | `samples` | a checksum of the samples |
 | `example_batch` | an example of the inputs, for data that need one |
+| `order` | the pass over the samples, and how many of them the run has taken in it |
 | `stream` | the position in a stream |
 | `epoch_steps` | steps in an epoch, summed over the training ranks |
 | `auto_strength` | with a strength that is `auto`: the strengths, and what the losses so far have shown |

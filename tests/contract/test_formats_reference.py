@@ -109,6 +109,8 @@ def test_a_run_is_described_and_the_code_reads_it(train, cold, environment, tmp_
             "series",
             "custom_methods",
             "score_code",
+            "has_user_root",
+            "shared_beginning",
         }
         assert not [column for name in record for column in missing(record[name], f"/{name}")]
     with safe_open(tmp_path / "a.safetensors", "pt") as file:

@@ -20,9 +20,12 @@ LABELS = {
     "structlearn.arguments.conditions",
     "structlearn.arguments.exchange_labels",
     "structlearn.arguments.score_names",
+    "structlearn.arguments.secrets",
     "structlearn.arguments.selected_epoch",
+    "structlearn.arguments.stored_json",
     "structlearn.arguments.tuning_file",
     "structlearn.arguments.tuning_messages",
+    "structlearn.arguments.used_values",
 }
 
 
@@ -85,7 +88,8 @@ def test_the_configuration_loads_neither_torch_nor_mpi() -> None:
 def test_a_rank_loads_no_torch_before_it_has_met_the_others() -> None:
     loaded = loaded_by("structlearn.hpc.rank")
     assert "structlearn.hpc.comm.connect" in loaded
-    assert not loaded & {"torch", "mpi4py", "h5py", "structlearn.hpc.run"} | methods(loaded)
+    assert not loaded & {"torch", "mpi4py", "h5py", "structlearn.hpc.run"}
+    assert methods(loaded) == {"structlearn.torch_utils", "structlearn.torch_utils.traffic"}  # counts the bytes sent
 
 
 def test_hpc_itself_loads_nothing() -> None:
