@@ -82,7 +82,7 @@ def nearly_finished(folder: SweepFolder, settings: int, seeds: int, left: int) -
         search.settings.append(DrawnSetting(setting, ids))
         search.results |= dict.fromkeys(ids, Result("done", 1, min(excess_loss(setting), 100)))
     with folder.locked():
-        folder.add_runs(runs)
+        folder.save_runs({run.id: run for run in runs}, touched=())
         search.save()
     lines = (json.dumps(vars(Submission(0.0, "local", {"job": [run.id]}))) + "\n" for run in runs)
     (folder.metadata / "submissions.jsonl").write_text("".join(lines))
