@@ -18,10 +18,11 @@ from structlearn.jobs.sweep.file.expansion import parse_sweep
 from structlearn.jobs.sweep.file.random_search import sample_settings
 from structlearn.jobs.sweep.file.sweep_section import MAX_SEARCH_RUNS, MAX_SETTINGS
 from structlearn.jobs.sweep.file.training_runs import TrainingKind
-from structlearn.jobs.sweep.planning.run_queue import RunQueue
-from structlearn.jobs.sweep.search.tpe.drawing import advance_search, expand_settings, open_runs
+from structlearn.jobs.sweep.planning.plan import Plan
+from structlearn.jobs.sweep.search.results import Result
+from structlearn.jobs.sweep.search.tpe.drawing import expand_settings, open_runs
 from structlearn.jobs.sweep.search.tpe.planning import new_search
-from structlearn.jobs.sweep.search.tpe.sampler import Result, suggest_setting
+from structlearn.jobs.sweep.search.tpe.sampler import suggest_setting
 from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, Submission, SweepFolder
 
@@ -92,13 +93,14 @@ def time_decision(folder: SweepFolder) -> float:
     """Return the CPU seconds for drawing a setting, creating its runs and taking one. They then count as done."""
     began = time.process_time()
     with folder.locked():
-        search = SearchState.read(folder)
-        assert search is not None
-        created = advance_search(search, None)
-        waiting = [run for run, waits in open_runs(search, None).items() if waits]
-        assert RunQueue([], "local", "job", None).take_waiting_run(folder, waiting)
+        plan = Plan(folder)
+        plan.advance("", stopping=lambda: False)
+        assert plan.take_chosen("local", "job", resources=None, own=None)
+        plan.save()
     seconds = time.process_time() - began
-    search.results |= dict.fromkeys(created, Result("done", 1, 1.0))
+    search = SearchState.read(folder)
+    assert search is not None
+    search.results |= dict.fromkeys(open_runs(search, None), Result("done", 1, 1.0))
     search.save()
     return seconds
 
