@@ -88,6 +88,12 @@ def write_run(run_dir: Path, number: int, epochs: int) -> None:
     record.write(run_dir / "record.h5", about | {"config": text, "versions": versions, "failed": "", "outputs": 10})
 
 
+def list_entry(number: int, epochs: int) -> dict[str, Any]:
+    """Return a run's entry in the list of the sweep. A label without values would be read as a variant's name."""
+    lr = drawn(np.random.default_rng(number), epochs)["optimizer"]["lr"]
+    return {"label": f"lr={lr:.3g}", "values": {"optimizer.lr": lr}, "resources": {"ranks": 1}}
+
+
 def sweep(folder: Path, runs: int, epochs: int) -> dict[str, Path]:
     """Return the folder of a sweep and its collected file; make what is not there."""
     made, file = SweepFolder(folder / f"{runs}x{epochs}"), folder / f"{runs}x{epochs}.h5"
@@ -97,7 +103,7 @@ def sweep(folder: Path, runs: int, epochs: int) -> dict[str, Path]:
             if not (made.run_dir(name) / "record.h5").exists():
                 write_run(made.run_dir(name), number, epochs)
         made.metadata.mkdir(exist_ok=True)
-        entries = {name: {"label": name, "resources": {"ranks": 1}} for name in names}
+        entries = {name: list_entry(number, epochs) for number, name in enumerate(names)}
         (made.metadata / RUNS_FILE).write_text(json.dumps({"runs": entries}))
         print(f"collect of {runs:,} runs: {clock('-m', 'structlearn.jobs', 'collect', made.path):.1f} s", flush=True)
     return {"folders": made.path, "collected file": file}
