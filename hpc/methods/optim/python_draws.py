@@ -9,7 +9,7 @@ import gc
 import random
 import sys
 from collections.abc import Iterator
-from types import CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 import numpy as np
@@ -49,6 +49,8 @@ def _leads_to_generators(value: Any) -> bool:
         imported = [each.argval for each in dis.get_instructions(value) if each.opname == "IMPORT_NAME"]
         names = {word for name in value.co_names for word in name.split(".")}
         return not _NAMES.isdisjoint(names) or not all(map(_is_library, imported))
+    if kind is BuiltinFunctionType:  # in numpy 1, `sample` and `ranf` do not hold their generator
+        return str(value.__module__).startswith("numpy.random.")
     return issubclass(kind, random.Random | np.random.RandomState)
 
 
