@@ -45,10 +45,15 @@ def pin_to_one_core() -> None:
     keep_freed_memory()  # as a rank does; for all sides
 
 
-def run_on_ranks(ranks: int, program: Sequence[str], *, limit_s: float, transport: str = "shared memory") -> Any:
-    """Run a script on MPI ranks with this Python's MPI library, and return the JSON that rank 0 prints last."""
+def run_on_ranks(
+    ranks: int, program: Sequence[str], *, limit_s: float, transport: str = "shared memory", prefix: Sequence[str] = ()
+) -> Any:
+    """Run a script on MPI ranks with this Python's MPI library, and return the JSON that rank 0 prints last.
+
+    ``prefix`` is a command that starts the launcher, such as ``env CC=false``.
+    """
     cores = {"OMP_NUM_THREADS": "1", _CORES: json.dumps(sorted(os.sched_getaffinity(0)))}
-    line = mpiexec_command(find_mpiexec(), ranks, [sys.executable, *program])
+    line = [*prefix, *mpiexec_command(find_mpiexec(), ranks, [sys.executable, *program])]
     env = rank_environment(ranks) | TRANSPORTS[transport] | cores
     done = subprocess.run(line, env=env, stdout=subprocess.PIPE, text=True, check=True, timeout=limit_s)
     return json.loads(done.stdout.splitlines()[-1])

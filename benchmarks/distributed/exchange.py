@@ -1,346 +1,154 @@
-"""What each exchange costs: step time of two ranks, each pinned to a core, over training alone.
+"""What the default exchanges cost on two ranks with a core each, beside plain steps, DDP and torch's PowerSGD.
 
-    python -m benchmarks.distributed.exchange [--rounds 10] [--millions 1 10 20] [--steps N] [--complete]
-        [--only SIDE ...]
+    python -m benchmarks.distributed.exchange
+    python -m benchmarks.distributed.exchange --models mlp --settings shared_memory --sides gossip ddp
 
-A multilayer perceptron of 1, 10 or 20 million parameters, batch 64, SGD with momentum. In each round every strategy
-makes its steps, one strategy after the other, in an order that alternates; a ratio is to ``alone`` in the same round,
-so that what the machine does meanwhile cancels. Alone, both ranks train, and call nothing between their steps.
+The first command measures everything, and stores its tables. With a selection, the script only prints them, unless
+``--store`` is given.
 
-The measure of a round is the mean of all its steps, of both ranks: an exchange every hundredth step is in no median.
-A step that another process interrupted is in the mean, too. What the host of a virtual machine takes a core away for
-is left out (steal, in /proc/stat): here some 100 ms every ten seconds, which fall into every long round, and into few
-short ones. A rank that waits for one that was stopped has waited (persyn, sync, push, averager, ddp). The column of
-CPU time is of the whole process, gossip's thread included; it does not see waiting. So that every round holds the
-same exchanges, rho and tau are at fixed steps here, gossip's pushes as well: every 1/rho-th step in place of a drawn
-one, not at the same step on both ranks. A side makes ``--steps`` steps a round, or as many as hold one push;
-``alone`` three times as many. The long ones (rho 0.01) are left out where a step is long, except gossip's, unless
-``--complete`` is given. The ends of epochs, with the wait for the other rank, are not here: see straggler.py.
+The sides ``gossip``, ``local_sgd``, ``async_mean`` and ``sync`` are ``exchange: {name: ...}`` without any option, so
+the first three compress in every step. ``uncompressed.py`` times gossip and local SGD without compression. Under
+``plain``, both ranks train and never communicate. ``ddp`` is DistributedDataParallel over gloo, which always uses TCP.
+``ddp_powersgd`` adds torch's PowerSGD hook, with rank 1 and one bucket; it compresses in all timed steps. Every side
+uses fused SGD with momentum. A costlier optimizer, such as ``auto``, or a larger batch brings the ratios closer to 1.
 
-*Share inside* is the time in the exchange's calls, the question whether to pause included, less what looking at the
-clock takes (alone, that is all). *Share beside* is the CPU time of all other threads, over the time of the steps. Both
-vary far less than the steps do. Each round begins with a few steps that are not measured. Beside ours:
+The settings are:
 
-- ``push``: gossip as Theano-MPI does it: look for messages, receive them, send blocking, all between two steps;
-- ``averager``: torch's PeriodicModelAverager (post-local SGD) over gloo;
-- ``ddp``: torch's DistributedDataParallel over gloo.
+- ``shared_memory``: MPI sends through shared memory.
+- ``slow_link``: MPI and gloo send over the rate-limited loopback of a new network namespace. This needs root, ``ip``
+  and ``tc``. The kernel's work on the packets runs on the ranks' cores.
+- ``slow_rank``: the second rank sleeps for the time of a plain step before each of its steps, also under ``plain``.
+- ``no_compiler``: the ranks get ``CC=false``, and so compress with torch's operators. It takes only the MLP by default.
+
+In each round, every side has a turn, in an order that alternates. A turn warms up, and then times steps for about
+``--seconds``. A ratio compares turns of the same round. Pauses are not timed, and the median leaves out the rare steps
+that estimate the consensus error; ``straggler.py`` times whole epochs. The columns are:
+
+- *ms a step* is wall time: the number of ranks over the sum of their rates. The next three columns are its ratios.
+- *own work* is the CPU time in the exchange's calls and backward hooks, without waiting, plus that of all other
+  threads. *In the background* is that last part. Their unit is the CPU time of a plain step. DDP works inside the
+  backward pass, where it cannot be timed apart.
+- *messages a step* counts a rank's offers and replies under gossip, and its completed rounds otherwise. Below 1, an
+  asynchronous exchange has skipped some. *Own work a message* divides by it, so that skipping gains nothing.
+- *waiting* is the wall time for which a rank is blocked in MPI, in the same unit. MPI also copies messages meanwhile.
+  Under ``sync`` that is much of the cost, which its own work therefore understates.
+- *MB a step* is the kernel's count of the bytes on the slow link, in both directions.
 """
 
 import argparse
 import json
 import os
-import time
-from functools import partial
-from typing import Any, NamedTuple
+import sys
+from typing import Any
 
-import numpy as np
 import torch
-from torch import nn
 
-from benchmarks.distributed.trainer import WIDTHS, Trainer
-from benchmarks.measure import (
-    format_median,
-    format_ratio,
-    is_rank,
-    make_parser,
-    pin_rank,
-    publish_table,
-    run_on_ranks,
-    steal_seconds,
-)
-from structlearn.hpc import exchange
+from benchmarks.distributed.exchange_table import format_rows
+from benchmarks.distributed.sides import SIDES, Side, build_side, describe_kernels, start_gloo
+from benchmarks.distributed.trainer import WORKLOADS
+from benchmarks.distributed.work_clock import WorkClock
+from benchmarks.measure import format_table, is_rank, make_parser, pin_rank, publish_section, run_on_ranks
+from experiments._shared.limited_link import over_link
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
-from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.exchange import PauseSchedule
-from structlearn.hpc.exchange.gossip import GossipStrategy
 
-BATCH = 64
-WARM = 3
-RHOS = (0.01, 0.1)
-STEPS = {1: 50, 10: 10, 20: 10}
-"""Least number of steps of a side in a round, by millions of parameters."""
-LONG = {1: ("gossip", "push", "persyn", "averager"), 10: ("gossip", "push"), 20: ("gossip",)}
-"""Sides at the lower rho, by millions of parameters."""
-PEERS = {"persyn 100": "averager 100", "persyn 10": "averager 10", "sync": "ddp"}
-"""torch's counterparts of our sides."""
-NAMES = (*(f"{kind} {rho}" for kind in ("gossip", "push") for rho in RHOS), *PEERS, *PEERS.values())
+MODELS = ("mlp", "cnn", "llama")
+SETTINGS = {
+    "shared_memory": "on shared memory",
+    "slow_link": "on a link of {mbit:,} Mbit/s for both directions together",
+    "slow_rank": "with one rank at half the speed",
+    "no_compiler": "on shared memory, without a compiler",
+}
+"""The settings, with their words in a table's title."""
+SLEEP_CALIBRATION_STEPS = 5
 
 
-class Cost(NamedTuple):
-    """Cost of a step, on one rank in one round."""
-
-    seconds: float
-    """A step, on the wall clock."""
-    cpu: float
-    """A step, of all threads of the process."""
-    inside: float
-    """Share of the time that was inside the exchange."""
-    beside: float
-    """Share of the time that other threads computed."""
+def time_step(side: Side, comm: Communicator, steps: int) -> float:
+    """Run a turn, and return the seconds of a step on the slowest rank. Collective."""
+    totals = side.run_turn(steps)
+    return float(max(comm.all_gather(totals.wall_s / totals.steps, "compare the step times")))
 
 
-class Side(Trainer):
-    """A strategy: what happens in a step beside training."""
-
-    def __init__(self, millions: int, rank: int, steps: int) -> None:
-        super().__init__(millions, rank, BATCH)
-        self.steps = steps
-
-    def run(self) -> Cost:
-        """The steps of a round, after some that bring its numbers back into the caches."""
-        for _ in range(WARM):
-            self.backward()
-            self.after_backward()
-            self.update()
-        self.begin()
-        own = time.thread_time()
-        inside, cpu, lost, start = 0.0, time.process_time(), steal_seconds(), time.perf_counter()
-        for place in range(self.steps):
-            self.backward()
-            inside -= time.perf_counter()
-            self.after_backward()
-            inside += time.perf_counter()
-            self.update()
-            inside -= time.perf_counter()
-            self.after_step(place)
-            inside += time.perf_counter()
-        seconds, cpu = time.perf_counter() - start, time.process_time() - cpu
-        own = time.thread_time() - own
-        seconds -= steal_seconds() - lost
-        self.end()
-        return Cost(seconds / self.steps, cpu / self.steps, inside / seconds, max(0.0, cpu - own) / seconds)
-
-    def begin(self) -> None:
-        """Before the steps of a round."""
-
-    def end(self) -> None:
-        """After them, outside what is measured."""
-
-    def after_backward(self) -> None:
-        """Gradients are there."""
-
-    def after_step(self, place: int) -> None:
-        """The optimiser has made step number ``place`` of the round, from 0."""
+def measure_model(model: str, arguments: argparse.Namespace, comm: Communicator, clock: WorkClock) -> dict[str, Any]:
+    """Run all rounds of one model. Collective."""
+    names = dict.fromkeys(["plain", *(arguments.sides or SIDES)])
+    sides = {name: build_side(name, WORKLOADS[model], comm, clock) for name in names}
+    # This first turn also takes the costs that occur only once, such as allocations.
+    step_s = {name: time_step(side, comm, 1) for name, side in sides.items()}
+    sleep_s = 0.0
+    if arguments.settings == ["slow_rank"]:
+        sleep_s = time_step(sides["plain"], comm, SLEEP_CALIBRATION_STEPS)
+    steps = {}
+    for name, side in sides.items():
+        side.sleep_s = sleep_s if comm.rank == comm.size - 1 else 0.0
+        steps[name] = max(side.min_steps, round(arguments.seconds / (step_s[name] + sleep_s)))
+    rounds = []
+    for number in range(arguments.rounds):
+        turns = {}
+        for name in reversed(sides) if number % 2 else sides:
+            turns[name] = comm.all_gather(sides[name].run_turn(steps[name]), "collect the times")
+        rounds.append(turns)
+    for side in sides.values():
+        side.close()
+    return {"weights": sum(parameter.numel() for parameter in sides["plain"].model.parameters()), "rounds": rounds}
 
 
-class Evenly:
-    """In place of what gossip draws: a push at every so-manieth step."""
-
-    def __init__(self, period: int, rank: int) -> None:
-        self._period, self._at, self.first = period, period // 4 + rank * period // 2, 0
-
-    def at(self, step: int) -> tuple[float, float]:
-        """Whether to push after a step, and to whom."""
-        return float((step - self.first) % self._period != self._at), 0.0
-
-
-class Ours(Side):
-    """One of our strategies."""
-
-    def __init__(self, millions: int, comm: Communicator, steps: int, section: dict[str, Any]) -> None:
-        super().__init__(millions, comm.rank, steps)
-        agenda = PauseSchedule(10**9, None, comm.size)
-        self.exchange = exchange.build_exchange(
-            validate_config({"exchange": section}), comm, self.model, self.optimizer, agenda
-        )
-        self._gossip = self.exchange if isinstance(self.exchange, GossipStrategy) else None
-        if self._gossip is not None:
-            self._draws = Evenly(round(1 / section["rho"]), comm.rank)
-            self._gossip._draws = self._draws  # type: ignore[assignment] # noqa: SLF001
-
-    def begin(self) -> None:
-        """Go on."""
-        if self._gossip is not None:
-            self._gossip.check_pause(self.step, requested=False)  # the last round's wish to stop is over
-            self._draws.first = self.step + 1
-        self.exchange.resume(0, self.step)
-
-    def end(self) -> None:
-        """Every message arrives. Gossip comes to rest after a pause that was agreed on."""
-        if self._gossip is not None:
-            while self._gossip.check_pause(self.step, requested=True) is None:
-                time.sleep(1e-3)
-        self.exchange.quiesce()
-
-    def after_backward(self) -> None:
-        """As in the engine."""
-        self.exchange.after_backward()
-
-    def after_step(self, place: int) -> None:
-        """As in the engine."""
-        self.exchange.after_step(self.step)
-        self.exchange.check_pause(self.step, requested=False)
-
-
-class Push(Side):
-    """Gossip without an engine: everything between two steps, and the send blocks."""
-
-    def __init__(self, millions: int, mpi: Any, steps: int, rho: float) -> None:
-        super().__init__(millions, mpi.COMM_WORLD.rank, steps)
-        self._mpi, self._comm = mpi, mpi.COMM_WORLD.Dup()
-        self._when = Evenly(round(1 / rho), self._comm.rank)
-        self._parameters = [parameter.detach() for parameter in self.model.parameters()]
-        self._sizes = [parameter.numel() for parameter in self._parameters]
-        self._out, self._in = (np.zeros(sum(self._sizes) + 1, np.float32) for _ in range(2))
-        self._mass = 0.5
-
-    def _drain(self) -> None:
-        status = self._mpi.Status()
-        while self._comm.Iprobe(status=status):
-            self._comm.Recv(self._in, status.source)
-            came = float(self._in[-1])
-            share = came / (self._mass + came)
-            self._mass += came
-            parts = torch.from_numpy(self._in[:-1]).split(self._sizes)
-            for parameter, part in zip(self._parameters, parts, strict=True):
-                parameter.lerp_(part.view_as(parameter), share)
-
-    def after_step(self, place: int) -> None:
-        """Receive; perhaps send."""
-        self._drain()
-        if self._when.at(place)[0]:
-            return
-        self._mass /= 2
-        torch.cat([parameter.flatten() for parameter in self._parameters], out=torch.from_numpy(self._out)[:-1])
-        self._out[-1] = self._mass
-        request = self._comm.Isend(self._out, 1 - self._comm.rank)
-        while not request.Test():  # blocking, but two that send to each other must both receive
-            self._drain()
-
-    def end(self) -> None:
-        """The other rank may still be sending."""
-        barrier = self._comm.Ibarrier()
-        while not barrier.Test():
-            self._drain()
-
-
-class Ddp(Side):
-    """torch's own synchronous training."""
-
-    def __init__(self, millions: int, rank: int, steps: int) -> None:
-        super().__init__(millions, rank, steps)
-        self.model = nn.parallel.DistributedDataParallel(self.model, gradient_as_bucket_view=True)
-
-    def run(self) -> Cost:
-        """Nobody knows the share: it is inside backward."""
-        return super().run()._replace(inside=float("nan"))
-
-
-class Averager(Side):
-    """torch's own periodic averaging."""
-
-    def __init__(self, millions: int, rank: int, steps: int, period: int) -> None:
-        super().__init__(millions, rank, steps)
-        from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
-
-        self._averager = PeriodicModelAverager(period=period, warmup_steps=0)
-
-    def backward(self) -> None:
-        """The averager takes only parameters with a gradient: the last one stays until here."""
-        self.optimizer.zero_grad(set_to_none=True)
-        super().backward()
-
-    def update(self) -> None:
-        """One step."""
-        self.optimizer.step()
-        self.step += 1
-
-    def after_step(self, place: int) -> None:
-        """Average, when it is time."""
-        self._averager.average_parameters(self.model.parameters())
-
-
-def sides(millions: int, comm: Communicator, least: int, *, complete: bool, only: list[str]) -> dict[str, Side]:
-    """All that is compared; what the others are compared with makes more steps, unless sides are chosen."""
-    from mpi4py import MPI
-
-    found: dict[str, partial[Side]] = {}
-    for rho in RHOS:
-        tau = round(1 / rho)
-        steps = max(1, least // tau) * tau
-        kinds = LONG[1] if complete or only or rho > RHOS[0] else LONG[millions]
-        if "gossip" in kinds:
-            found[f"gossip {rho}"] = partial(Ours, millions, comm, steps, {"name": "gossip", "rho": rho})
-        if "push" in kinds:
-            found[f"push {rho}"] = partial(Push, millions, MPI, steps, rho)
-        if "persyn" in kinds:
-            found[f"persyn {tau}"] = partial(Ours, millions, comm, steps, {"name": "persyn", "tau": tau})
-        if "averager" in kinds:
-            found[f"averager {tau}"] = partial(Averager, millions, comm.rank, steps, tau)
-    found["sync"] = partial(Ours, millions, comm, least, {"name": "sync"})
-    found["ddp"] = partial(Ddp, millions, comm.rank, least)
-    alone = Side(millions, comm.rank, least if only else 3 * least)
-    return {"alone": alone} | {name: make() for name, make in found.items() if not only or name in only}
-
-
-def body(arguments: argparse.Namespace) -> None:
-    """What each of the two ranks does, for one network; rank 0 prints all costs."""
-    (millions,) = arguments.millions
+def run_rank(arguments: argparse.Namespace) -> None:
+    """Measure all models in one setting. Rank 0 prints the times."""
     comm = connect_ranks(120.0)
     pin_rank(comm.rank)
-    port = comm.all_gather(20000 + int.from_bytes(os.urandom(2)) % 20000, "agree on a port")[0]
-    torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=comm.rank, world_size=comm.size)
-    compared = sides(millions, comm, arguments.steps, complete=arguments.complete, only=arguments.only)
-    found: dict[str, list[Cost]] = {name: [] for name in compared}
-    for number in range(-1, arguments.rounds):  # the first round warms up
-        for name in list(compared) if number % 2 else list(reversed(compared)):
-            comm.barrier("start together")
-            cost = compared[name].run()
-            if number >= 0:
-                found[name].append(cost)
-    everyone = comm.all_gather(found, "collect the costs")
-    for side in compared.values():
-        if isinstance(side, Ours):
-            side.exchange.close()
+    start_gloo(comm)
+    clock, kernels = WorkClock(comm), describe_kernels(comm)
+    models = {model: measure_model(model, arguments, comm, clock) for model in arguments.models}
     comm.barrier("end")
     torch.distributed.destroy_process_group()
-    steps = {name: side.steps for name, side in compared.items()}
     if comm.rank == 0:
-        print(json.dumps({"vendor": comm.vendor, "steps": steps, "found": everyone}))
+        print(json.dumps({"vendor": comm.vendor, "kernels": kernels, "models": models}))
 
 
-def report(arguments: argparse.Namespace) -> None:
-    """Starts the ranks; the table of what they found."""
-    torch.set_num_threads(1)
-    load, vendor = os.getloadavg()[0], ""
-    lines = [
-        (
-            "| parameters | strategy | steps a round | ms a step | over alone | CPU time over alone | share inside, % "
-            "| share beside, % | over torch's |"
-        ),
-        "|---|---|---|---|---|---|---|---|---|",
-    ]
-    for millions in arguments.millions:
-        steps = arguments.steps or STEPS[millions]
-        program = ["-m", __spec__.name, f"--millions={millions}", f"--rounds={arguments.rounds}", f"--steps={steps}"]
-        program += ["--complete"] if arguments.complete else []
-        program += ["--only", *arguments.only] if arguments.only else []
-        told = run_on_ranks(2, program, limit_s=300 + arguments.rounds * (1000 + 10 * steps) * 0.1 * millions)
-        vendor, ranks = told["vendor"], told["found"]
-        both = {name: np.mean([rank[name] for rank in ranks], 0).T for name in ranks[0]}  # of each: one number a round
-        for name, (times, cpu, shares, beside) in both.items():
-            ratios = f"{format_ratio(times, both['alone'][0])} | {format_ratio(cpu, both['alone'][1])}"
-            net = shares - both["alone"][2] * both["alone"][0] / times
-            inside = "" if np.isnan(net).any() else format_median(100 * net)
-            peer = format_ratio(times, both[PEERS[name]][0]) if PEERS.get(name) in both else ""
-            lines.append(
-                f"| {millions} M | {name} | {told['steps'][name]} | {format_median(1e3 * times)} | {ratios} | {inside} "
-                f"| {format_median(100 * beside)} | {peer} |"
-            )
-            print(lines[-1], flush=True)
-    about = f"{vendor}; {arguments.rounds} rounds; load at the start {load:.1f}, at the end {os.getloadavg()[0]:.1f}."
-    publish_table("exchange", "Two ranks, a core each: median [quartiles]", [about, "", *lines])
+def report_setting(setting: str, arguments: argparse.Namespace) -> None:
+    """Start the ranks in one setting, and print or store a table for each model."""
+    models = arguments.models or (["mlp"] if setting == "no_compiler" else MODELS)
+    program = ["-m", __spec__.name, *sys.argv[1:], "--settings", setting, "--models", *models]
+    prefixes = {"slow_link": over_link([], arguments.mbit), "no_compiler": ["env", "CC=false"]}
+    limit_s = 300 + len(models) * arguments.rounds * len(SIDES) * (30 + 3 * arguments.seconds)
+    load = os.getloadavg()[0]
+    found = run_on_ranks(2, program, limit_s=limit_s, prefix=prefixes.get(setting, ()))
+    is_complete = not (arguments.models or arguments.settings or arguments.sides)
+    for model, measured in found["models"].items():
+        title = f"Default exchanges: {model} {SETTINGS[setting].format(mbit=arguments.mbit)}"
+        lines = [
+            f"{found['vendor']}; load at the start {load:.1f}, at the end {os.getloadavg()[0]:.1f}.",
+            f"Two ranks train {WORKLOADS[model].description}. It has {measured['weights'] / 1e6:.1f} million weights.",
+            found["kernels"],
+            f"Figures are medians [quartiles] of {arguments.rounds} rounds. Work and waiting are in plain steps.",
+            "",
+            *format_rows(measured["rounds"], has_own_link=setting == "slow_link"),
+        ]
+        if is_complete or arguments.store:
+            publish_section("exchange", title, lines)
+        else:
+            print(format_table(title, lines), flush=True)
 
 
 def main() -> None:
-    options = make_parser(__doc__, 10)
-    options.add_argument("--steps", type=int, help="of a side in a round, at least")
-    options.add_argument("--millions", type=int, nargs="+", default=[1, 10, 20], choices=WIDTHS)
-    options.add_argument("--complete", action="store_true", help="all sides at rho 0.01 for every network")
-    options.add_argument("--only", nargs="+", default=[], choices=NAMES, help="these sides, and as many steps alone")
-    arguments = options.parse_args()
-    (body if is_rank() else report)(arguments)
+    parser = make_parser(__doc__, 5)
+    parser.add_argument("--models", nargs="+", choices=WORKLOADS, help=f"default: {' '.join(MODELS)}")
+    parser.add_argument("--settings", nargs="+", choices=SETTINGS)
+    parser.add_argument("--sides", nargs="+", choices=SIDES, help="plain always runs")
+    parser.add_argument("--seconds", type=float, default=0.5, help="the timed part of a turn")
+    parser.add_argument("--mbit", type=int, default=1000, help="the rate of the slow link")
+    parser.add_argument("--store", action="store_true", help="replace the stored tables of a selection")
+    arguments = parser.parse_args()
+    if is_rank():
+        run_rank(arguments)
+        return
+    settings = arguments.settings or SETTINGS
+    if "slow_link" in settings and os.geteuid() != 0:
+        parser.error("the setting slow_link needs root; choose the others with --settings")
+    torch.set_num_threads(1)
+    for setting in settings:
+        report_setting(setting, arguments)
 
 
 if __name__ == "__main__":

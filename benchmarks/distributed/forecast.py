@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from benchmarks.distributed.trainer import WIDTHS, Trainer
+from benchmarks.distributed.trainer import WIDTHS, Trainer, mlp_workload
 from benchmarks.measure import (
     TRANSPORTS,
     format_median,
@@ -45,8 +45,8 @@ from structlearn.jobs.forecast.recommendation import EXCHANGES
 PARTS = ("costs", "training", "waiting")
 SECTIONS = {
     **{name: {"name": name} for name in EXCHANGES},
-    "persyn, tau 10": {"name": "persyn", "tau": 10, "compress": "none"},
-    "gossip, rho 0.1": {"name": "gossip", "rho": 0.1, "compress": "none"},
+    "persyn, tau 10, uncompressed": {"name": "persyn", "tau": 10, "compress": "none"},
+    "gossip, rho 0.1, uncompressed": {"name": "gossip", "rho": 0.1, "compress": "none"},
 }
 STEPS = 20
 SLEEP_S, SPREAD = 0.04, 0.3
@@ -154,7 +154,7 @@ def body(part: str, rounds: int, millions: int) -> None:
         lines = compare(comm, partial(Sleeper, comm.rank), throughput_model.Link(1e-6, 5e9), rounds)
     else:
         link = throughput_model.Link(**measure_link(MPI.COMM_WORLD))
-        lines = compare(comm, partial(Trainer, millions, comm.rank, 64), link, rounds)
+        lines = compare(comm, partial(Trainer, mlp_workload(millions, 64), comm.rank), link, rounds)
     if comm.rank == 0:
         print(json.dumps(lines), flush=True)
     comm.barrier("end")

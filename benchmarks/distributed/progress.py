@@ -1,4 +1,4 @@
-"""How long a gossip message takes while every rank computes in long stretches, and what memory a slow rank costs.
+"""How long an uncompressed gossip message takes while every rank computes, and what memory a slow rank costs.
 
     python -m benchmarks.distributed.progress [--rounds 3] [--stretches 22] [--memory 40] [--ranks 2]
 
@@ -32,7 +32,7 @@ import numpy as np
 import psutil
 import torch
 
-from benchmarks.distributed.trainer import Trainer
+from benchmarks.distributed.trainer import Trainer, mlp_workload
 from benchmarks.measure import (
     TRANSPORTS,
     format_median,
@@ -82,7 +82,7 @@ class Rank:
     """One rank's network under gossip; it computes, and does not train."""
 
     def __init__(self, comm: Communicator, mode: str, work: Work) -> None:
-        trainer = Trainer(MILLIONS, comm.rank, 1)
+        trainer = Trainer(mlp_workload(MILLIONS, 1), comm.rank)
         config = validate_config({"exchange": {"name": "gossip", "rho": 1.0, "progress": mode}})
         built = exchange.build_exchange(
             config, comm, trainer.model, trainer.optimizer, PauseSchedule(10**9, None, comm.size)
@@ -227,7 +227,7 @@ def report(arguments: argparse.Namespace) -> None:
                 f"{rank['growth']:+.2f} | {rank['growth'] / message:+.3f} | {rank['span']:.2f} |"
             )
     library = "Open MPI" if "Open MPI" in vendor else "MPICH"
-    publish_section("progress", f"Progress of gossip messages while all ranks compute: {library}", lines)
+    publish_section("progress", f"Progress of uncompressed gossip messages while all ranks compute: {library}", lines)
 
 
 def main() -> None:

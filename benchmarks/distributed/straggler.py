@@ -1,31 +1,37 @@
 """Samples a second of four ranks of which one is slowed four times, against what each does alone.
 
-    python -m benchmarks.distributed.straggler [--rounds 5] [--device_ms 20] [--slower 4]
+    python -m benchmarks.distributed.straggler [--rounds 3] [--device_ms 20] [--slower 4] [--sides gossip sync]
 
 A step is 20 ms asleep, and then forward, backward and update of a perceptron of 1 million parameters with 16 samples:
 some milliseconds on the CPU. The last rank sleeps so long that its whole step takes four times as long. The sleep
 stands for the time on a device of the rank's own, which its host only waits for: four ranks cannot compute at full
 speed on two cores, but they can wait. What the exchange costs the host is real; what it would cost a device (copies to
-it and from it) is not here. Any rank may run on any core. Threads: one a rank, and gossip's.
+it and from it) is not here. Any rank may run on any core. A rank has one thread, and an asynchronous exchange adds
+one. The four ranks share the cores for the exchange's work too.
 
 In each round, one after the other, the order alternating:
 
 - ``alone``: each rank by itself for some seconds, the other three asleep; the sum of the four rates. Nothing else
   can be had of these ranks, so ratios are to this sum, in the same round;
 - ``together``: all four at the same time, without any exchange: what sharing two cores costs them;
-- ``none``, ``gossip``, ``persyn``, ``sync``: our strategies, each with the engine's question whether to pause after
-  every step.
+- ``gossip``, ``local_sgd``, ``async_mean``, ``sync``: our exchanges with their defaults, so the first three compress.
+  Each gets the engine's question whether to pause after every step;
+- ``uncompressed_gossip_RHO``, ``uncompressed_local_sgd_TAU``: the same with ``compress: none``.
 
-*Within an epoch*: for gossip and together, the sum of the ranks' rates in the first nine tenths of the time until
-the first of them pauses; for synchronous strategies, all samples until the last rank's last step. *With its end*: all
-samples of the epoch until every rank has come to rest (for gossip: all messages have come, and are mixed). An epoch is
-200 steps a rank for gossip, fewer for the others, whose rates do not depend on it; a longer one has the same end.
+``--sides`` selects exchanges, and offers some more. The table is then printed but not stored.
+
+*In an epoch* is, for ``together`` and the asynchronous exchanges, the sum of the ranks' rates in the first nine tenths
+of the time until the first of them pauses. For the others it counts all samples until the last rank's last step. *With
+its end* counts the time until every rank has come to rest, with all messages applied. An asynchronous epoch has 150
+steps a rank; the others' rates do not depend on its length. *Messages a step* are those of all ranks over their steps.
+A default exchange that skips none has 1.
 """
 
 import argparse
 import json
 import os
 import statistics
+import sys
 import time
 from bisect import bisect
 from itertools import pairwise
@@ -33,25 +39,37 @@ from typing import Any
 
 import torch
 
-from benchmarks.distributed.trainer import Trainer
-from benchmarks.measure import format_median, format_ratio, is_rank, make_parser, pin_rank, publish_table, run_on_ranks
-from structlearn.hpc import exchange
+from benchmarks.distributed.sides import ASYNCHRONOUS, describe_kernels
+from benchmarks.distributed.trainer import Trainer, mlp_workload
+from benchmarks.measure import (
+    format_median,
+    format_ratio,
+    format_table,
+    is_rank,
+    make_parser,
+    pin_rank,
+    publish_table,
+    run_on_ranks,
+)
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
-from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.exchange import PauseSchedule
 
 RANKS, MILLIONS, BATCH = 4, 1, 16
-ALONE_S, TOGETHER_S = 1.5, 4.0
+ALONE_S, TOGETHER_S = 1.0, 2.0
 STRATEGIES: dict[str, tuple[int, dict[str, Any]]] = {
-    "none": (40, {"name": "none"}),
-    "gossip 0.01": (200, {"name": "gossip", "rho": 0.01}),
-    "gossip 0.1": (200, {"name": "gossip", "rho": 0.1}),
-    "persyn 10": (50, {"name": "persyn", "tau": 10}),
-    "persyn 100": (100, {"name": "persyn", "tau": 100}),
-    "sync": (40, {"name": "sync"}),
+    "gossip": (150, {"name": "gossip"}),
+    "local_sgd": (30, {"name": "local_sgd"}),
+    "async_mean": (150, {"name": "async_mean"}),
+    "sync": (30, {"name": "sync"}),
+    "uncompressed_gossip_0.1": (150, {"name": "gossip", "rho": 0.1, "compress": "none"}),
+    "uncompressed_local_sgd_10": (30, {"name": "local_sgd", "tau": 10, "compress": "none"}),
+    "uncompressed_gossip_0.01": (150, {"name": "gossip", "rho": 0.01, "compress": "none"}),
+    "uncompressed_local_sgd_100": (100, {"name": "local_sgd", "tau": 100, "compress": "none"}),
+    "none": (30, {"name": "none"}),
 }
-OWN_PACE = ("together", "gossip 0.01", "gossip 0.1")
+"""Each side's steps in an epoch, and its section ``exchange``."""
+STORED_SIDES = ("gossip", "local_sgd", "async_mean", "sync", "uncompressed_gossip_0.1", "uncompressed_local_sgd_10")
+OWN_PACE = ("together", *(name for name, (_, section) in STRATEGIES.items() if section["name"] in ASYNCHRONOUS))
 Clock = dict[str, Any]
 """Times at which a rank started, ended its steps and came to rest, on the clock that all processes share."""
 
@@ -60,7 +78,7 @@ class Worker(Trainer):
     """A network, and how long its device takes."""
 
     def __init__(self, rank: int, device_s: float) -> None:
-        super().__init__(MILLIONS, rank, BATCH)
+        super().__init__(mlp_workload(MILLIONS, BATCH), rank)
         self.device_s = device_s
 
     def compute(self) -> None:
@@ -83,10 +101,7 @@ class Strategy(Worker):
 
     def __init__(self, comm: Communicator, device_s: float, steps: int, section: dict[str, Any]) -> None:
         super().__init__(comm.rank, device_s)
-        agenda = PauseSchedule(steps, None, comm.size)
-        self.exchange = exchange.build_exchange(
-            validate_config({"exchange": section}), comm, self.model, self.optimizer, agenda
-        )
+        self.exchange = self.build_exchange(section, comm, steps)
         self._epoch = 0
 
     def run(self) -> Clock:
@@ -94,7 +109,7 @@ class Strategy(Worker):
         self.exchange.resume(self._epoch, self.step)
         self._epoch += 1
         counters = self.exchange.counters
-        sent, skipped = counters.sent, counters.skipped
+        sent = counters.sent
         start, ends, pause = time.perf_counter(), [], None
         while pause is None:
             self.compute()
@@ -104,8 +119,7 @@ class Strategy(Worker):
             ends.append(time.perf_counter())
             pause = self.exchange.check_pause(self.step, requested=False)
         self.exchange.quiesce()
-        moved = {"sent": counters.sent - sent, "skipped": counters.skipped - skipped}
-        return {"start": start, "ends": ends, "rest": time.perf_counter(), **moved}
+        return {"start": start, "ends": ends, "rest": time.perf_counter(), "sent": counters.sent - sent}
 
 
 def alone(comm: Communicator, worker: Worker) -> Clock:
@@ -143,10 +157,16 @@ def whole(clocks: list[Clock]) -> float:
     return BATCH * sum(len(clock["ends"]) for clock in clocks) / seconds
 
 
+def messages_per_step(clocks: list[Clock]) -> float:
+    """Return the messages of all ranks over their steps."""
+    return float(sum(clock["sent"] for clock in clocks) / sum(len(clock["ends"]) for clock in clocks))
+
+
 def body(arguments: argparse.Namespace) -> None:
     """What each rank does; rank 0 prints what all of them found."""
     comm = connect_ranks(120.0)
     pin_rank(None)
+    kernels = describe_kernels(comm)
     device_s = arguments.device_ms / 1e3
     worker = Worker(comm.rank, device_s)
     for _ in range(2):  # the first time warms up
@@ -154,7 +174,7 @@ def body(arguments: argparse.Namespace) -> None:
     if comm.rank == comm.size - 1:
         host_s = statistics.median(late - early for early, late in pairwise(ends)) - device_s
         device_s = worker.device_s = arguments.slower * (device_s + host_s) - host_s
-    built = {name: Strategy(comm, device_s, steps, section) for name, (steps, section) in STRATEGIES.items()}
+    built = {name: Strategy(comm, device_s, *STRATEGIES[name]) for name in arguments.sides or STORED_SIDES}
     sides = {
         "alone": lambda: alone(comm, worker),
         "together": lambda: worker.train(TOGETHER_S),
@@ -168,15 +188,14 @@ def body(arguments: argparse.Namespace) -> None:
     for strategy in built.values():
         strategy.exchange.close()
     if comm.rank == 0:
-        print(json.dumps({"vendor": comm.vendor, "found": found}))
+        print(json.dumps({"vendor": comm.vendor, "kernels": kernels, "found": found}))
 
 
 def report(arguments: argparse.Namespace) -> None:
     """Starts the ranks; the table of what they found."""
     torch.set_num_threads(1)
     before = os.getloadavg()[0]
-    program = ["-m", __spec__.name, "--rounds", str(arguments.rounds)]
-    program += ["--device_ms", str(arguments.device_ms), "--slower", str(arguments.slower)]
+    program = ["-m", __spec__.name, *sys.argv[1:]]
     told = run_on_ranks(RANKS, program, limit_s=120 + arguments.rounds * 150)
     found = told["found"]
     inside = {name: [within(name, clocks) for clocks in rounds] for name, rounds in found.items()}
@@ -186,8 +205,9 @@ def report(arguments: argparse.Namespace) -> None:
         f"{told['vendor']}; {RANKS} ranks on {cores} cores; {arguments.rounds} rounds; {load}.",
         f"A step: {device:g} ms asleep, which stand for a device of its own, and the host's work on a network of",
         f"{MILLIONS} million parameters with {BATCH} samples; {slower:g} times as long on the last rank.",
+        told["kernels"],
         "",
-        "| | in an epoch, samples/s | over alone | over together | with its end | over alone | sent, skipped |",
+        "| | in an epoch, samples/s | over alone | over together | with its end | over alone | messages a step |",
         "|---|---|---|---|---|---|---|",
     ]
     for name, measured in found.items():
@@ -195,9 +215,7 @@ def report(arguments: argparse.Namespace) -> None:
         if name in STRATEGIES:
             values = [whole(clocks) for clocks in measured]
             ends, over = format_median(values), format_ratio(values, inside["alone"])
-        if "gossip" in name:
-            counts = [sum(clock[key] for clocks in measured for clock in clocks) for key in ("sent", "skipped")]
-            moved = f"{counts[0]}, {counts[1]}"
+            moved = format_median([messages_per_step(clocks) for clocks in measured], ".2f")
         against = [format_ratio(inside[name], inside[side]) for side in ("alone", "together")]
         lines.append(f"| {name} | {format_median(inside[name])} | {' | '.join(against)} | {ends} | {over} | {moved} |")
     single = [[rate(clock) for clock in clocks] for clocks in found["alone"]]
@@ -205,11 +223,16 @@ def report(arguments: argparse.Namespace) -> None:
         "",
         "Each alone, samples/s: " + "; ".join(format_median(rank) for rank in zip(*single, strict=True)) + ".",
     ]
-    publish_table("straggler", f"{RANKS} ranks, one {arguments.slower:g} times slower: median [quartiles]", lines)
+    title = f"{RANKS} ranks, one {arguments.slower:g} times slower: median [quartiles]"
+    if arguments.sides:
+        print(format_table(title, lines))
+    else:
+        publish_table("straggler", title, lines)
 
 
 def main() -> None:
-    options = make_parser(__doc__, 5)
+    options = make_parser(__doc__, 3)
+    options.add_argument("--sides", nargs="+", choices=STRATEGIES)
     options.add_argument("--device_ms", type=float, default=20.0)
     options.add_argument("--slower", type=float, default=4.0)
     arguments = options.parse_args()
