@@ -111,6 +111,11 @@ class ExchangeSide(Side):
         """Shut down. Collective."""
         self.exchange.close()
 
+    def _warm_up(self) -> None:
+        self._train_step()
+        if not self.exchange.replicated:
+            self._train_step()  # under local SGD, a faster rank gains one step before it has to wait
+
     def _train_step(self) -> None:
         with self._clock.running():
             self.exchange.before_backward(last=True)
