@@ -37,6 +37,7 @@ One run a row, up to {at_once} at a time, with the default `compute.deadline_s`.
 comes every 20 steps, and the fault soon after step 30. Ranks start with torch already loaded, except under elastic
 torchrun. Seconds count from the fault.
 
+- **Exchanges:** local SGD (`tau: 4`) and gossip (`rho: 0.5`) are uncompressed.
 - **Hosts:** three network namespaces with one rank each. h1 has rank 0, and mpiexec, torchrun's store or the batch
   script. A sweep's job has two of them, under srun with MPICH unless Open MPI is named. *Elastic* is
   `--nnodes 2:3 --max-restarts 3 --rdzv-backend c10d --rdzv-endpoint h1`, with `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`.

@@ -32,9 +32,9 @@ from structlearn.hpc.config.loading import validate_config
 EXCHANGES: dict[str, dict[str, Any]] = {
     "none": {"name": "none"},
     "sync": {"name": "sync"},
-    "persyn 10": {"name": "persyn", "tau": 10},
+    "persyn 10, uncompressed": {"name": "persyn", "tau": 10},
     "easgd 10": {"name": "easgd", "tau": 10, "mode": "sync"},
-    "gossip 0.1": {"name": "gossip", "rho": 0.1},
+    "gossip 0.1, uncompressed": {"name": "gossip", "rho": 0.1},
     "easgd 10, master": {"name": "easgd", "tau": 10, "mode": "async"},
     "downpour 10": {"name": "downpour", "tau": 10},
 }

@@ -239,6 +239,7 @@ def main() -> None:
     pin_to_one_core()
     lines = [
         f"{HEADS} heads, batches of {BATCH} unless it says another, {rounds} rounds. Medians [quartiles], in ms.",
+        "Whole steps and heads have momentum 0.9 and no clipping, unless their row gives other options.",
         "The ratio is alrao's time over the other's; of the published form, its time over alrao's.",
         "",
         "| what | beside | its time | alrao's | ratio | looks a step |",

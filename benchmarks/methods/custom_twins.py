@@ -117,7 +117,7 @@ class AllReduce(structlearn.CustomExchange):
 
 
 class LocalSgd(structlearn.CustomExchange):
-    """The exchange `local_sgd`."""
+    """The exchange `local_sgd`, without compression."""
 
     def after_step(self) -> None:
         """Average the weights, if that is due."""
@@ -182,7 +182,7 @@ TWINS = [
     Twins("optimizer: SGD, fused", {}, SGD_BY_CLASS, ranks=2),
     Twins("exchange: all-reduce", {}, {"exchange": {"name": f"{HERE}:AllReduce"}}, ranks=2),
     Twins(
-        "exchange: local SGD",
+        "exchange: uncompressed local SGD",
         {"exchange": {"name": "local_sgd", "tau": TAU}},
         {"exchange": {"name": f"{HERE}:LocalSgd"}},
         ranks=2,
