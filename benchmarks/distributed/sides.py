@@ -4,6 +4,8 @@ import os
 import tempfile
 import time
 import uuid
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -210,7 +212,9 @@ def start_gloo(comm: Communicator) -> None:
 
 def describe_kernels(comm: Communicator) -> str:
     """Return a sentence that says how the ranks compute the rounds of the compressed exchanges. Collective."""
-    fused = sum(comm.all_gather(False, "compare the kernels"))
+    module = "structlearn.hpc.exchange.compressed.fused_rounds"  # an older version, timed for comparison, lacks it
+    is_fused = find_spec(module) is not None and import_module(module).load_kernels() is not None
+    fused = sum(comm.all_gather(is_fused, "compare the kernels"))
     if fused:
         return f"The compressed exchanges use the fused C kernels on {fused} of {comm.size} ranks."
     return "The compressed exchanges use torch's operators, without the fused C kernels."
