@@ -29,7 +29,7 @@ come on top, and the whole command must stay within 800 on a machine that is hal
 CHEAP_S = 0.05
 FIRST_OF_FILE_S = 2.5
 """A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
-NEWEST_RELEASE = "0.4.0"
+NEWEST_RELEASE = "0.5.0"
 REQUIRED = (
     # a user's first steps, and the manual
     "*::test_make_demo_*",

@@ -28,9 +28,10 @@ STOPPED = {
     "custom": (2, 25),
     "balanced": (2, 25),
     "attributes": (1, 50),
+    "signs": (2, 27),
 }
 """Runs that are stored in their middle, with their numbers of ranks and the step that asks for the stop."""
-REPRODUCIBLE = ("stopped", "frozen", "custom", "balanced", "attributes")
+REPRODUCIBLE = ("stopped", "frozen", "custom", "balanced", "attributes", "signs")
 """Those of them whose summary without a stop is stored too."""
 
 

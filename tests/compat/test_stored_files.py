@@ -71,7 +71,9 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
 
 
 @pytest.mark.parallel
-@releases_with("stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml", "attributes.yaml")
+@releases_with(
+    "stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml", "attributes.yaml", "signs.yaml"
+)
 def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
     # With auto and cuts, a release's own code ends up to 1.3e-4 apart on different CPUs.
     tolerance = 5e-4 if "name: auto" in Path(f"{name}.yaml").read_text() else 1e-4
