@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from structlearn.jobs.sweep.file.key_spelling import restore_aliases
 from structlearn.jobs.sweep.file.run_kind import Variant
-from structlearn.jobs.sweep.file.run_labels import make_labels
+from structlearn.jobs.sweep.file.run_labels import find_ambiguous_names, make_labels
 from structlearn.jobs.sweep.file.sweep_section import Sweep, Tuning
 from structlearn.jobs.sweep.file.variant_search import VariantSearch, grid_points, zip_rows
 from structlearn.jobs.sweep.file.variants import VARIANT_KEY
@@ -164,7 +164,9 @@ def _label_choices(choices: Sequence[dict[str, Any]], sweep: Sweep, searches: Ma
         values = dict(chosen)
         name = values.pop(VARIANT_KEY, "")
         groups.setdefault(name if name in searches else "", {})[index] = values
+    ambiguous = find_ambiguous_names(value for chosen in choices for value in chosen.values())
     labels: dict[int, str] = {}
     for group in groups.values():
-        labels.update(zip(group, make_labels(list(group.values()), complete=sweep.sampler == "random"), strict=True))
+        texts = make_labels(list(group.values()), complete=sweep.sampler == "random", ambiguous=ambiguous)
+        labels.update(zip(group, texts, strict=True))
     return [labels[index] for index in range(len(choices))]

@@ -22,6 +22,7 @@ from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, Code, script_has_code_key
 from structlearn.jobs.sweep.file.combinations import Combination, list_combinations
 from structlearn.jobs.sweep.file.defaults import load_defaults_version
+from structlearn.jobs.sweep.file.exchange_in_label import show_exchange_options
 from structlearn.jobs.sweep.file.exclude_rules import expand_exclude_rule
 from structlearn.jobs.sweep.file.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.file.key_spelling import (
@@ -296,7 +297,8 @@ def _build_run(source: SweepSource, combination: Combination, defaults_version: 
     run = source.kind.build_run(source.values, own, combination.label, resources, defaults_version)
     if combination.is_template:  # it must not be taken for a run that trains
         run = run.in_folder(hash_identity({"template": run.id}), run.training)
-    return cast("Run", replace(run, variant=combination.variant, shown=combination.shown))
+    in_variant = cast("Run", replace(run, variant=combination.variant, shown=combination.shown))
+    return show_exchange_options(in_variant, combination.proxy)
 
 
 def _expand_runs(source: SweepSource, combinations: Sequence[Combination], defaults_version: int) -> ExpandedSweep:

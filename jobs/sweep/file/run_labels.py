@@ -1,28 +1,37 @@
 """Short labels that distinguish the runs of a sweep, such as "lr=0.1 seed=2"."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from decimal import Decimal
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run, variant_name
 from structlearn.jobs.sweep.file.script_runs import ScriptRun
 from structlearn.jobs.sweep.file.variants import comparable_key
 
+ONLY_RUN: Final = "the only run"
+"""The label in a sweep that varies nothing."""
 
-def make_labels(combinations: Sequence[Mapping[str, Any]], *, complete: bool = True) -> list[str]:
+
+def make_labels(
+    combinations: Sequence[Mapping[str, Any]], *, complete: bool = True, ambiguous: Collection[str] = ()
+) -> list[str]:
     """Return a label for each combination, with the values that it sets: "lr=0.1 seed=2".
 
     Unless the combinations are `complete`, a section always shows its options: a later one may have the same name.
+    So does a section whose name is `ambiguous` in other parts of the sweep.
     """
     short = _short_keys(list(dict.fromkeys(key for chosen in combinations for key in chosen)))
     columns = {key: [chosen.get(key) for chosen in combinations] for key in short}
     if "tokens" in columns:
         columns["tokens"] = list(map(_shorten_count, columns["tokens"]))
-    texts = {key: _format_column(each) if complete else list(map(_format_value, each)) for key, each in columns.items()}
+    texts = {
+        key: _format_column(each, ambiguous) if complete else list(map(format_value, each))
+        for key, each in columns.items()
+    }
     return [
-        " ".join(f"{short[key]}={texts[key][number]}" for key in chosen) or "the only run"
+        " ".join(f"{short[key]}={texts[key][number]}" for key in chosen) or ONLY_RUN
         for number, chosen in enumerate(combinations)
     ]
 
@@ -62,25 +71,30 @@ def _shorten_count(value: Any) -> Any:
     return value
 
 
-def _format_column(values: Sequence[Any]) -> list[str]:
-    """Format all values of one key. A section is shown by its name, plus its options if the name is not unique."""
+def find_ambiguous_names(values: Iterable[Any]) -> set[str]:
+    """Return the names that sections with different options share. Values that are no sections are ignored."""
     named: dict[str, set[str]] = {}
     for value in values:
         if isinstance(value, Mapping):
-            named.setdefault(str(value.get("name")), set()).add(_format_value(value))
-    alone = {name for name, texts in named.items() if len(texts) == 1}
+            named.setdefault(str(value.get("name")), set()).add(format_value(value))
+    return {name for name, texts in named.items() if len(texts) > 1}
+
+
+def _format_column(values: Sequence[Any], ambiguous: Collection[str]) -> list[str]:
+    """Format all values of one key. A section is shown by its name, plus its options if the name is not unique."""
+    shared = find_ambiguous_names(values).union(ambiguous)
     return [
-        str(value["name"]) if isinstance(value, Mapping) and "name" in value and str(value["name"]) in alone
-        else _format_value(value)
+        str(value["name"]) if isinstance(value, Mapping) and "name" in value and str(value["name"]) not in shared
+        else format_value(value)
         for value in values
     ]  # fmt: skip
 
 
-def _format_value(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Format a value as a short string without spaces."""
     if isinstance(value, float):
         return f"{value:g}"
     if isinstance(value, Mapping):
-        rest = ",".join(f"{key}={_format_value(each)}" for key, each in value.items() if key != "name")
+        rest = ",".join(f"{key}={format_value(each)}" for key, each in value.items() if key != "name")
         return f"{value.get('name', '')}({rest})" if rest else str(value.get("name", ""))
-    return (",".join(map(_format_value, value)) or "none") if isinstance(value, list) else str(value)
+    return (",".join(map(format_value, value)) or "none") if isinstance(value, list) else str(value)

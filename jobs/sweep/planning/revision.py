@@ -10,6 +10,7 @@ from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_LOST
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.sweep.file.defaults import save_defaults_version
+from structlearn.jobs.sweep.file.exchange_in_label import show_changed_exchanges
 from structlearn.jobs.sweep.file.run_kind import Run, variant_name
 from structlearn.jobs.sweep.file.training_runs import SweepRun
 from structlearn.jobs.sweep.planning.outdated_runs import CodeReview
@@ -70,6 +71,8 @@ class Revision:
             retrains_outdated=code.retrain,
         )
         selected = {run.id for run in runs}
+        earlier = [run for run in trainings.listed.values() if run.id not in selected and not run.obsolete]
+        runs = show_changed_exchanges(runs, {folder.run_dir(run.id): run.label for run in earlier})
         draft.want(runs, kept_names={variant_name(run) for run in draft.other_runs if run.id in selected})
         states = list(draft.states.values())
         draft.restarting = {state.id for state in states if _is_restarted(state)}

@@ -56,7 +56,7 @@ def test_zip_goes_together_and_null_leaves_what_the_file_has(tmp_path) -> None:
 @pytest.mark.parametrize("name", ["local_sgd", "persyn"])
 def test_a_label_spells_a_value_as_the_file_does(tmp_path, name) -> None:
     found = sweep(tmp_path, sweep={"grid": {"exchange": [{"name": "sync"}, {"name": name, "tau": 8}]}})
-    assert [run.label for run in found.runs] == ["exchange=sync", f"exchange={name}"]
+    assert [run.label for run in found.runs] == ["exchange=sync", f"exchange={name}(tau=8)"]
 
 
 def test_what_is_excluded_is_left_out(tmp_path) -> None:
