@@ -101,6 +101,11 @@ def parse_labels(runs: pd.DataFrame, labels: Sequence[str]) -> SettingLabels:
         name = resolve_column(runs[grouping.setting_columns(runs)], key, "--label")
         if colon:
             found = runs[name][np.isfinite(_match_positions(runs[name], value, f"--label {key}", runs=runs))]
+            if name == EXCHANGE_COLUMN and runs[name].isin(found).sum() > len(found):  # gosgd beside other gossip
+                raise OptionError(
+                    f"--label {what}: the runs record it as {found.iloc[0]}, so the label would also name other "
+                    f"forms of {found.iloc[0]}; give each form a variant of its own"
+                )
             texts |= {(name, value_text(each)): text for each in found}
         else:
             headings[name] = text

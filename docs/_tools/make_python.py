@@ -189,6 +189,8 @@ def _methods() -> Iterator[Part]:
                 yield "**Options**"
             for option in options:
                 yield Docstring(described[option].docstring, path, option)
+        elif inspect.isfunction(method) and not name.startswith("_"):
+            yield from _entry(f"methods.{name}")
 
 
 def _entry(relative_path: str) -> Iterator[Part]:

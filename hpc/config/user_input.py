@@ -115,8 +115,9 @@ def _with_implied_keys(values: dict[Any, Any], alias: ValueAlias) -> dict[Any, A
     """Add the keys that a section's name implies, and reject values that contradict them."""
     for key, implied in alias.implies.items():
         if values.setdefault(key, implied) != implied:
-            advice = f"{alias.alias} is {alias.released} with {key}: {json.dumps(implied)}; leave it out"
-            values[key] = RejectedValue(json.dumps(values[key], default=str), f"{advice}, or take {alias.released}")
+            given, needed = (json.dumps(value, default=str).strip('"') for value in (values[key], implied))
+            advice = f"{alias.alias} is {alias.released} with {key}: {needed}; leave it out"
+            values[key] = RejectedValue(given, f"{advice}, or take {alias.released}")
     return values
 
 

@@ -41,6 +41,7 @@ class KeyAlias:
 
 ALIASES: Final[tuple[ValueAlias | KeyAlias, ...]] = (
     ValueAlias("exchange.name", "local_sgd", "persyn"),
+    ValueAlias("exchange.name", "gosgd", "gossip", implies={"compress": "none"}),
     KeyAlias("exchange.tau", "sync_every"),
     KeyAlias("model.initialisation", "init"),
     KeyAlias("model.initialisation", "initialization"),

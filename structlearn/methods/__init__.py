@@ -20,6 +20,7 @@ from structlearn.methods.dropconnect import dropconnect as dropconnect
 from structlearn.methods.dropout import dropout as dropout
 from structlearn.methods.ema import ema as ema
 from structlearn.methods.exchange import async_mean as async_mean
+from structlearn.methods.exchange import gosgd as gosgd
 from structlearn.methods.exchange import gossip as gossip
 from structlearn.methods.exchange import local_sgd as local_sgd
 from structlearn.methods.label_smoothing import label_smoothing as label_smoothing

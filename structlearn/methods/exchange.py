@@ -239,7 +239,7 @@ class gossip(ExchangeMethod, AsynchronousOptions):
     """Mix the weights with one other rank at a time, without waiting.
 
     By default, neighbors swap compressed differences after every step. With `compress: none`, a rank sends its weights
-    at random steps, which is GoSGD (Blot 2018, algorithms 3 and 4).
+    at random steps, which is GoSGD (Blot 2018, algorithms 3 and 4). The name `gosgd` selects that form.
 
     Ranks train asynchronously, so results are not deterministic. An epoch ends when together they have made its steps.
     Gossip needs MPI, so it does not run under torchrun.
@@ -331,6 +331,23 @@ class gossip(ExchangeMethod, AsynchronousOptions):
         optimizer = context.optimizer
         if other.masks_weights and optimizer is not None and not optimizer.is_elementwise:
             yield "momentum", f"mix sends the state of {optimizer.name}, which {other.name} discards; take keep"
+
+
+def gosgd(**options: Any) -> gossip:
+    """Return GoSGD as published (Blot 2018, algorithms 3 and 4), which is `gossip` with `compress="none"`.
+
+    Args:
+        **options: those of `gossip`, such as `rho`, the probability that a rank sends its weights after a step.
+
+    Example:
+        >>> from structlearn import methods
+        >>> methods.gosgd(rho=0.1) == methods.gossip(rho=0.1, compress="none")
+        True
+    """
+    compress = options.pop("compress", "none")
+    if compress != "none":
+        raise ValueError(f"gosgd: got compress={compress!r}, but GoSGD is uncompressed; leave it out, or take gossip")
+    return gossip(compress="none", **options)
 
 
 @section

@@ -199,7 +199,9 @@ class _SweepValues:
                 sibling = f"{key.rpartition('.')[0]}.{word}"
                 if other is alias:
                     point[sibling] = implied
-                elif other.released == matches[0] and len(self.values.get(sibling, ())) > 1:
+                elif (
+                    isinstance(implied, bool) and other.released == matches[0] and len(self.values.get(sibling, ())) > 1
+                ):
                     point[sibling] = not implied
         return point
 

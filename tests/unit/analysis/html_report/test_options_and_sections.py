@@ -22,7 +22,7 @@ from structlearn.analysis.report_options import (
     ReportOptions,
     read_options,
 )
-from structlearn.analysis.run_selection import arrange_records, match_conditions
+from structlearn.analysis.run_selection import arrange_records, match_conditions, parse_labels
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import render_figure
 from structlearn.analysis.table_writers import write_table
@@ -377,3 +377,10 @@ def test_conditions_take_the_usual_spellings(condition, expected) -> None:
         }
     )
     assert match_conditions(runs, [condition], "--only").tolist() == expected
+
+
+def test_gosgd_neither_selects_nor_renames_compressed_gossip() -> None:
+    runs = pd.DataFrame({"config.exchange.name": "gossip", "config.exchange.compress": ["sign", "none"]})
+    assert match_conditions(runs, ["exchange=gosgd"], "--only").tolist() == [False, True]
+    with pytest.raises(OptionError, match="other forms of gossip"):
+        parse_labels(runs.assign(world_size=2), ["exchange:gosgd=Blot"])

@@ -3,12 +3,15 @@
 import jsonschema
 import pytest
 
+from structlearn import methods
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import config_json_schema, load_config, resolve_config
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.expansion import load_sweep
 
 PAIRS = [
+    ("exchange: {name: gosgd}", "exchange: {name: gossip, compress: none}"),
+    ("exchange: {name: gosgd, rho: 0.1}", "exchange: {name: gossip, rho: 0.1, compress: none, peers: uniform}"),
     ("exchange: {name: local_sgd, sync_every: 4}", "exchange: {name: persyn, tau: 4}"),
     ("exchange: {name: easgd, sync_every: 4}", "exchange: {name: easgd, tau: 4}"),
     ("model: {name: mlp, init: xavier}", "model: {name: mlp, initialisation: glorot}"),
@@ -43,6 +46,8 @@ def test_the_schema_still_requires_one_of_the_spellings(validator):
         ("exchange: {name: persyn, tau: 2}", "--exchange.name local_sgd", "exchange: {name: persyn, tau: 2}"),
         ("exchange: {name: persyn, tau: 2}", "--exchange.sync-every 3", "exchange: {name: persyn, tau: 3}"),
         ("exchange: {name: local_sgd, sync_every: 2}", "--exchange.tau 3", "exchange: {name: persyn, tau: 3}"),
+        ("exchange: {name: gossip, compress: sign}", "--exchange.name GoSGD", "exchange: {name: gosgd}"),
+        ("exchange: {name: gosgd}", "--exchange.name gossip", "exchange: {name: gossip, compress: sign}"),
         ("model: {init: edge}", "--model.initialization xavier", "model: {initialisation: glorot}"),
         ("optimizer: {name: adamw, lr: 1}", "--optimizer.name adam", "optimizer: {name: adam, lr: 1}"),
         ("optimizer: {name: adam, lr: 1, decoupled: no}", "--optimizer.name AdamW", "optimizer: {name: adamw, lr: 1}"),
@@ -60,6 +65,7 @@ def test_an_override_replaces_the_other_spelling(file, overrides, expected, tmp_
         ("exchange: {name: persyn, sync_every: 3, tau: 2}", "sync_every: got 3; it is another spelling of tau"),
         ("model: {init: he, initialization: he}", "initialization: got he; it is another spelling of initialisation"),
         ("optimizer: {name: adamw, decoupled: false}", "decoupled: got false; adamw is adam with decoupled: true"),
+        ("exchange: {name: gosgd, compress: sign}", "compress: got sign; gosgd is gossip with compress: none"),
         ("exchange: {name: sync, sync_every: 3}", "exchange.sync_every: unknown key"),
     ],
 )
@@ -104,8 +110,12 @@ def run_ids(folder, text):
             "sweep: {runs: 3, random: {exchange: {choice: [{name: local_sgd, sync_every: {integer: [1, 99]}}]}}}",
             "sweep: {runs: 3, random: {exchange: {choice: [{name: persyn, tau: {integer: [1, 99]}}]}}}",
         ),
+        (
+            "sweep: {grid: {exchange.name: [gossip, gosgd]}}",
+            "sweep: {grid: {exchange: [{name: gossip}, {name: gossip, compress: none}]}}",
+        ),
     ],
-    ids=["grid", "adamw", "random", "random choice"],
+    ids=["grid", "adamw", "random", "random choice", "gosgd"],
 )
 def test_both_spellings_give_the_same_folders_in_a_sweep(usual, released, tmp_path):
     assert run_ids(tmp_path, usual) == run_ids(tmp_path, released)
@@ -127,3 +137,9 @@ def test_the_python_api_takes_them_too(usual, released):
         return initialise(model, scheme)[0].weight
 
     assert torch.equal(draw(usual), draw(released))
+
+
+def test_gosgd_is_the_same_method_in_python():
+    assert methods.gosgd() == resolve("exchange: {name: gosgd}").exchange
+    with pytest.raises(ValueError, match="GoSGD is uncompressed"):
+        methods.gosgd(compress="sign")

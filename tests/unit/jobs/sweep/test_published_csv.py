@@ -171,3 +171,10 @@ def test_a_script_keeps_its_names_and_units(tmp_path: Path) -> None:
     rows, (warning,) = read("variant,N,Val/Acc,accuracy,source\nA,2,91.5,90,s")
     assert rows == [PublishedRow("A", {"n": 2}, {"val/acc": 91.5, "accuracy": 90}, {}, "s")]
     assert "accuracy" in warning
+
+
+def test_gosgd_means_uncompressed_gossip_and_gossip_means_every_form(tmp_path: Path) -> None:
+    read = reader(tmp_path, "sweep: {grid: {exchange.name: [gossip, gosgd]}, variants: {A: {}}}")
+    rows, _ = read("variant,exchange,valid_loss,source\nA,GoSGD,3.2,s\nA,gossip,3.4,s")
+    gossip = {"exchange.name": "gossip"}
+    assert [row.point for row in rows] == [gossip | {"exchange.compress": "none"}, gossip]
