@@ -4,7 +4,7 @@ import ctypes
 
 import pytest
 
-from structlearn.regularizers.shade import fused_kernels
+from structlearn.torch_utils import c_kernels
 
 SOURCE = """
 #include <stddef.h>
@@ -14,9 +14,9 @@ void mark(int *to, size_t first, size_t last) { for (size_t i = first; i < last;
 
 @pytest.fixture(autouse=True)
 def _fresh():
-    fused_kernels.compile_library.cache_clear()
+    c_kernels.compile_library.cache_clear()
     yield
-    fused_kernels.compile_library.cache_clear()
+    c_kernels.compile_library.cache_clear()
 
 
 @pytest.fixture
@@ -30,31 +30,31 @@ def source(tmp_path):
 @pytest.mark.parametrize("threads", [1, 2, 7])
 @pytest.mark.parametrize("count", [0, 1, 5, 100])
 def test_threads_share_a_range_without_gap_or_overlap(source, threads, count):
-    functions = fused_kernels.compile_library(source)
+    functions = c_kernels.compile_library(source)
     marks = (ctypes.c_int * (count + 1))()
-    fused_kernels.run_in_threads(lambda *ends: functions.mark(marks, *map(ctypes.c_size_t, ends)), count, threads)
+    c_kernels.run_in_threads(lambda *ends: functions.mark(marks, *map(ctypes.c_size_t, ends)), count, threads)
     assert list(marks) == [1] * count + [0]
 
 
 @pytest.mark.needs("cc")
 def test_a_compiler_may_have_options_of_its_own(source, monkeypatch):
     monkeypatch.setenv("CC", "cc -Dunused=1")
-    assert fused_kernels.compile_library(source) is not None
+    assert c_kernels.compile_library(source) is not None
 
 
 @pytest.mark.parametrize("compiler", ["/no/such/compiler", "false", "true", '"cc', r"sh -c 'printf \\377 >&2; exit 1'"])
 def test_without_a_compiler_there_is_no_library(source, monkeypatch, caplog, compiler):
     """Not there; one that fails; one that makes nothing; half a name; one that does not speak UTF-8."""
     monkeypatch.setenv("CC", compiler)
-    with caplog.at_level("INFO", logger=fused_kernels.__name__):
-        assert fused_kernels.compile_library(source) is None
+    with caplog.at_level("INFO", logger=c_kernels.__name__):
+        assert c_kernels.compile_library(source) is None
     assert "mark.c is not compiled" in caplog.text
 
 
 def test_without_room_for_files_there_is_no_library(source, monkeypatch, caplog):
     monkeypatch.setattr("tempfile.tempdir", "/no/such/folder")
-    with caplog.at_level("INFO", logger=fused_kernels.__name__):
-        assert fused_kernels.compile_library(source) is None
+    with caplog.at_level("INFO", logger=c_kernels.__name__):
+        assert c_kernels.compile_library(source) is None
     assert "/no/such/folder" in caplog.text
 
 
@@ -62,8 +62,8 @@ def test_without_room_for_files_there_is_no_library(source, monkeypatch, caplog)
 def test_what_does_not_compile_is_told(tmp_path, caplog):
     wrong = tmp_path / "wrong.c"
     wrong.write_text("void f(void) { this is no C; }")
-    with caplog.at_level("INFO", logger=fused_kernels.__name__):
-        assert fused_kernels.compile_library(wrong) is None
+    with caplog.at_level("INFO", logger=c_kernels.__name__):
+        assert c_kernels.compile_library(wrong) is None
     assert "error" in caplog.text
 
 
@@ -72,5 +72,5 @@ def test_nothing_is_left_behind(source, monkeypatch, tmp_path):
     folder = tmp_path / "temporary"
     folder.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(folder))
-    assert fused_kernels.compile_library(source) is not None
+    assert c_kernels.compile_library(source) is not None
     assert not list(folder.iterdir())
