@@ -1,9 +1,13 @@
-"""Lossy codecs for blocks of numbers. They run on any device, and never wait for it."""
+"""Lossy codecs for blocks of numbers. They run on any device, and never wait for it.
+
+``rounds.c`` has the same codecs. On a CPU, both give the same bytes for finite numbers.
+"""
 
 import math
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -21,6 +25,46 @@ _CODES_PER_OCTAVE: Final = 4
 _CODE_OF_ONE: Final = 214  # so that scales from 1e-16 to 1,024 have a code
 _NAN_CODE: Final = 255
 _GATHER_BITS: Final = 0x0102_0408_1020_4080  # as a factor, it moves bit 0 of each of 8 bytes into the highest byte
+_INT4_STEP_BITS: Final = 21  # so that seven steps are exact in the 24 bits of a float32
+_INT4_ROUNDER: Final = 128 + 8  # as a summand in bfloat16, it leaves a rounded number plus 8 in the lowest bits
+
+
+@dataclass(frozen=True)
+class Decoded:
+    """Decoded blocks: `values`, times a scale for each block if there are `scales`.
+
+    On a GPU, signs and multiples of 4 bits stay in one byte each, and the kernel that uses them applies their scale.
+    Those products are exact, so it does not matter whether a device fuses them with an addition.
+    """
+
+    values: Tensor
+    scales: Tensor | None = None
+
+    def dense(self) -> Tensor:
+        """Return the numbers. Without scales, that is `values` itself."""
+        return self.values if self.scales is None else self.values * self.scales
+
+    def divided(self, divisor: int, dtype: torch.dtype) -> "Decoded":
+        """Return the numbers over a divisor, for sums in `dtype`."""
+        if self.scales is None:
+            return Decoded((self.values / divisor).to(dtype))
+        return Decoded(self.values, (self.scales / divisor).to(dtype))
+
+    def multiply(self, factor: float, *, out: Tensor) -> Tensor:
+        """Return the numbers times a factor."""
+        return torch.mul(self.values, factor if self.scales is None else self.scales * factor, out=out)
+
+    def add_to_(self, blocks: Tensor, factor: float = 1) -> Tensor:
+        """Add the numbers, times a factor, to blocks."""
+        if self.scales is None:
+            return blocks.add_(self.values if factor == 1 else self.values * factor)
+        return blocks.addcmul_(self.values, self.scales, value=factor)
+
+    def subtract_from(self, blocks: Tensor, *, out: Tensor | None = None) -> Tensor:
+        """Return blocks minus the numbers."""
+        if self.scales is None:
+            return torch.sub(blocks, self.values, out=out)
+        return torch.addcmul(blocks, self.values, self.scales, value=-1, out=out)
 
 
 class Codec(ABC):
@@ -39,17 +83,27 @@ class Codec(ABC):
         return CODEC_BLOCK_BYTES[self.name]
 
     @abstractmethod
-    def encode(self, blocks: Tensor) -> Tensor:
-        """Return the bytes, (n, block_bytes), of floats of the shape (n, CODEC_BLOCK)."""
+    def encode_into(self, blocks: Tensor, rows: Tensor) -> None:
+        """Write the bytes, (n, block_bytes), of floats of the shape (n, CODEC_BLOCK)."""
 
     @abstractmethod
+    def unpack(self, rows: Tensor) -> Decoded:
+        """Return the float32 numbers of encoded blocks, in new memory."""
+
+    def encode(self, blocks: Tensor) -> Tensor:
+        """Return the bytes of :meth:`encode_into`."""
+        rows = blocks.new_empty((len(blocks), self.block_bytes), dtype=torch.uint8)
+        self.encode_into(blocks, rows)
+        return rows
+
     def decode(self, rows: Tensor) -> Tensor:
-        """Return a new float32 tensor, (n, CODEC_BLOCK), from the contiguous result of :meth:`encode`."""
+        """Return the numbers of :meth:`unpack` as one tensor, (n, CODEC_BLOCK)."""
+        return self.unpack(rows).dense()
 
     def encode_with_feedback_(self, blocks: Tensor) -> Tensor:
         """Encode blocks, and leave in them what the bytes miss."""
         rows = self.encode(blocks)
-        blocks.sub_(self.decode(rows))
+        self.unpack(rows).subtract_from(blocks, out=blocks)
         return rows
 
 
@@ -58,13 +112,13 @@ class Bfloat16Codec(Codec):
 
     name = "bf16"
 
-    def encode(self, blocks: Tensor) -> Tensor:
-        """Return the bytes of the rounded numbers."""
-        return blocks.to(torch.bfloat16).view(torch.uint8)
+    def encode_into(self, blocks: Tensor, rows: Tensor) -> None:
+        """Write the bytes of the rounded numbers."""
+        rows.view(torch.bfloat16).copy_(blocks)
 
-    def decode(self, rows: Tensor) -> Tensor:
+    def unpack(self, rows: Tensor) -> Decoded:
         """Return the rounded numbers."""
-        return rows.view(torch.bfloat16).float()
+        return Decoded(rows.view(torch.bfloat16).float())
 
 
 class Int8Codec(Codec):
@@ -72,15 +126,15 @@ class Int8Codec(Codec):
 
     name = "int8"
 
-    def encode(self, blocks: Tensor) -> Tensor:
-        """Return the step as float32, followed by the multiples of it."""
-        step = blocks.abs().amax(1, keepdim=True).float().div_(127).clamp_(min=torch.finfo(torch.float32).tiny)
-        multiples = blocks.div(step).round_().to(torch.int8)
-        return torch.cat([step.view(torch.uint8), multiples.view(torch.uint8)], 1)
+    def encode_into(self, blocks: Tensor, rows: Tensor) -> None:
+        """Write the step as float32, followed by the multiples of it."""
+        step = _largest_magnitudes(blocks).div_(127).clamp_(min=torch.finfo(torch.float32).tiny)
+        rows[:, :4] = step.view(torch.uint8)
+        rows[:, 4:].view(torch.int8).copy_(blocks.div(step).round_())
 
-    def decode(self, rows: Tensor) -> Tensor:
-        """Return the multiples times their step."""
-        return rows[:, 4:].view(torch.int8).float().mul_(rows[:, :4].view(torch.float32))
+    def unpack(self, rows: Tensor) -> Decoded:
+        """Return the multiples times their step. These products are not exact, so they are rounded at once."""
+        return Decoded(_scaled(rows[:, 4:].view(torch.int8), rows[:, :4].view(torch.float32)).dense())
 
 
 class Int4Codec(Codec):
@@ -88,22 +142,27 @@ class Int4Codec(Codec):
 
     name = "int4"
 
-    def encode(self, blocks: Tensor) -> Tensor:
-        """Return the logarithm of the step, followed by its multiples. A byte has one from each half of the block."""
-        code = blocks.abs().amax(1, keepdim=True).div_(7).log2_().mul_(_CODES_PER_OCTAVE).add_(_CODE_OF_ONE)
-        code = code.ceil_().clamp(1, _NAN_CODE - 1).where(code < math.inf, _NAN_CODE).to(torch.uint8)
-        low, high = blocks.div(self._steps(code)).round_().clamp_(-7, 7).to(torch.int8).chunk(2, 1)
-        return torch.cat([code, low.bitwise_and_(15).add_(high, alpha=16).view(torch.uint8)], 1)
+    def encode_into(self, blocks: Tensor, rows: Tensor) -> None:
+        """Write the logarithm of the step, followed by its multiples. A byte has one from each half of the block."""
+        table, largest = int4_scales(blocks.device), _largest_magnitudes(blocks)
+        rows[:, :1] = codes = table.codes_of(largest)
+        steps = table.scales_of(codes).maximum(largest.div_(7))  # a block beyond the largest step is scaled down
+        rounded = torch.empty_like(blocks, dtype=torch.bfloat16)
+        if blocks.is_cpu:  # there, addcdiv is not vectorized with two expanded arguments
+            rounded.copy_(blocks.div(steps).add_(_INT4_ROUNDER))
+        else:
+            torch.addcdiv(_int4_rounder(blocks.device), blocks, steps, out=rounded)
+        low, high = rounded.view(torch.int16).chunk(2, 1)
+        torch.add(low, high, alpha=16, out=rows[:, 1:]).bitwise_xor_(0x88)  # which subtracts 8 from both
 
-    def decode(self, rows: Tensor) -> Tensor:
-        """Return the multiples times their step."""
+    def unpack(self, rows: Tensor) -> Decoded:
+        """Return the multiples and their step."""
         pairs = rows[:, 1:].view(torch.int8)
-        multiples = torch.cat([pairs << 4, pairs], 1).bitwise_right_shift_(4)
-        return multiples.float().mul_(self._steps(rows))
-
-    @staticmethod
-    def _steps(rows: Tensor) -> Tensor:
-        return _sign_tables(rows.device)[0].index_select(0, rows[:, 0].int())[:, None]
+        multiples = pairs.new_empty((len(rows), CODEC_BLOCK))
+        low, high = multiples.chunk(2, 1)
+        torch.bitwise_right_shift(pairs * 16, 4, out=low)
+        torch.bitwise_right_shift(pairs, 4, out=high)
+        return _scaled(multiples, int4_scales(rows.device).scales_of(rows[:, :1]))
 
 
 class SignCodec(Codec):
@@ -112,27 +171,105 @@ class SignCodec(Codec):
     name = "sign"
     overshoot = SIGN_SCALE
 
-    def encode(self, blocks: Tensor) -> Tensor:
-        """Return the logarithm of the magnitude, followed by the signs. Code 0 stands for a block of zeros."""
-        code = blocks.abs().mean(1, keepdim=True).mul_(SIGN_SCALE).log2_().mul_(_CODES_PER_OCTAVE).add_(_CODE_OF_ONE)
-        code = code.round_().clamp(0, _NAN_CODE - 1).where(code < math.inf, _NAN_CODE)
-        signs = blocks.signbit().view(torch.int64).mul_(_GATHER_BITS).bitwise_right_shift_(56)
-        return torch.cat([code.to(torch.uint8), signs.to(torch.uint8)], 1)
+    def encode_into(self, blocks: Tensor, rows: Tensor) -> None:
+        """Write the logarithm of the magnitude, followed by the signs. Code 0 stands for a block of zeros."""
+        rows[:, :1] = sign_scales(blocks.device).codes_of(_sums_of_magnitudes(blocks))
+        torch.bitwise_right_shift(blocks.signbit().view(torch.int64).mul_(_GATHER_BITS), 56, out=rows[:, 1:])
 
-    def decode(self, rows: Tensor) -> Tensor:
-        """Return the signs times their magnitude."""
-        magnitudes, signs = _sign_tables(rows.device)
-        codes = rows.int()
-        decoded = signs.index_select(0, codes[:, 1:].flatten()).view(-1, CODEC_BLOCK)
-        return decoded.mul_(magnitudes.index_select(0, codes[:, 0])[:, None])
+    def unpack(self, rows: Tensor) -> Decoded:
+        """Return the signs and their magnitude."""
+        indices = rows.int()
+        signs = _signs_of_bytes(rows.device).index_select(0, indices.flatten()).view_as(indices)[:, 1:]
+        return _scaled(signs.view(torch.int8), sign_scales(rows.device).scales_of(indices[:, :1]))
+
+
+def _scaled(multiples: Tensor, scales: Tensor) -> Decoded:
+    if multiples.is_cpu:  # there, each operator would first convert the multiples
+        return Decoded(multiples.float().mul_(scales))
+    return Decoded(multiples, scales)
+
+
+def _largest_magnitudes(blocks: Tensor) -> Tensor:
+    if blocks.is_cpu:  # there, the norm is slower than two passes
+        return blocks.abs().amax(1, keepdim=True).float()
+    largest: Tensor = torch.linalg.vector_norm(blocks, math.inf, 1, keepdim=True)
+    return largest.float()
+
+
+def _sums_of_magnitudes(blocks: Tensor) -> Tensor:
+    if not blocks.is_cpu:
+        dtype = torch.promote_types(blocks.dtype, torch.float32)
+        sums: Tensor = torch.linalg.vector_norm(blocks, 1, 1, keepdim=True, dtype=dtype)
+        return sums.float()
+    # The order of torch's sum depends on the processor. This is the order of rounds.c.
+    sums = blocks.float().abs()
+    while sums.shape[1] > 1:
+        sums = torch.add(*sums.chunk(2, 1))
+    return sums
+
+
+class ScaleTable(NamedTuple):
+    """The scales that one byte can stand for. Unlike a logarithm, a search in a table is the same on all devices."""
+
+    scales: Tensor
+    """The scale of each of the 256 codes. The last is NaN."""
+    limits: Tensor
+    """For each other code, the largest norm of a block that gets it."""
+
+    @classmethod
+    def build(cls, scales: list[float], limits: list[float], device: torch.device) -> "ScaleTable":
+        """Return the table of 255 finite scales, given the limits between them."""
+        columns = [*scales, math.nan], [*limits, torch.finfo(torch.float32).max]
+        return cls(*(torch.tensor(column, dtype=torch.float32, device="cpu").to(device) for column in columns))
+
+    def codes_of(self, norms: Tensor) -> Tensor:
+        """Return the codes of blocks, given their norms. torch sorts NaN above all limits."""
+        return torch.bucketize(norms, self.limits, out_int32=True)
+
+    def scales_of(self, codes: Tensor) -> Tensor:
+        """Return the scales of codes, both (n, 1)."""
+        return self.scales.index_select(0, codes[:, 0].int())[:, None]
+
+
+def _scale_of(code: float) -> float:
+    return float(2 ** ((code - _CODE_OF_ONE) / _CODES_PER_OCTAVE))
+
+
+def _largest_logarithm(code: int) -> float:
+    """Return the largest logarithm that float32 rounds to a code, with ties to even. Stored runs began with these."""
+    middle = code + 0.5
+    margin = (math.ulp(middle) + math.ulp(middle - _CODE_OF_ONE)) * 2**28  # half a float32 ulp of each
+    return middle - margin if code % 2 else middle + margin
 
 
 @cache
-def _sign_tables(device: torch.device) -> tuple[Tensor, Tensor]:
-    """Return (the magnitude of each code, the eight signs of each byte)."""
-    magnitudes = [0.0, *(2 ** ((code - _CODE_OF_ONE) / _CODES_PER_OCTAVE) for code in range(1, _NAN_CODE)), math.nan]
-    signs = [[-1.0 if byte >> bit & 1 else 1.0 for bit in range(8)] for byte in range(256)]
-    return torch.tensor(magnitudes, dtype=torch.float32).to(device), torch.tensor(signs, dtype=torch.float32).to(device)
+def sign_scales(device: torch.device) -> ScaleTable:
+    """Return the table of signs. A block gets the nearest scale, by the sum of its magnitudes."""
+    scales = [0.0, *map(_scale_of, range(1, _NAN_CODE))]
+    limits = [_scale_of(_largest_logarithm(code)) * CODEC_BLOCK / SIGN_SCALE for code in range(_NAN_CODE - 1)]
+    return ScaleTable.build(scales, limits, device)
+
+
+@cache
+def int4_scales(device: torch.device) -> ScaleTable:
+    """Return the table of 4 bits. A block gets the least step above zero of which seven reach its largest magnitude."""
+    steps = []
+    for code in range(1, _NAN_CODE):
+        mantissa, exponent = math.frexp(_scale_of(code))
+        steps.append(math.ldexp(round(mantissa * 2**_INT4_STEP_BITS), exponent - _INT4_STEP_BITS))
+    return ScaleTable.build([0.0, *steps], [-math.inf, *(7 * step for step in steps[:-1])], device)
+
+
+@cache
+def _int4_rounder(device: torch.device) -> Tensor:
+    return torch.tensor(_INT4_ROUNDER, dtype=torch.float32, device="cpu").to(device)
+
+
+@cache
+def _signs_of_bytes(device: torch.device) -> Tensor:
+    """Return the eight signs of each byte, as the eight int8 in an int64."""
+    signs = [-1 if byte >> bit & 1 else 1 for byte in range(256) for bit in range(8)]
+    return torch.tensor(signs, dtype=torch.int8, device="cpu").view(torch.int64).to(device)
 
 
 CODECS: Final = {codec.name: codec for codec in (Bfloat16Codec(), Int8Codec(), Int4Codec(), SignCodec())}

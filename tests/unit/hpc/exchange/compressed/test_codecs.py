@@ -91,3 +91,14 @@ def test_a_diverged_block_arrives_as_such_and_spoils_no_other(name, bad):
     decoded = round_trip(name, values)
     assert not decoded[1, 5].isfinite()
     assert torch.equal(decoded[::2], round_trip(name, blocks(3))[::2])
+
+
+@pytest.mark.parametrize(("logarithm", "code"), [(190.500005, 190), (190.50002, 191), (191.499995, 192)])
+def test_the_scale_of_signs_breaks_ties_as_in_stored_runs(logarithm, code):
+    values = torch.full((1, CODEC_BLOCK), 2 ** ((logarithm - 214) / 4) / (math.pi / 2))
+    assert CODECS["sign"].encode(values)[0, 0] == code
+
+
+def test_int4_sends_a_block_beyond_its_largest_step_in_the_right_direction():
+    values = 1e6 * blocks()[-1:]
+    assert torch.cosine_similarity(round_trip("int4", values), values) > 0.98
