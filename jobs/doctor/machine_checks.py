@@ -145,15 +145,18 @@ def gpu_findings(what: str, failures: Sequence[Mapping[str, Any]], where: str = 
 
 
 def _check_compiler() -> Iterator[Finding]:
-    """Check the C compiler. It is optional, but without it SHADE takes three times as long on CPUs."""
+    """Check the C compiler. It is optional, but makes SHADE and compressed exchanges much faster on CPUs."""
     name = os.environ.get("CC") or "cc"
     result = run_with_timeout(probes.python_command(probes.COMPILER_PROBE, PYTHON_LIMIT_S), PYTHON_LIMIT_S)
     if not result.ok:
         yield Finding("compiler", "warn", result.problem, "fix the finding about torch first")
     elif json.loads(result.out):
-        yield Finding("compiler", "ok", f"{name} compiles the loops of SHADE")
+        yield Finding("compiler", "ok", f"{name} compiles the loops of SHADE and of the exchanges")
     else:
-        advice = "install one (gcc or clang), or name it in CC; without, SHADE takes three times as long on CPUs"
+        advice = (
+            "install one (gcc or clang), or name it in CC; without, SHADE and the compression of gossip, local SGD and "
+            "async_mean take several times as long on CPUs"
+        )
         yield Finding("compiler", "warn", f"no C compiler that works ({name})", advice)
 
 

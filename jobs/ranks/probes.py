@@ -26,8 +26,10 @@ print(json.dumps({"version": torch.__version__, "built_for": torch.version.cuda 
 """
 
 COMPILER_PROBE: Final = """
-from structlearn.regularizers.shade import fused_kernels
-print(json.dumps(fused_kernels.compile_library(fused_kernels.SOURCE) is not None))
+from structlearn.hpc.exchange.compressed.fused_rounds import load_kernels
+from structlearn.regularizers.shade.fused_kernels import SOURCE
+from structlearn.torch_utils.c_kernels import compile_library
+print(json.dumps(compile_library(SOURCE) is not None and load_kernels() is not None))
 """
 
 MPI_PROBE: Final = """
