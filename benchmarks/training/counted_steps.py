@@ -142,7 +142,8 @@ def count_gossip(counter: OperatorCounter, model: nn.Module) -> Counts:
         exchange = CompressedGossipStrategy(_OneOfMany(), model, options, pauses, seed=0, deadline_s=60)
         _resume_alone(exchange)
         exchange._transport = Mock(arrived=(), **{"outbox.size.return_value": 0})  # noqa: SLF001
-        exchange._unanswered[1] = exchange._send(1)  # noqa: SLF001
+        exchange._send(1, [])  # noqa: SLF001
+        exchange._unanswered[1] = exchange._offers.pop(1)  # noqa: SLF001
         with counter.counting(counts):
             exchange._communicate(1)  # noqa: SLF001
     return counts

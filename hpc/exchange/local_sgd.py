@@ -18,7 +18,7 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import (
     zero_optimizer_state,
 )
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.hpc.exchange.messages.flat_weights import Bucket, FlatWeights, frozen_names
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_names
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
 from structlearn.hpc.exchange.synchronous_base import SynchronousExchange
@@ -56,20 +56,22 @@ class OuterOptimizer:
             outer._velocity[:used] = velocity[:used]
         return outer
 
-    def step(self, bucket: Bucket, change: Tensor) -> Tensor:
-        """Move a bucket of the anchor, given the ranks' mean change, which is overwritten. Return the move."""
+    def step(self, rows: slice, change: Tensor) -> Tensor:
+        """Move some blocks of the anchor, given the ranks' mean change, which is overwritten. Return the move."""
         lr, momentum = self._options.outer_lr, self._options.outer_momentum
         if self._velocity is not None:
-            change.add_(self._velocity[bucket.rows].mul_(momentum).add_(change), alpha=momentum)
-        self.anchor[bucket.rows].add_(change if lr == 1 else change.mul_(lr))
+            change.add_(self._velocity[rows].mul_(momentum).add_(change), alpha=momentum)
+        self.anchor[rows].add_(change if lr == 1 else change.mul_(lr))
         return change
 
     def step_from_mean(self) -> None:
         """Step, given that the model holds the ranks' mean weights, and give it the new anchor."""
         self.weights.check_frozen()
-        for bucket in self.weights.buckets:
-            self.step(bucket, self.weights.difference(bucket, self.anchor))
-            self.weights.assign_(bucket, self.anchor[bucket.rows])
+        for part in self.weights.parts():
+            anchor = self.anchor[part.rows]
+            self.step(part.rows, part.zero_padding_(part.blocks.sub_(anchor)))
+            part.blocks.copy_(anchor)
+            part.store()
 
     def restructure(self, cut: CutTransform) -> None:
         """Prune the anchor and the momentum, after the model."""

@@ -55,9 +55,9 @@ def test_mixing_a_message_takes_no_launches_for_each_buffer():
 @pytest.mark.parametrize(
     ("count", "launches", "nbytes"),
     [
-        (counted_steps.count_gossip, 1400, 205),
-        (counted_steps.count_local_sgd, 1550, 195),
-        (counted_steps.count_async_mean, 2020, 250),
+        (counted_steps.count_gossip, 800, 103),
+        (counted_steps.count_local_sgd, 950, 103),
+        (counted_steps.count_async_mean, 1400, 125),
     ],
     ids=["gossip", "local_sgd", "async_mean"],
 )

@@ -16,9 +16,10 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.compressed.mean_transport import Arrivals, MeanTransport
+from structlearn.hpc.exchange.compressed.rounds import AsyncMeanPass, OffsetFactors
 from structlearn.hpc.exchange.compressed.slice_owner import SliceOwner
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.hpc.exchange.messages.flat_weights import Bucket, FlatWeights, frozen_names
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_names
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
 from structlearn.hpc.exchange.strategy import Exchange
@@ -46,23 +47,6 @@ class _Offer:
 
     rows: Tensor
     steps: int
-
-
-@dataclass(frozen=True)
-class _OffsetFactors:
-    """The offset, as multiples of the last mean, of this rank's last offer, and of its pending steps."""
-
-    mean: float = 0.0
-    offer: float = 0.0
-    pending: float = 0.0
-
-    def write(self, into: Tensor, mean: Tensor | None, offer: Tensor | None, pending: Tensor) -> Tensor:
-        """Compute some blocks of the offset. This overwrites ``mean``."""
-        if self.pending:
-            return torch.mul(pending, self.pending, out=into)
-        if mean is None or offer is None:
-            return into.zero_()
-        return into.copy_(mean.mul_(self.mean).add_(offer, alpha=self.offer))
 
 
 class AsyncMeanStrategy(AsynchronousExchange):
@@ -160,7 +144,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
         rows = None
         if self._offer is None or arrivals.include_offer:
             weights.check_frozen()
-            rows = self._anchor.new_zeros((weights.blocks, self._codec.block_bytes), dtype=torch.uint8)
+            rows = self._anchor.new_empty((weights.blocks, self._codec.block_bytes), dtype=torch.uint8)
         if arrivals.rounds or rows is not None:
             self._update_weights(arrivals, self._offset_factors(arrivals), rows)
         if rows is None:
@@ -175,66 +159,48 @@ class AsyncMeanStrategy(AsynchronousExchange):
     def _apply_received(self) -> None:
         """Leave the means to the next step or pause. They block no message meanwhile."""
 
-    def _offset_factors(self, arrivals: Arrivals) -> _OffsetFactors:
+    def _offset_factors(self, arrivals: Arrivals) -> OffsetFactors:
         if self._offers_since_pause < 2:  # the first also carries any change of the weights during the pause
-            return _OffsetFactors()
+            return OffsetFactors()
         if optimizer_traits(self._optimizer).exchanged_state:
-            return _OffsetFactors(pending=-SCHEDULE_FREE_DAMPING)
+            return OffsetFactors(pending=-SCHEDULE_FREE_DAMPING)
         momentum = momentum_of(self._optimizer)
         if not momentum or self._offer is None:
-            return _OffsetFactors()
+            return OffsetFactors()
         age = (self._offer.steps + 1) / 2
         repeated = sum(momentum ** (age + each) for each in range(self._unsent_steps))
         steps_of_mean = max(1.0, arrivals.last_steps / self.comm.size)
-        return _OffsetFactors(mean=(repeated + self._lookahead) / steps_of_mean, offer=-repeated / self._offer.steps)
+        return OffsetFactors(mean=(repeated + self._lookahead) / steps_of_mean, offer=-repeated / self._offer.steps)
 
-    def _update_weights(self, arrivals: Arrivals, factors: _OffsetFactors, new_offer: Tensor | None) -> None:
+    def _update_weights(self, arrivals: Arrivals, factors: OffsetFactors, new_offer: Tensor | None) -> None:
         """Add the means to the anchor, renew the offset, and encode the pending steps into ``new_offer``."""
-        weights, codec = self._weights, self._codec
+        weights, owner = self._weights, self._owner
+        assert owner is not None
         assert weights is not None
-        if self._offset is None and (factors != _OffsetFactors() or self._rounds_weights):
+        if self._offset is None and (factors != OffsetFactors() or self._rounds_weights):
             self._offset = weights.zeros(torch.bfloat16)
-        for bucket in weights.buckets:
-            blocks = weights.difference(bucket, self._anchor)
-            for chunk in weights.chunks(blocks):
-                pending = blocks[chunk]
-                first = bucket.rows.start + chunk.start
-                rows = slice(first, first + len(pending))
-                mean = self._move_anchor(arrivals, rows)
-                own = None if self._offer is None else codec.decode(self._offer.rows[rows])
-                if own is not None and arrivals.include_offer:
-                    pending.sub_(own)
-                if self._offset is not None:
-                    pending.sub_(self._offset[rows])
-                if new_offer is not None:
-                    new_offer[rows] = codec.encode(pending)
-                if self._offset is not None:
-                    pending.add_(factors.write(self._offset[rows], mean, own, pending))
-                pending.add_(self._anchor[rows])
-            self._assign(bucket, blocks)
+        work = AsyncMeanPass(
+            anchor=self._anchor,
+            older_sum=arrivals.older_sum,
+            means=arrivals.means,
+            offer=None if self._offer is None else self._offer.rows,
+            has_offer_returned=arrivals.include_offer,
+            new_offer=new_offer,
+            offset=self._offset,
+            factors=factors,
+        )
+        for part in weights.parts():
+            owner.rounds.async_mean(part, work)
+            part.store()
+            if part.is_rounded:  # the error of rounding joins the offset, or it would be sent as a step
+                assert self._offset is not None
+                exact = part.blocks.clone()
+                part.load()
+                self._offset[part.rows].add_(part.blocks.sub_(exact))
         self._update_spectral_norms()
         self.counters.sent += arrivals.include_offer
         self.counters.received += arrivals.rounds
         self.counters.bytes_sent += arrivals.bytes_sent
-
-    def _move_anchor(self, arrivals: Arrivals, rows: slice) -> Tensor | None:
-        """Add the means to some blocks of the anchor, and return the last."""
-        anchor, mean = self._anchor[rows], None
-        if arrivals.older_sum is not None:
-            anchor.add_(arrivals.older_sum[rows].to(anchor.device, non_blocking=True))
-        for encoded in arrivals.means:
-            mean = self._codec.decode(encoded[rows].to(anchor.device, non_blocking=True))
-            anchor.add_(mean)
-        return mean
-
-    def _assign(self, bucket: Bucket, blocks: Tensor) -> None:
-        """Overwrite weights. The error of rounding them to 16 bits joins the offset, or it would be sent as a step."""
-        assert self._weights is not None
-        self._weights.assign_(bucket, blocks)
-        if self._rounds_weights:
-            assert self._offset is not None
-            exact = blocks.clone()
-            self._offset[bucket.rows].add_(self._weights.difference(bucket).sub_(exact))
 
     # --- pauses ----------------------------------------------------------------------------------------
 
@@ -255,7 +221,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
         arrivals = self._transport.take_arrivals()
         if not arrivals.rounds and self._offer is None:
             return
-        self._update_weights(arrivals, _OffsetFactors(), None)
+        self._update_weights(arrivals, OffsetFactors(), None)
         self._offer = self._offset = None
         self._unsent_steps = self._offers_since_pause = 0
         _add_blocks(weights, owner.take_residual().mul_(self.comm.size), owner.slices[self.comm.rank])
@@ -277,14 +243,13 @@ class AsyncMeanStrategy(AsynchronousExchange):
 
 
 def _add_blocks(weights: FlatWeights, blocks: Tensor, rows: slice) -> None:
-    """Add blocks to the weights that ``rows`` covers, in whichever buckets these are."""
-    for bucket in weights.buckets:
-        start, stop = max(rows.start, bucket.rows.start), min(rows.stop, bucket.rows.stop)
+    """Add blocks from the host to the weights that ``rows`` covers, in whichever parts these are."""
+    for part in weights.parts():
+        start, stop = max(rows.start, part.rows.start), min(rows.stop, part.rows.stop)
         if start < stop:
-            move = weights.scratch(bucket).zero_()
-            target = move[start - bucket.rows.start : stop - bucket.rows.start]
-            target.copy_(blocks[start - rows.start : stop - rows.start])
-            weights.add_(bucket, move)
+            target = part.blocks[start - part.rows.start : stop - part.rows.start]
+            target.add_(blocks[start - rows.start : stop - rows.start].to(target.device))
+            part.store()
 
 
 def build_strategy(

@@ -7,6 +7,7 @@ with a common clock.
 
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
@@ -18,6 +19,8 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.compressed.fused_rounds import build_rounds
+from structlearn.hpc.exchange.compressed.rounds import GossipPass, Outgoing, Rounds, Swap
 from structlearn.hpc.exchange.gossip_mixing import mixing_steps_of_distances
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_names
@@ -107,38 +110,6 @@ class OfferSchedule:
         self._offered_at.clear()
 
 
-class LastStep:
-    """Measures the change of the weights between :meth:`begin` and :meth:`end`, in two bytes a weight.
-
-    A step is too small a part of a weight to survive rounding to bfloat16. So this stores the weights' difference from
-    an anchor, which is the size of a few steps.
-
-    Args:
-        weights: the weights. The first step begins now.
-        anchor: blocks that are close to them, and do not change during a step.
-
-    Attributes:
-        change: the blocks of the change, from :meth:`end` until the next :meth:`begin`.
-    """
-
-    def __init__(self, weights: FlatWeights, anchor: Tensor) -> None:
-        self._weights, self._anchor = weights, anchor
-        self.change = weights.zeros(torch.bfloat16)
-        self.begin()
-
-    def begin(self) -> None:
-        """Note the weights before a step."""
-        for bucket in self._weights.buckets:
-            self.change[bucket.rows] = self._weights.difference(bucket, self._anchor)
-
-    def end(self) -> None:
-        """Compute the change."""
-        for bucket in self._weights.buckets:
-            now, change = self._weights.difference(bucket, self._anchor), self.change[bucket.rows]
-            for chunk in self._weights.chunks(now):
-                change[chunk] = now[chunk].sub_(change[chunk])
-
-
 class _SwapTransport(GossipTransport):
     """Polls more often while idle: an offer comes unannounced, and grows stale until it is noticed."""
 
@@ -199,7 +170,9 @@ class CompressedGossipStrategy(AsynchronousExchange):
         self._frozen = frozen_names(model)
         self._weights: FlatWeights | None = None
         self._anchors: dict[int, Tensor] = {}
-        self._last_step: LastStep | None = None
+        self._rounds = Rounds(self._codec)
+        self._before_step: Tensor | None = None
+        """See :attr:`GossipPass.before_step`. A pause frees it."""
         self._offers: dict[int, Tensor] = {}
         """What this rank has sent to the neighbors whose message it does not have yet."""
         self._unanswered: dict[int, Tensor] = {}
@@ -220,7 +193,8 @@ class CompressedGossipStrategy(AsynchronousExchange):
             }
             self._resize_messages()
         if self._weights is not None:
-            self._last_step = LastStep(self._weights, self._anchors[self._neighbors[0]])
+            self._rounds = build_rounds(self._codec, self._weights)
+            self._update_weights([])
         super().resume(epoch, step)
 
     def _open_transport(self, options: TransportOptions) -> GossipTransport:
@@ -253,74 +227,96 @@ class CompressedGossipStrategy(AsynchronousExchange):
 
     def _communicate(self, step: int) -> None:
         """Complete the swaps whose replies have arrived. Then send at most one message: a reply, or else an offer."""
-        transport, last_step = self._transport, self._last_step
+        transport = self._transport
         assert transport is not None
-        assert last_step is not None
-        last_step.end()
         self._step, self._credit = step, self._credit + self._rho
         if self._inline:
             transport.progress()  # what has arrived during this step
-        self._apply_received()
+        swaps = self._receive()
         self.counters.round_steps += len(self._offers)
-        if transport.can_send():
-            if self._unanswered:
-                neighbor = next(iter(self._unanswered))
-                self._swap(neighbor, self._send(neighbor), self._unanswered.pop(neighbor))
-            elif self._credit >= 1 and (to := self._schedule.next_neighbor(step)) is not None:
-                self._offers[to] = self._send(to)
-                self._schedule.offered(to, step)
-                self.counters.begin_round()
+        to = self._next_receiver() if transport.can_send() else None
+        if to is None:
+            self._update_weights(swaps)
+        else:
+            self._send(to, swaps)
         if self._credit >= _MAX_CREDIT:
             self._credit -= 1
             self.counters.skipped += 1
-        last_step.begin()
 
-    def _send(self, to: int) -> Tensor:
-        transport, weights, last_step = self._transport, self._weights, self._last_step
+    def _next_receiver(self) -> int | None:
+        if self._unanswered:
+            return next(iter(self._unanswered))
+        return self._schedule.next_neighbor(self._step) if self._credit >= 1 else None
+
+    def _send(self, to: int, swaps: list[Swap]) -> None:
+        """Complete the swaps, and send a neighbor the reply to its offer, or else an offer."""
+        transport, weights = self._transport, self._weights
         assert transport is not None
         assert weights is not None
-        assert last_step is not None
         weights.check_frozen()
-        rows = torch.zeros((weights.blocks, self._codec.block_bytes), dtype=torch.uint8, device=weights.device)
-        for bucket in weights.buckets:
-            now, change = weights.difference(bucket, self._anchors[to]), last_step.change[bucket.rows]
-            for chunk in weights.chunks(now):
-                rows[bucket.rows][chunk] = self._codec.encode(now[chunk].add_(change[chunk], alpha=LOOKAHEAD))
+        rows = torch.empty((weights.blocks, self._codec.block_bytes), dtype=torch.uint8, device=weights.device)
+        offer = self._unanswered.pop(to, None)
+        self._update_weights(swaps, Outgoing(self._anchors[to], rows, replies_to=offer))
         transport.outbox.set_slices([[rows.view(-1)]])
         transport.outbox.pack(MessageHeader(0, self._step, 0, time.time_ns(), self.comm.rank, self.structure_version))
         transport.push(to, size := transport.outbox.size(0))
         self._credit -= 1
         self.counters.sent += 1
         self.counters.bytes_sent += size
-        return rows
+        if offer is None:
+            self._offers[to] = rows
+            self._schedule.offered(to, self._step)
+            self.counters.begin_round()
+        else:
+            self._schedule.swapped(to, self._step)
 
     def _apply_received(self) -> None:
-        transport = self._transport
+        swaps = self._receive()
+        if swaps:
+            self._update_weights(swaps)
+
+    def _receive(self) -> list[Swap]:
+        """Keep the offers that have arrived, and return the swaps whose replies have."""
+        transport, swaps = self._transport, []
         assert transport is not None
         while transport.arrived:
             message = transport.arrived.popleft()
             header = message.read_header()
             header.check_structure(self.structure_version)
-            rows = message.received_views(0)[0].view(-1, self._codec.block_bytes)
+            # A copy: inboxes may share their memory on the device, and one that waited for the outbox could deadlock.
+            rows = message.received_views(0)[0].view(-1, self._codec.block_bytes).clone()
             if header.sender in self._offers:
-                self._swap(header.sender, self._offers.pop(header.sender), rows)
+                swaps.append(Swap(self._anchors[header.sender], self._offers.pop(header.sender), rows))
+                self._schedule.swapped(header.sender, self._step)
             else:
-                self._unanswered[header.sender] = rows.clone()  # an inbox that waited for the outbox could deadlock
+                self._unanswered[header.sender] = rows
             transport.release(message)
             self.counters.received += 1
+        return swaps
 
-    def _swap(self, neighbor: int, sent: Tensor, received: Tensor) -> None:
+    def _update_weights(self, swaps: list[Swap], outgoing: Outgoing | None = None) -> None:
+        """Make a :class:`GossipPass`."""
         assert self._weights is not None
-        for bucket in self._weights.buckets:
-            move, anchor = self._weights.scratch(bucket), self._anchors[neighbor][bucket.rows]
-            for chunk in self._weights.chunks(move):
-                own, other = (self._codec.decode(rows[bucket.rows][chunk]) for rows in (sent, received))
-                torch.sub(other, own, out=move[chunk]).mul_(MIXING / self._codec.overshoot)
-                anchor[chunk].add_(own.add_(other), alpha=0.5)
-                del own, other  # before the next two are decoded
-            self._weights.add_(bucket, move)
-        self._schedule.swapped(neighbor, self._step)
-        self._update_spectral_norms()
+        if self._before_step is None:
+            self._before_step = self._weights.zeros(torch.bfloat16)
+        work = GossipPass(
+            reference=self._anchors[self._neighbors[0]],
+            before_step=self._before_step,
+            swaps=swaps,
+            outgoing=outgoing,
+            mixing=MIXING / self._codec.overshoot,
+            lookahead=LOOKAHEAD,
+        )
+        moves_weights = bool(swaps) or (outgoing is not None and outgoing.replies_to is not None)
+        for part in self._weights.parts():
+            self._rounds.gossip(part, work)
+            if moves_weights:
+                part.store()
+            if moves_weights and part.is_rounded:  # or the rounding would count as a step
+                part.load()
+                self._rounds.gossip(part, replace(work, swaps=[], outgoing=None))
+        if moves_weights:
+            self._update_spectral_norms()
 
     # --- pauses ----------------------------------------------------------------------------------------
 
@@ -330,7 +326,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
         self._offers.clear()
         self._unanswered.clear()
         self._schedule.withdraw_offers()
-        self._last_step = None
+        self._before_step = None
 
     def restructure(self, carry: CutTransform) -> None:
         """Prune the anchors like the weights."""

@@ -13,7 +13,7 @@ keeping the error of a shard's sum in the residual, which on 4 and 8 ranks was n
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import torch
@@ -23,11 +23,14 @@ from torch.optim import Optimizer
 from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.comm.communicator import AllToAll, Communicator, PendingMean, uses_nccl
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.exchange.compressed.codecs import CODECS, Codec
+from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.compressed.fused_rounds import build_rounds
+from structlearn.hpc.exchange.compressed.rounds import LocalSgdPass, Rounds, decode_sum
 from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.hpc.exchange.messages.flat_weights import Bucket, FlatWeights, chunks
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.messages.weight_parts import Part
 from structlearn.hpc.exchange.strategy import Exchange
 from structlearn.methods.exchange import local_sgd
 
@@ -52,16 +55,16 @@ class CompressedMean:
         group: the ranks.
         rank: this rank.
         size: the number of ranks.
-        codec: the compression.
+        rounds: the arithmetic, with the codec.
         residual: this rank's summand, (a multiple of ``size``, CODEC_BLOCK). It belongs to the mean until that is done.
     """
 
-    def __init__(self, group: AllToAll, rank: int, size: int, codec: Codec, residual: Tensor) -> None:
-        self._group, self._rank, self._size, self._codec, self._residual = group, rank, size, codec, residual
-        self.nbytes = len(residual) * codec.block_bytes
+    def __init__(self, group: AllToAll, rank: int, size: int, rounds: Rounds, residual: Tensor) -> None:
+        self._group, self._rank, self._size, self._rounds, self._residual = group, rank, size, rounds, residual
+        self.nbytes = len(residual) * rounds.codec.block_bytes
         """The bytes of the encoded blocks."""
         self.summands = self._empty_rows(2 if size == 2 else 1, len(residual))
-        """The result, for :func:`decode_mean`: encoded summands, (1 or 2, blocks, bytes), the same on all ranks."""
+        """The sum over the ranks: encoded summands, (1 or 2, blocks, bytes), the same on all ranks."""
         self._phases = self._swap() if size == 2 else self._reduce_and_gather()
         self._pending: PendingMean | None = next(self._phases)
 
@@ -92,7 +95,7 @@ class CompressedMean:
             self._pending = next(self._phases, None)
 
     def _swap(self) -> Iterator[PendingMean]:
-        own = self._encode(self._residual, torch.empty_like(self.summands[0]))
+        own = self._rounds.encode_with_feedback_(self._residual, torch.empty_like(self.summands[0]))
         yield self._group.start(own.view(1, -1).expand(2, -1), self.summands.view(2, -1), _LABEL)
 
     def _reduce_and_gather(self) -> Iterator[PendingMean]:
@@ -100,33 +103,15 @@ class CompressedMean:
         out, into = self._empty_rows(size, length), self._empty_rows(size, length)
         shards = self._residual.view(size, length, CODEC_BLOCK)
         for others in (slice(rank), slice(rank + 1, size)):
-            self._encode(shards[others].flatten(0, 1), out[others].flatten(0, 1))
+            self._rounds.encode_with_feedback_(shards[others].flatten(0, 1), out[others].flatten(0, 1))
         out[rank] = 0  # which every codec decodes to zeros: this rank's shard is added without compression
         yield self._group.start(out.view(size, -1), into.view(size, -1), _LABEL)
-        for rows in chunks(shards[rank], size, model_blocks=len(self._residual)):
-            shards[rank, rows] += _decode_sum(self._codec, into[:, rows])
-        own = self._encode(shards[rank], out[rank])
+        self._rounds.add_sum_(shards[rank], into)
+        own = self._rounds.encode_with_feedback_(shards[rank], out[rank])
         yield self._group.start(own.view(1, -1).expand(size, -1), self.summands.view(size, -1), _LABEL)
 
-    def _encode(self, blocks: Tensor, into: Tensor) -> Tensor:
-        for rows in chunks(blocks, model_blocks=len(self._residual)):
-            into[rows] = self._codec.encode_with_feedback_(blocks[rows])
-        return into
-
     def _empty_rows(self, count: int, blocks: int) -> Tensor:
-        return self._residual.new_empty((count, blocks, self._codec.block_bytes), dtype=torch.uint8)
-
-
-def decode_mean(codec: Codec, summands: Tensor, size: int) -> Tensor:
-    """Return the mean over ``size`` ranks, from some or all blocks of :attr:`CompressedMean.summands`."""
-    return _decode_sum(codec, summands).div_(size)
-
-
-def _decode_sum(codec: Codec, summands: Tensor) -> Tensor:
-    decoded = codec.decode(summands.flatten(0, 1).contiguous()).view(len(summands), -1, CODEC_BLOCK)
-    if len(decoded) > 2:
-        return decoded.sum(0)
-    return decoded[0] if len(decoded) == 1 else decoded[0].add_(decoded[1])
+        return self._residual.new_empty((count, blocks, self._rounds.codec.block_bytes), dtype=torch.uint8)
 
 
 @dataclass
@@ -171,6 +156,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
     ) -> None:
         super().__init__(comm, model, optimizer, config, pause_schedule, seed=seed)
         self._codec, self._group = CODECS[config.compress], comm.open_all_to_all()
+        self._rounds = Rounds(self._codec)
         self._error_in_weights = error_in_weights
         self._needs_anchor |= comm.size > 1
         self._delay = config.delay_steps
@@ -188,6 +174,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
             return
         if self._residual is None:
             self._residual, self._change = self._weights.zeros(), self._weights.zeros(torch.bfloat16)
+        self._rounds = build_rounds(self._codec, self._weights)
         self._remove_hooks()
         trained = [each for each in self.model.parameters() if each.requires_grad]
         polling = trained[::-1][:: max(1, len(trained) // POLLS_PER_BACKWARD)]
@@ -208,48 +195,53 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
             super().synchronize(step)
             return
         if self._is_due(step):
-            self._apply_round()
+            self._weights.check_frozen()
+            self._update_weights(take_change=True)
             self._start_round(step)
         if self._round is not None and self._delay is not None and step >= self._round.step + self._delay:
-            self._apply_round()
+            self._update_weights(take_change=False)
         self._poll()
 
     def _start_round(self, step: int) -> None:
-        assert self._outer is not None
         assert self._residual is not None
-        self._weights.check_frozen()
-        for bucket in self._weights.buckets:
-            change = self._weights.difference(bucket, self._outer.anchor)
-            self._residual[bucket.rows].add_(change.copy_(self._change[bucket.rows].copy_(change)))
-        transfer = CompressedMean(self._group, self.comm.rank, self.comm.size, self._codec, self._residual)
+        transfer = CompressedMean(self._group, self.comm.rank, self.comm.size, self._rounds, self._residual)
         if self._nccl_stream is not None:
             transfer.queue_all(self._nccl_stream)
         self._round = _Round(step, transfer.summands, transfer)
         self.counters.count_all_reduce(transfer.nbytes)
 
-    def _apply_round(self) -> None:
-        if self._round is None:
-            return
+    def _update_weights(self, *, take_change: bool) -> None:
+        """Apply the pending round, if there is one, and then perhaps move the rank's change into its residual."""
         self._complete_transfer()
-        for bucket in self._weights.buckets:
-            self._weights.add_(bucket, self._outer_step(self._round, bucket))
-        self._round = None
-        self._update_spectral_norms()
+        rounds, work = self._rounds, self._next_pass(take_change=take_change)
+        for part in self._weights.parts():
+            if self._round is None:
+                rounds.local_sgd(part, work)
+            elif take_change and part.is_rounded:  # the change is that of the weights as they are stored
+                rounds.local_sgd(part, replace(work, take_change=False))
+                part.store()
+                part.load()
+                rounds.local_sgd(part, replace(work, summands=None))
+            else:
+                rounds.local_sgd(part, work)
+                part.store()
+        if self._round is not None:
+            self._round = None
+            self._update_spectral_norms()
 
-    def _outer_step(self, pending: _Round, bucket: Bucket) -> Tensor:
-        """Move a bucket of the anchor, and return what this rank must add to its weights."""
+    def _next_pass(self, *, take_change: bool) -> LocalSgdPass:
         assert self._outer is not None
-        move, summands = self._weights.scratch(bucket), pending.summands[:, bucket.rows]
-        for chunk in self._weights.chunks(move):
-            move[chunk] = decode_mean(self._codec, summands[:, chunk], self.comm.size)
-        self._outer.step(bucket, move)
-        for chunk in self._weights.chunks(move):
-            move[chunk].sub_(self._change[bucket.rows][chunk])
-        if self._error_in_weights:
-            assert self._residual is not None
-            move.add_(self._residual[bucket.rows])
-            self._residual[bucket.rows].zero_()
-        return move
+        assert self._residual is not None
+        return LocalSgdPass(
+            anchor=self._outer.anchor,
+            residual=self._residual,
+            change=self._change,
+            summands=None if self._round is None else self._round.summands,
+            ranks=self.comm.size,
+            error_in_weights=self._error_in_weights,
+            take_change=take_change,
+            outer_step=self._outer.step if self._options.has_outer_step else None,
+        )
 
     def _complete_transfer(self) -> None:
         if self._round is not None and self._round.transfer is not None:
@@ -271,7 +263,10 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         if self._round is not None:
             move = torch.zeros_like(self._residual, device="cpu")
             for bucket in before.buckets:
-                move[bucket.rows] = self._outer_step(self._round, bucket)
+                from_zero = Part(bucket.rows, torch.zeros_like(self._residual[bucket.rows]))
+                self._rounds.local_sgd(from_zero, self._next_pass(take_change=False))
+                move[bucket.rows] = from_zero.blocks
+                del from_zero  # before the next is allocated
         super().restructure(carry)
         weights = self._weights
         if move is not None:
@@ -325,7 +320,7 @@ def _add_unapplied(weights: FlatWeights, saved: dict[str, Any], ranks: int) -> N
     for bucket in weights.buckets:
         rest = saved["residual"][bucket.rows]
         if "step" in saved:
-            mean = decode_mean(CODECS[saved["codec"]], saved["summands"][:, bucket.rows], ranks)
+            mean = decode_sum(CODECS[saved["codec"]], saved["summands"][:, bucket.rows]).dense() / ranks
             rest = rest + mean - saved["change"][bucket.rows]
         weights.add_(bucket, rest / ranks)
 

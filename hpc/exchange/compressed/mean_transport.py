@@ -37,7 +37,6 @@ from torch import Tensor
 
 from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.exchange.compressed.slice_owner import HEADER_BYTES, HostCopy, SliceOwner
-from structlearn.hpc.exchange.messages.flat_weights import chunks
 from structlearn.hpc.exchange.messages.message_format import Bytes
 from structlearn.hpc.exchange.messages.progress_thread import (
     DUTY_EXPECTING,
@@ -251,8 +250,7 @@ class MeanTransport(Transport):
             oldest = arrivals.means.pop(0)
             if arrivals.older_sum is None:
                 arrivals.older_sum = oldest.new_zeros((len(oldest), CODEC_BLOCK), dtype=torch.float32)
-            for chunk in chunks(arrivals.older_sum):
-                arrivals.older_sum[chunk].add_(self.owner.codec.decode(oldest[chunk]))
+            self.owner.rounds.add_sum_(arrivals.older_sum, oldest[None])
 
     # --- messages --------------------------------------------------------------------------------------
 

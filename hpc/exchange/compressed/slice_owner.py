@@ -7,9 +7,9 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.exchange.compressed.codecs import Codec
-from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, chunks
+from structlearn.hpc.exchange.compressed.fused_rounds import build_rounds
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
 
 HEADER_BYTES: Final = 4
 """The room before each change, for the header of its message."""
@@ -47,12 +47,14 @@ class SliceOwner:
         size: the number of ranks.
 
     Attributes:
+        rounds: the arithmetic.
         slices: the blocks of each rank. With more ranks than blocks, some have none.
         changes: host memory for each rank's message with its change of this rank's slice, (ranks, bytes).
     """
 
     def __init__(self, weights: FlatWeights, codec: Codec, rank: int, size: int) -> None:
         self.codec, self._device = codec, weights.device
+        self.rounds = build_rounds(codec, weights)
         self.slices = [
             slice(weights.blocks * each // size, weights.blocks * (each + 1) // size) for each in range(size)
         ]
@@ -69,17 +71,14 @@ class SliceOwner:
 
     def start_mean(self, into: Tensor) -> HostCopy:
         """Encode the mean of :attr:`changes` into host memory. Neither may be written until it is ready."""
-        size, model_blocks = len(self.changes), self.slices[-1].stop
+        size = len(self.changes)
         with self._on_stream():
             messages = self.changes.to(self._device, non_blocking=True)
             changes = messages[:, HEADER_BYTES:].view(size, *into.shape)
-            mean = torch.empty_like(changes[0])
-            for chunk in chunks(self._residual, size, model_blocks=model_blocks):
-                decoded = self.codec.decode(changes[:, chunk].flatten(0, 1).contiguous())
-                self._residual[chunk].add_(decoded.view(size, -1, CODEC_BLOCK).mean(0))
-            for chunk in chunks(self._residual, model_blocks=model_blocks):
-                mean[chunk] = self.codec.encode_with_feedback_(self._residual[chunk])
-            return HostCopy(mean, into)
+            self.rounds.add_sum_(self._residual, changes, divisor=size)
+            if self._residual.is_cpu:
+                return HostCopy(self.rounds.encode_with_feedback_(self._residual, into))
+            return HostCopy(self.rounds.encode_with_feedback_(self._residual, torch.empty_like(changes[0])), into)
 
     def take_residual(self) -> Tensor:
         """Return what compression has left out of the means so far, on the host, and reset it. This waits."""

@@ -11,12 +11,14 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.exchange.messages.exchanged_tensors import message_dtype, named_weights, same_on_all_ranks
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.weight_parts import Part, PartReader
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.averaging_rules import real_view
 
 BUCKET_NUMEL: Final = 2**22
 """Tensors are packed in groups of this many numbers, or alone if they are larger. Saved blocks depend on it."""
 CPU_CHUNK_NUMEL: Final = 2**18
+CPU_MIN_VIEWED_NUMEL: Final = 2**16
 LARGE_MODEL_PARTS: Final = 32
 """Buckets, and chunks on a GPU, grow to one of so many parts of a large model. The number of kernels then hardly grows
 with the model, and a temporary copy of a part takes an eighth of a byte for each weight."""
@@ -39,6 +41,14 @@ def _part_numel(model_numel: int) -> int:
     return max(BUCKET_NUMEL, model_numel // LARGE_MODEL_PARTS)
 
 
+def _min_viewed_numel(device: torch.device, model_numel: int) -> int:
+    """Smaller weights are copied together, which costs less than the calls or kernels for a part of their own.
+
+    On a GPU, a quarter of this limit would save GPT-2 a tenth of a round's bytes, for over twice as many kernels.
+    """
+    return CPU_MIN_VIEWED_NUMEL if device.type == "cpu" else max(BUCKET_NUMEL, _part_numel(model_numel) // 4)
+
+
 class Bucket:
     """Weights that follow each other in the blocks, in row-major order whatever their layout in memory.
 
@@ -51,17 +61,14 @@ class Bucket:
         self.names = [name for group in groups for name in group]
         self._parameters = [parameter for group in groups for parameter in group.values()]
         self._shapes = [each.shape for each in self.weights]
-        self._spans: list[slice] = []
-        self._gaps: list[slice] = []
+        self.spans: list[slice] = []
+        """The numbers of each weight in its blocks."""
         end = 0
         for group in groups:
             for parameter in group.values():
-                self._spans.append(slice(end, end + real_view(parameter).numel()))
-                end = self._spans[-1].stop
-            padding = -end % CODEC_BLOCK
-            if padding:
-                self._gaps.append(slice(end, end + padding))
-                end += padding
+                self.spans.append(slice(end, end + real_view(parameter).numel()))
+                end = self.spans[-1].stop
+            end += -end % CODEC_BLOCK
         self.rows = slice(first, first + end // CODEC_BLOCK)
         """Its blocks."""
 
@@ -73,12 +80,7 @@ class Bucket:
     def split(self, blocks: Tensor) -> list[Tensor]:
         """Return views of this bucket's blocks in the shapes of its weights."""
         flat = blocks.view(-1)
-        return [flat[span].view(shape) for span, shape in zip(self._spans, self._shapes, strict=True)]
-
-    def zero_padding_(self, blocks: Tensor) -> None:
-        """Zero the numbers in this bucket's blocks that belong to no weight."""
-        if self._gaps:
-            torch._foreach_zero_([blocks.view(-1)[gap] for gap in self._gaps])
+        return [flat[span].view(shape) for span, shape in zip(self.spans, self._shapes, strict=True)]
 
 
 def frozen_names(model: nn.Module) -> frozenset[str]:
@@ -115,8 +117,7 @@ class FlatWeights:
             blocks = self.buckets[-1].rows.stop
         self.blocks = max(1, -(blocks // -multiple)) * multiple
         self.device, self.dtype = next(model.parameters()).device, message_dtype(model, [])
-        self._scratch = self.zeros(blocks=max((each.rows.stop - each.rows.start for each in self.buckets), default=0))
-        self._views = {each: each.split(self._scratch) for each in self.buckets}
+        self._reader = PartReader(self.zeros(blocks=0), _min_viewed_numel(self.device, blocks * CODEC_BLOCK))
 
     def after_cut(self) -> "FlatWeights":
         """Return the same weights in the shapes that the model has now."""
@@ -136,43 +137,26 @@ class FlatWeights:
         shape = (self.blocks if blocks is None else blocks, CODEC_BLOCK)
         return torch.zeros(shape, dtype=dtype or self.dtype, device=self.device)
 
-    def chunks(self, blocks: Tensor, copies: int = 1) -> Iterator[slice]:
-        """Return the :func:`chunks` of some of this model's blocks."""
-        return chunks(blocks, copies, model_blocks=self.blocks)
-
-    def scratch(self, bucket: Bucket) -> Tensor:
-        """Return memory for a bucket's blocks. :meth:`difference`, :meth:`add_` and :meth:`assign_` use the same."""
-        return self._scratch[: bucket.rows.stop - bucket.rows.start]
-
-    def difference(self, bucket: Bucket, base: Tensor | None = None) -> Tensor:
-        """Return a bucket's blocks minus those in ``base``, with zeros as padding. Valid until the next call."""
-        blocks = self.scratch(bucket)
-        copy_all(self._views[bucket], bucket.weights)
-        if base is not None:
-            for chunk in self.chunks(blocks):  # a base in bfloat16 is converted first
-                blocks[chunk].sub_(base[bucket.rows][chunk])
-        bucket.zero_padding_(blocks)
-        return blocks
+    def parts(self) -> Iterator[Part]:
+        """Yield the blocks of the weights, part by part. Each is valid until the next."""
+        for bucket in self.buckets:
+            yield from self._reader.read(bucket.weights, bucket.spans, bucket.rows)
 
     def add_(self, bucket: Bucket, blocks: Tensor) -> None:
-        """Add blocks to a bucket's weights."""
-        self._scratch[: len(blocks)] = blocks  # its views exist already
-        torch._foreach_add_(bucket.weights, self._views[bucket])
-
-    def assign_(self, bucket: Bucket, blocks: Tensor) -> None:
-        """Overwrite a bucket's weights with blocks."""
-        self._scratch[: len(blocks)] = blocks
-        copy_all(bucket.weights, self._views[bucket])
+        """Add blocks, which may be on the host, to a bucket's weights."""
+        torch._foreach_add_(bucket.weights, bucket.split(blocks.to(self.device, self.dtype)))
 
     def common(self, comm: Communicator, dtype: torch.dtype | None = None) -> Tensor:
         """Return the weights as blocks with the same bits on all ranks: where they differ, their mean. Collective."""
         result = self.zeros(dtype)
         for bucket in self.buckets:
-            blocks = self.difference(bucket)
+            blocks = self.zeros(blocks=bucket.rows.stop - bucket.rows.start)
+            copy_all(bucket.split(blocks), bucket.weights)
             if not same_on_all_ranks([blocks], comm):
                 blocks = blocks.cpu()
                 comm.all_reduce_(blocks.div_(comm.size), "average the weights that compression starts from")
             result[bucket.rows] = blocks
+            del blocks  # before the next are allocated
         return result
 
     def carry(self, blocks: Tensor, before: "FlatWeights", cut: CutTransform, *, is_change: bool = False) -> Tensor:

@@ -11,9 +11,11 @@ from torch import nn
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.compressed import gossip
-from structlearn.hpc.exchange.compressed.gossip import LastStep, OfferSchedule, neighbors_of
+from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.compressed.gossip import OfferSchedule, neighbors_of
+from structlearn.hpc.exchange.compressed.rounds import GossipPass, Outgoing, Rounds
 from structlearn.hpc.exchange.messages import message_format
-from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
+from structlearn.hpc.exchange.messages.weight_parts import Part
 from tests.support import channel
 
 NUMEL = 500
@@ -179,13 +181,11 @@ def test_a_message_extrapolates_the_last_step():
 
 
 def test_the_last_step_of_large_weights_is_measured_to_a_hundredth():
-    model = nn.ParameterList([torch.full((NUMEL,), 10.0)])
-    weights = FlatWeights(model)
-    last_step = LastStep(weights, weights.difference(weights.buckets[0]).bfloat16())
+    codec, weights = CODECS["bf16"], torch.full((2, 256), 10.0)
+    anchor, before_step, rows = weights.bfloat16(), torch.zeros_like(weights).bfloat16(), codec.encode(weights)
+    work = GossipPass(anchor, before_step, [], Outgoing(anchor, rows, None), mixing=0.0, lookahead=64.0)
     for _ in range(3):
-        last_step.begin()
-        model[0].detach().add_(0.001)
-        last_step.end()
-        torch.testing.assert_close(
-            last_step.change.view(-1)[:NUMEL].float(), torch.full((NUMEL,), 0.001), rtol=0.01, atol=0
-        )
+        weights.add_(0.001)
+        Rounds(codec).gossip(Part(slice(0, 2), weights), work)
+        step = (codec.decode(rows) - (weights - anchor)) / 64
+        torch.testing.assert_close(step, torch.full_like(step, 0.001), rtol=0.01, atol=0)
