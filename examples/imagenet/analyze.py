@@ -65,7 +65,7 @@ def make_figure(runs: pd.DataFrame, epochs: pd.DataFrame) -> Figure:
             panel.fill_between(curve.index, curve["min"], curve["max"], color=color, alpha=0.2, linewidth=0)
         panel.set(title=exchange, xlabel="epoch")
     panels[0].set_ylabel("top-1 accuracy (%)")
-    figure.legend(lines.values(), lines.keys(), loc="outside lower center", ncols=len(METHODS))
+    figure.legend(lines.values(), lines.keys(), loc="outside lower center", ncols=len(lines))
     return figure
 
 

@@ -1,5 +1,5 @@
-# ResNet-50 on ImageNet: five methods under three exchanges, with three seeds each. See docs/guides/imagenet.md.
-# Short trials first tune SGD's learning rate.
+# ResNet-50 on ImageNet: six methods under four exchanges, with three seeds each. See docs/guides/imagenet.md.
+# Short trials first tune the learning rates of SGD and ScaLP.
 # Change data.root, copy a preset from examples/sites/ to ~/.config/structlearn/site.yaml, then:
 #   structlearn submit sweep.yaml --rehearse
 #   structlearn submit sweep.yaml --cluster slurm
@@ -31,14 +31,16 @@ sweep:
   tuning:
     proxy: {epochs: 10}     # trials are this short, on the same GPUs and with the same total batch
     keep_models: false      # a finished trial keeps only its record and log
-  variants:                 # each changes the keys above
+  variants:                 # each differs from SGD in one method
     SGD: {tune: [optimizer.lr]}   # climbs from the rate above, for each exchange
     Alrao: {optimizer: {name: alrao, weight_decay: 1.0e-4, decay: weights}}   # SGD's weight decay and schedule
-    ScaLP: {optimizer: {name: auto}, schedule: {name: constant}, pruning: {name: scalp, target: {flops: 0.5}}}
+    auto: {optimizer: {name: auto}, schedule: {name: constant}}   # it needs no rate and no schedule
     SHADE: {extends: SGD, regularizers: [{name: shade, strength: auto}]}   # takes SGD's tuned rate
-    auto + budget: {optimizer: {name: auto}, schedule: {name: constant}, pruning: {name: budget, flops: 0.5}}
+    ScaLP: {pruning: {name: scalp, target: {flops: 0.5}, init_std: 0.1}, tune: [optimizer.lr]}   # SGD, at its own rate
+    budget: {extends: SGD, pruning: {name: budget, flops: 0.5}}
   grid:
     exchange:
       - {name: sync}
       - {name: local_sgd}   # one bit for each weight, after every step
+      - {name: gossip}      # one bit, between pairs of ranks
       - {name: async_mean}  # four bits, and no rank waits

@@ -23,10 +23,18 @@ from tests.slurm.cluster import Cluster
 
 RESULTS = Path(__file__).parent / "results"
 EXAMPLE = Path(__file__).parents[3] / "examples" / "imagenet" / "sweep.yaml"
+AUTO = {"optimizer": {"name": "auto"}, "schedule": {"name": "constant"}}
+VARIANTS = {
+    "SGD": {},
+    "Alrao": {"optimizer": {"name": "alrao", "weight_decay": 1e-4, "decay": "weights"}},
+    "ScaLP": AUTO | {"pruning": {"name": "scalp", "target": {"flops": 0.5}}},
+    "SHADE": {"regularizers": [{"name": "shade", "strength": "auto"}]},
+    "auto + budget": AUTO | {"pruning": {"name": "budget", "flops": 0.5}},
+}
 UNTUNED = {
     "sweep.tuning": "null",
-    "sweep.variants.SGD": "{}",
-    "sweep.variants.SHADE": "{regularizers: [{name: shade, strength: auto}]}",
+    "sweep.variants": json.dumps(VARIANTS),
+    "sweep.grid": "{exchange: [{name: sync}, {name: local_sgd}, {name: async_mean}]}",
 }
 OVERRIDES = UNTUNED | {
     "epochs": 8,

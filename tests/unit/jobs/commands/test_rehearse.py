@@ -205,7 +205,7 @@ def test_the_imagenet_example_has_15_kinds_with_its_resources(tmp_path, monkeypa
     monkeypatch.setattr("structlearn.jobs.sweep.file.training_runs.check_config", lambda *_: None)  # it has no data
     assert rehearse.rehearse_sweep(EXAMPLE, [], "slurm", dry_run=True, as_json=True) == 0
     counts = sorted(kind["runs"] for kind in json.loads(capsys.readouterr().out)["kinds"])
-    assert counts == [3] * 12 + [3 + 30] * 3  # SGD's trials differ from its final runs only in their length
+    assert counts == [3] * 16 + [3 + 30] * 8  # trials differ from their final runs only in their length
     kinds = group_into_kinds(load_sweep(EXAMPLE).runs, tmp_path)
     assert kinds[0].short_run.resources == replace(kinds[0].runs[0].resources, timeout_min=62)
 
