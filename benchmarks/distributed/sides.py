@@ -4,8 +4,6 @@ import os
 import tempfile
 import time
 import uuid
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,6 +15,7 @@ from benchmarks.distributed.trainer import Trainer, Workload
 from benchmarks.distributed.work_clock import WorkClock
 from benchmarks.measure import loopback
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.exchange.compressed.fused_rounds import load_kernels
 
 ASYNCHRONOUS = ("gossip", "async_mean")
 EXCHANGES = ("gossip", "local_sgd", "async_mean", "sync")
@@ -212,9 +211,7 @@ def start_gloo(comm: Communicator) -> None:
 
 def describe_kernels(comm: Communicator) -> str:
     """Return a sentence that says how the ranks compute the rounds of the compressed exchanges. Collective."""
-    module = "structlearn.hpc.exchange.compressed.fused_rounds"  # an older version, timed for comparison, lacks it
-    is_fused = find_spec(module) is not None and import_module(module).load_kernels() is not None
-    fused = sum(comm.all_gather(is_fused, "compare the kernels"))
+    fused = sum(comm.all_gather(load_kernels() is not None, "compare the kernels"))
     if fused:
         return f"The compressed exchanges use the fused C kernels on {fused} of {comm.size} ranks."
     return "The compressed exchanges use torch's operators, without the fused C kernels."

@@ -38,8 +38,9 @@ LABEL: Final = "measure a step (exchange.name: auto)"
 _MIN_PASSES: Final = 2
 _MAX_PASSES: Final = 8
 _ENOUGH_MS: Final = 20
-_SAMPLE_SIZE: Final = {"cpu": 2**18, "cuda": 2**24}
-"""About how many numbers stand in for a larger model. Its time is extrapolated."""
+_SAMPLE_SIZE: Final = {"cpu": 2**20, "cuda": 2**24}
+"""About how many numbers stand in for a larger model. Its time is extrapolated, so the calls must cost little beside
+the arithmetic: with a quarter of these, a fused round on a CPU seems 1.5 times as long as it is."""
 _CALLS: Final = 3
 
 

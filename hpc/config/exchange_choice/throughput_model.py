@@ -46,11 +46,8 @@ ASYNC_PEER_S: Final = 0.2e-3
 """
 ASYNC_POLLING_STEPS: Final = 1 / 12
 """The steps for which a round of async_mean waits for polls: four times half of the interval between two."""
-ASYNC_CODING_FACTOR: Final = 1.5
-"""How many times as long async_mean computes for a round as persyn does with int8.
-
-On two CPU ranks with a million parameters, they take 25 and 13 ms. BUSY_POLLING_FRACTION explains about 6 of the 25.
-"""
+ASYNC_CODING_FACTOR: Final = 1.1
+"""How many times as long async_mean computes for a round as persyn does with int8, on two CPU ranks."""
 MEMORY_BANDWIDTH: Final = 10e9
 """Bytes per second that a rank copies, adds or mixes."""
 TCP_BANDWIDTH: Final = 2e9
@@ -60,11 +57,18 @@ GOSSIP_NOTICE_S: Final = 0.01
 BACKWARD_FRACTION: Final = 0.6
 """Fraction of a GPU step that the backward pass takes."""
 CODEC_S: Final = {
-    "sync bf16": 1e-9, "sync powersgd": 5e-9, "persyn bf16": 8e-9, "persyn int8": 9e-9, "persyn sign": 11e-9,
+    "sync bf16": 2e-9, "sync powersgd": 5e-9, "persyn bf16": 4e-9, "persyn int8": 3.3e-9, "persyn sign": 2.7e-9,
 }  # fmt: skip
-"""Seconds for each parameter that a CPU core computes in a compressed exchange, where that is not measured."""
-GPU_CODEC_SPEEDUP: Final = 100
-"""How many times as fast a GPU is at that: the ratio of the memory bandwidths. An estimate, not a measurement."""
+"""Seconds for each parameter that a CPU core computes in a compressed exchange, where a run has not measured them.
+
+These are the results of `measure_codecs` for a large MLP, on a Xeon of 2 GHz with a C compiler.
+"""
+GPU_CODEC_S: Final = {
+    "sync bf16": 1e-11, "sync powersgd": 5e-11, "persyn bf16": 7e-11, "persyn int8": 7e-11, "persyn sign": 6e-11,
+}  # fmt: skip
+"""The same on a GPU. They are estimates: a round of signs moves about 100 bytes for each parameter, at 1.7 TB/s."""
+COMPRESSED_ROUND_S: Final = 1e-3
+"""Python overhead of a compressed round of persyn, gossip or async_mean, in seconds, however small the model is."""
 POWERSGD_OVERLAP: Final = 0.6
 """The fraction of PowerSGD's transfer that can overlap with the backward pass."""
 POWERSGD_RANK: Final = Sync.rank
@@ -173,7 +177,10 @@ class Workload:
         if self.compress == "none":
             return 0.0
         key = codec_key(strategy, self.compress)
-        return self.codec_s.get(key, self.parameters * CODEC_S[key] / (GPU_CODEC_SPEEDUP if self.gpu else 1))
+        if key in self.codec_s:
+            return self.codec_s[key]
+        overhead_s = 0.0 if strategy == "sync" else COMPRESSED_ROUND_S
+        return overhead_s + self.parameters * (GPU_CODEC_S if self.gpu else CODEC_S)[key]
 
     @property
     def allreduces_per_step(self) -> int:

@@ -29,7 +29,7 @@ def test_a_large_model_has_a_bounded_sample():
     shapes = [(50_000, 4096), *[(4096, 4096), (4096,)] * 50]
     sample, scale = step_timing._stand_ins([torch.zeros(()).expand(shape) for shape in shapes])
     size = sum(each.numel() for each in sample)
-    assert size <= (2**25 if ON_CUDA else 2**20)
+    assert size <= (2**25 if ON_CUDA else 2**21)
     assert size * scale == pytest.approx(50_000 * 4096 + 50 * 4096 * 4097)
 
 
