@@ -70,9 +70,17 @@ def run_in_threads(function: Any, count: int, threads: int) -> None:
     if len(ranges) < 2:
         for each in ranges:
             function(*each)
-    else:
-        for done in [_thread_pool(threads).submit(function, *each) for each in ranges]:
-            done.result()
+        return
+    futures = []
+    for each in ranges:
+        try:
+            futures.append(_thread_pool(threads).submit(function, *each))
+        except RuntimeError as error:
+            if "cannot schedule" not in str(error):
+                raise
+            function(*each)  # Python closes the pools before `atexit`, where a rank may still exchange its weights
+    for future in futures:
+        future.result()
 
 
 @functools.cache

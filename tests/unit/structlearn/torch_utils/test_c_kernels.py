@@ -74,3 +74,10 @@ def test_nothing_is_left_behind(source, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(folder))
     assert c_kernels.compile_library(source) is not None
     assert not list(folder.iterdir())
+
+
+def test_the_whole_range_is_computed_after_python_has_closed_its_pools(monkeypatch):
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)
+    ranges = []
+    c_kernels.run_in_threads(lambda *ends: ranges.append(ends), 10, 2)
+    assert ranges == [(0, 5), (5, 10)]
