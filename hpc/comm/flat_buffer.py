@@ -63,8 +63,16 @@ def transfer_dtype(values: Sequence[torch.Tensor]) -> torch.dtype:
 
 def copy_all(into: Sequence[torch.Tensor], source: Sequence[torch.Tensor]) -> None:
     """Copy each tensor of ``source`` into the corresponding tensor of ``into``."""
-    if into or source:  # torch rejects empty lists
+    if not into and not source:  # torch rejects empty lists
+        return
+    if into[0].is_cpu:
         torch._foreach_copy_(list(into), list(source))
+        return
+    # On CUDA, some versions of torch write all tensors of a list in the dtype of the first.
+    pairs = list(zip(into, source, strict=True))
+    for dtype in dict.fromkeys(target.dtype for target in into):
+        targets, values = zip(*(pair for pair in pairs if pair[0].dtype == dtype), strict=True)
+        torch._foreach_copy_(targets, values)
 
 
 def split_like(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:

@@ -10,7 +10,7 @@ from tests.support.random_passes import PASSES, run_pass
 pytestmark = pytest.mark.gpu
 
 
-@pytest.mark.parametrize("compress", ["sign", "int4"])
+@pytest.mark.parametrize("compress", CODECS)
 @pytest.mark.parametrize("name", PASSES)
 def test_a_pass_differs_from_the_cpus_only_by_rounding(name, compress):
     rounds = Rounds(CODECS[compress])

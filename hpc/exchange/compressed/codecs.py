@@ -1,10 +1,11 @@
-"""Lossy codecs for blocks of numbers. They run on any device, and never wait for it.
+"""Lossy codecs for blocks of numbers. They run on any device, and wait for it only to copy their tables once.
 
 ``rounds.c`` has the same codecs. On a CPU, both give the same bytes for finite numbers.
 """
 
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Final, NamedTuple
@@ -34,7 +35,8 @@ class Decoded:
     """Decoded blocks: `values`, times a scale for each block if there are `scales`.
 
     On a GPU, signs and multiples of 4 bits stay in one byte each, and the kernel that uses them applies their scale.
-    Those products are exact, so it does not matter whether a device fuses them with an addition.
+    As they come from a codec, these products are exact. So an anchor gets the same bits whether or not a device fuses
+    them with the addition.
     """
 
     values: Tensor
@@ -174,7 +176,7 @@ class SignCodec(Codec):
     def encode_into(self, blocks: Tensor, rows: Tensor) -> None:
         """Write the logarithm of the magnitude, followed by the signs. Code 0 stands for a block of zeros."""
         rows[:, :1] = sign_scales(blocks.device).codes_of(_sums_of_magnitudes(blocks))
-        torch.bitwise_right_shift(blocks.signbit().view(torch.int64).mul_(_GATHER_BITS), 56, out=rows[:, 1:])
+        rows[:, 1:] = blocks.signbit().view(torch.int64).mul_(_GATHER_BITS).view(torch.uint8)[:, 7::8]
 
     def unpack(self, rows: Tensor) -> Decoded:
         """Return the signs and their magnitude."""
@@ -220,7 +222,7 @@ class ScaleTable(NamedTuple):
     def build(cls, scales: list[float], limits: list[float], device: torch.device) -> "ScaleTable":
         """Return the table of 255 finite scales, given the limits between them."""
         columns = [*scales, math.nan], [*limits, torch.finfo(torch.float32).max]
-        return cls(*(torch.tensor(column, dtype=torch.float32, device="cpu").to(device) for column in columns))
+        return cls(*(_codec_table(column, torch.float32, device) for column in columns))
 
     def codes_of(self, norms: Tensor) -> Tensor:
         """Return the codes of blocks, given their norms. torch sorts NaN above all limits."""
@@ -231,12 +233,20 @@ class ScaleTable(NamedTuple):
         return self.scales.index_select(0, codes[:, 0].int())[:, None]
 
 
+def _codec_table(values: Sequence[float], dtype: torch.dtype, device: torch.device) -> Tensor:
+    return torch.tensor(values, dtype=dtype, device="cpu").to(device)
+
+
 def _scale_of(code: float) -> float:
     return float(2 ** ((code - _CODE_OF_ONE) / _CODES_PER_OCTAVE))
 
 
 def _largest_logarithm(code: int) -> float:
-    """Return the largest logarithm that float32 rounds to a code, with ties to even. Stored runs began with these."""
+    """Return the largest logarithm that gets a code.
+
+    The code is `round(4 * log2(scale) + 214)` in float32, where a value within rounding of a half is a tie, and goes to
+    the even code. With exact halves as limits, one block in 100,000 would differ, and a stored run would end elsewhere.
+    """
     middle = code + 0.5
     margin = (math.ulp(middle) + math.ulp(middle - _CODE_OF_ONE)) * 2**28  # half a float32 ulp of each
     return middle - margin if code % 2 else middle + margin
@@ -262,14 +272,14 @@ def int4_scales(device: torch.device) -> ScaleTable:
 
 @cache
 def _int4_rounder(device: torch.device) -> Tensor:
-    return torch.tensor(_INT4_ROUNDER, dtype=torch.float32, device="cpu").to(device)
+    return _codec_table([_INT4_ROUNDER], torch.float32, device)
 
 
 @cache
 def _signs_of_bytes(device: torch.device) -> Tensor:
     """Return the eight signs of each byte, as the eight int8 in an int64."""
     signs = [-1 if byte >> bit & 1 else 1 for byte in range(256) for bit in range(8)]
-    return torch.tensor(signs, dtype=torch.int8, device="cpu").view(torch.int64).to(device)
+    return _codec_table(signs, torch.int8, device).view(torch.int64)
 
 
 CODECS: Final = {codec.name: codec for codec in (Bfloat16Codec(), Int8Codec(), Int4Codec(), SignCodec())}

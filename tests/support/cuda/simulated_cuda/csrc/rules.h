@@ -20,6 +20,7 @@ inline const Names kWaiting = {
     "unique_consecutive", "unique_dim_consecutive", "_linalg_svd", "_linalg_eigh", "linalg_eig", "_coalesce"};
 inline const Names kMatrixProducts = {"mm", "addmm", "bmm", "baddbmm", "addmv", "dot"};
 inline const Names kFusedOptimizers = {"_fused_adam_", "_fused_adamw_"};
+inline const Names kShifts = {"bitwise_left_shift", "bitwise_right_shift"};
 inline const Names kCpuOnly = {"histogram", "_histogramdd_bin_edges"};
 
 template <class Visit>
@@ -89,6 +90,10 @@ inline void check_supported(const Call& call) {
   if (kMatrixProducts.contains(call.name)) {
     ScalarType type = call.arguments[0].toTensor().scalar_type();
     TORCH_CHECK_NOT_IMPLEMENTED(!isIntegralType(type, true), call.name, "_cuda not implemented for '", type, "'");
+  }
+  if (kShifts.contains(call.name) && call.arguments.size() == 3 && call.arguments[0].isTensor()) {
+    TORCH_CHECK(call.arguments[0].toTensor().dtype() == call.arguments[2].toTensor().dtype(),
+                "CUDA converts to the dtype of `out` before it shifts, and a CPU afterwards");
   }
   if (kFusedOptimizers.contains(call.name)) {
     auto parameters = call.arguments[0].toListRef();

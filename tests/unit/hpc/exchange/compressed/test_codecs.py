@@ -93,6 +93,7 @@ def test_a_diverged_block_arrives_as_such_and_spoils_no_other(name, bad):
     assert torch.equal(decoded[::2], round_trip(name, blocks(3))[::2])
 
 
+@pytest.mark.cpu  # a GPU sums in another order
 @pytest.mark.parametrize(("logarithm", "code"), [(190.500005, 190), (190.50002, 191), (191.499995, 192)])
 def test_the_scale_of_signs_breaks_ties_as_in_stored_runs(logarithm, code):
     values = torch.full((1, CODEC_BLOCK), 2 ** ((logarithm - 214) / 4) / (math.pi / 2))
