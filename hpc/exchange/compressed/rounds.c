@@ -147,6 +147,7 @@ LOOP void encode_sign(const Codec *codec, const float *restrict values, uint8_t 
     *row++ = code_of(codec, sum_of_magnitudes(values));
     for (int start = 0; start < BLOCK; start += 32) {
         uint32_t signs = 0;
+#pragma GCC unroll 1 /* or Clang unrolls this loop before it can vectorize it */
         for (int i = 0; i < 32; i++) signs |= BIT[i] & -(to_bits(values[start + i]) >> 31);
         for (int byte = 0; byte < 4; byte++) *row++ = signs >> 8 * byte;
     }
@@ -156,6 +157,7 @@ LOOP void decode_sign(const Codec *codec, const uint8_t *restrict row, float *re
     float magnitude = codec->scales[*row++];
     for (int start = 0; start < BLOCK; start += 32, row += 4) {
         uint32_t signs = row[0] | row[1] << 8 | row[2] << 16 | (uint32_t)row[3] << 24;
+#pragma GCC unroll 1
         for (int i = 0; i < 32; i++) values[start + i] = signs & BIT[i] ? -magnitude : magnitude;
     }
 }
