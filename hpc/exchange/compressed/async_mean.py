@@ -102,7 +102,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
         self._owner: SliceOwner | None = None
         self._anchor = torch.empty(0)
         self._offset: Tensor | None = None
-        self._rounds_weights = False
+        self._has_narrow_weights = False
         self._offer: _Offer | None = None
         self._unsent_steps = 0
         self._offers_since_pause = 0
@@ -113,7 +113,9 @@ class AsyncMeanStrategy(AsynchronousExchange):
         if self._weights is None and self.comm.size > 1:
             self._weights = weights = FlatWeights(self.model, frozen=self._frozen)
             self._anchor = weights.common(self.comm)
-            self._rounds_weights = any(each.dtype != weights.dtype for part in weights.buckets for each in part.weights)
+            self._has_narrow_weights = any(
+                each.dtype != weights.dtype for bucket in weights.buckets for each in bucket.weights
+            )
             self._owner = SliceOwner(weights, self._codec, self.comm.rank, self.comm.size)
             if self._transport is not None:
                 self._transport.owner = self._owner
@@ -177,7 +179,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
         weights, owner = self._weights, self._owner
         assert owner is not None
         assert weights is not None
-        if self._offset is None and (factors != OffsetFactors() or self._rounds_weights):
+        if self._offset is None and (factors != OffsetFactors() or self._has_narrow_weights):
             self._offset = weights.zeros(torch.bfloat16)
         work = AsyncMeanPass(
             anchor=self._anchor,
@@ -197,6 +199,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
                 exact = part.blocks.clone()
                 part.load()
                 self._offset[part.rows].add_(part.blocks.sub_(exact))
+                del exact  # before the next is allocated
         self._update_spectral_norms()
         self.counters.sent += arrivals.include_offer
         self.counters.received += arrivals.rounds

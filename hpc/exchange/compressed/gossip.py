@@ -254,7 +254,10 @@ class CompressedGossipStrategy(AsynchronousExchange):
         assert transport is not None
         assert weights is not None
         weights.check_frozen()
-        rows = torch.empty((weights.blocks, self._codec.block_bytes), dtype=torch.uint8, device=weights.device)
+        if swaps:
+            rows = swaps[0].sent  # the pass has used each of its blocks before it writes that
+        else:
+            rows = torch.empty((weights.blocks, self._codec.block_bytes), dtype=torch.uint8, device=weights.device)
         offer = self._unanswered.pop(to, None)
         self._update_weights(swaps, Outgoing(self._anchors[to], rows, replies_to=offer))
         transport.outbox.set_slices([[rows.view(-1)]])

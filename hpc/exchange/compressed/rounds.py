@@ -4,7 +4,7 @@ A *pass* is all that an exchange does to the weights after a step. Its tensors h
 and it is applied part by part. The operators are chosen for the bytes that they move on a GPU, which converts between
 dtypes within a kernel; `benchmarks/training/step_counts.py` counts them.
 
-No operator both rounds a product and adds it on a CPU: some processors would fuse the two, and get other bits.
+On a CPU, no operator here both rounds a product and adds it: some processors would fuse the two, and differ.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -74,9 +74,9 @@ class GossipPass:
         reference: that anchor. It may also be the anchor of a swap or of the message.
         before_step: the weights minus the reference after the last pass, in bfloat16.
         swaps: the swaps whose replies have arrived.
-        outgoing: the message, if one is sent.
+        outgoing: the message, if one is sent. It may overwrite one of the swaps' messages.
         mixing: the fraction of the messages' difference by which a swap moves the weights.
-        lookahead: the steps by which the message extrapolates the last one.
+        lookahead: the steps by which the message extrapolates the last one. It must be exact in bfloat16.
     """
 
     reference: Tensor

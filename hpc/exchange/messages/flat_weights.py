@@ -11,7 +11,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.exchange.messages.exchanged_tensors import message_dtype, named_weights, same_on_all_ranks
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.hpc.exchange.messages.weight_parts import Part, PartReader
+from structlearn.hpc.exchange.messages.weight_parts import Part, PartReader, Placed
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.averaging_rules import real_view
 
@@ -61,13 +61,12 @@ class Bucket:
         self.names = [name for group in groups for name in group]
         self._parameters = [parameter for group in groups for parameter in group.values()]
         self._shapes = [each.shape for each in self.weights]
-        self.spans: list[slice] = []
-        """The numbers of each weight in its blocks."""
+        self._spans: list[slice] = []
         end = 0
         for group in groups:
             for parameter in group.values():
-                self.spans.append(slice(end, end + real_view(parameter).numel()))
-                end = self.spans[-1].stop
+                self._spans.append(slice(end, end + real_view(parameter).numel()))
+                end = self._spans[-1].stop
             end += -end % CODEC_BLOCK
         self.rows = slice(first, first + end // CODEC_BLOCK)
         """Its blocks."""
@@ -77,10 +76,15 @@ class Bucket:
         """Real views of the weights. They are not kept, because a user's code may assign to a parameter's ``data``."""
         return [real_view(each) for each in self._parameters]
 
+    def placed_weights(self) -> list[Placed]:
+        """Return the weights with their places among the numbers of all blocks."""
+        first = self.rows.start * CODEC_BLOCK
+        return [Placed(first + span.start, weight) for span, weight in zip(self._spans, self.weights, strict=True)]
+
     def split(self, blocks: Tensor) -> list[Tensor]:
         """Return views of this bucket's blocks in the shapes of its weights."""
         flat = blocks.view(-1)
-        return [flat[span].view(shape) for span, shape in zip(self.spans, self._shapes, strict=True)]
+        return [flat[span].view(shape) for span, shape in zip(self._spans, self._shapes, strict=True)]
 
 
 def frozen_names(model: nn.Module) -> frozenset[str]:
@@ -112,7 +116,7 @@ class FlatWeights:
         }
         self.buckets: list[Bucket] = []
         blocks = 0
-        for groups in _join_groups(_group_by_size(weights)):
+        for groups in _join_groups(_group_by_size(_replace_aliases(weights))):
             self.buckets.append(Bucket(groups, blocks))
             blocks = self.buckets[-1].rows.stop
         self.blocks = max(1, -(blocks // -multiple)) * multiple
@@ -139,8 +143,7 @@ class FlatWeights:
 
     def parts(self) -> Iterator[Part]:
         """Yield the blocks of the weights, part by part. Each is valid until the next."""
-        for bucket in self.buckets:
-            yield from self._reader.read(bucket.weights, bucket.spans, bucket.rows)
+        return self._reader.read([bucket.placed_weights() for bucket in self.buckets])
 
     def add_(self, bucket: Bucket, blocks: Tensor) -> None:
         """Add blocks, which may be on the host, to a bucket's weights."""
@@ -181,6 +184,20 @@ class FlatWeights:
             for each in self.buckets
             for name, view in zip(each.names, each.split(blocks[each.rows]), strict=True)
         }
+
+
+def _replace_aliases(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Put zeros in place of a weight that has the memory of an earlier one, or a round would move that memory twice.
+
+    It keeps its place, on which saved blocks depend.
+    """
+    distinct, seen = {}, set()
+    for name, weight in weights.items():
+        values = real_view(weight)
+        memory = values.data_ptr(), values.numel()
+        distinct[name] = torch.zeros_like(weight) if values.data_ptr() and memory in seen else weight
+        seen.add(memory)
+    return distinct
 
 
 def _group_by_size(weights: Mapping[str, Tensor]) -> list[dict[str, Tensor]]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -56,6 +57,13 @@ class Part:
         return Part(slice(first, first + len(blocks)), blocks, gaps)
 
 
+class Placed(NamedTuple):
+    """A weight or an end of one, and the index of its first number in the blocks."""
+
+    start: int
+    values: Tensor
+
+
 class PartReader:
     """Divides weights into parts. It keeps no view of them, because a user's code may assign to their ``data``.
 
@@ -67,44 +75,55 @@ class PartReader:
     def __init__(self, like: Tensor, min_viewed: int) -> None:
         self._scratch, self._min_viewed = like.new_empty(0), max(min_viewed, CODEC_BLOCK)
 
-    def read(self, weights: Sequence[Tensor], spans: Sequence[slice], rows: slice) -> Iterator[Part]:
-        """Yield the parts of the blocks ``rows``, whose numbers ``spans`` are the weights."""
-        waiting: list[tuple[int, Tensor]] = []  # what lies before the next view, each with its first number's place
-        for weight, span in zip(weights, spans, strict=True):
-            start = rows.start * CODEC_BLOCK + span.start
-            head, tail = -span.start % CODEC_BLOCK, span.stop % CODEC_BLOCK
+    def read(self, buckets: Sequence[Sequence[Placed]]) -> Iterator[Part]:
+        """Yield the parts of each bucket of weights. Those that are copied share their memory."""
+        planned = [part for weights in buckets for part in self._divide(weights)]
+        largest = max((_padded_numel(part) for part in planned if not isinstance(part, Part)), default=0)
+        if len(self._scratch) < largest:
+            with torch.inference_mode(mode=False):  # later passes must be able to write to it
+                self._scratch = self._scratch.new_empty(largest)
+        for part in planned:
+            yield part if isinstance(part, Part) else self._copy(part)
+
+    def _divide(self, weights: Sequence[Placed]) -> Iterator[Part | list[Placed]]:
+        """Yield the views of large weights, and the lists of what lies between them."""
+        between: list[Placed] = []
+        for start, weight in weights:
+            head, tail = -start % CODEC_BLOCK, (start + weight.numel()) % CODEC_BLOCK
             whole = weight.numel() - head - tail
             if whole < self._min_viewed or not self._can_view(weight):
-                waiting.append((start, weight))
+                between.append(Placed(start, weight))
                 continue
             flat = weight.view(-1)
             if head:
-                waiting.append((start, flat[:head]))
-            if waiting:
-                yield self._copy(waiting)
+                between.append(Placed(start, flat[:head]))
+            if between:
+                yield between
             yield Part(_rows_of(start + head, whole), flat[head : head + whole].view(-1, CODEC_BLOCK))
-            waiting = [(start + head + whole, flat[-tail:])] if tail else []
-        if waiting:
-            yield self._copy(waiting)
+            between = [Placed(start + head + whole, flat[-tail:])] if tail else []
+        if between:
+            yield between
 
     def _can_view(self, weight: Tensor) -> bool:
         is_plain = type(weight) in {Tensor, torch.nn.Parameter}  # a subclass may have no memory of its own
         is_alike = weight.dtype == self._scratch.dtype and weight.device == self._scratch.device
         return is_plain and is_alike and weight.is_contiguous()
 
-    def _copy(self, pieces: list[tuple[int, Tensor]]) -> Part:
-        first = pieces[0][0]
+    def _copy(self, pieces: list[Placed]) -> Part:
+        first, numel = pieces[0].start, _padded_numel(pieces)
         weights = [weight for _, weight in pieces]
         spans = [slice(start - first, start - first + weight.numel()) for start, weight in pieces]
-        numel = spans[-1].stop + -spans[-1].stop % CODEC_BLOCK
-        if len(self._scratch) < numel:
-            self._scratch = self._scratch.new_empty(numel)
         copies = [self._scratch[span].view_as(weight) for span, weight in zip(spans, weights, strict=True)]
         next_starts = [span.start for span in spans[1:]] + [numel]
         gaps = [slice(span.stop, end) for span, end in zip(spans, next_starts, strict=True) if span.stop < end]
         part = Part(_rows_of(first, numel), self._scratch[:numel].view(-1, CODEC_BLOCK), gaps, weights, copies)
         part.load()
         return part
+
+
+def _padded_numel(pieces: list[Placed]) -> int:
+    numel = pieces[-1].start + pieces[-1].values.numel() - pieces[0].start
+    return numel + -numel % CODEC_BLOCK
 
 
 def _rows_of(start: int, numel: int) -> slice:

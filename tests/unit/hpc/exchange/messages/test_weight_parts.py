@@ -46,3 +46,13 @@ def test_a_large_weight_is_changed_in_place_also_after_its_data_was_replaced():
         (part,) = weights.parts()
         assert part.blocks.data_ptr() == model[0].data_ptr()
         model[0].data = model[0].data.clone()
+
+
+@pytest.mark.parametrize("rows", [2, 200])
+def test_a_memory_that_two_parameters_share_moves_once(rows):
+    model = nn.ParameterList([torch.zeros(rows, 20), torch.zeros(20, rows)])
+    model[1].data = model[0].data.T
+    for part in flat_weights.FlatWeights(model).parts():
+        part.blocks.add_(1)
+        part.store()
+    assert (model[1] == 1).all()
