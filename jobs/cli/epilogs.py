@@ -196,11 +196,11 @@ The other columns show runs that name their exchange; persyn is local SGD. Each 
 The model: sync waits for the last rank, and all-reduces each bucket. balance first shares out whole batches, at least
 one for each rank. persyn all-reduces every tau steps, and also waits every fourth step to agree on stopping. async_mean
 and gossip never wait, but send less often on a slow link. Compression sends fewer bytes, and adds the time to encode
-and decode them.
+and decode them. On a CPU, that is the time with a C compiler.
 
 It leaves out congested switches, faster links within a node, evaluations and checkpoints. It has been compared with up
-to eight ranks on one machine, without compression or GPUs. The times of NCCL, of compression and of async_mean's rounds
-are estimates.
+to eight CPU ranks on one machine, and for the default compressions with two. The times of NCCL, of compression on a GPU
+and of async_mean's rounds are estimates.
 
 In the JSON, `exchanges` has the options of the columns. A row has the advice as a section in `auto_exchange`, its
 `auto_reason`, and async_mean's `round_steps`. Its `take` is only the first of sync, persyn and gossip with 80 % of

@@ -188,3 +188,10 @@ def test_a_configuration_that_allows_no_exchange_is_refused(tmp_path):
         check_config(validate_config({"exchange": {"name": "auto"}, **given}), None, 2)
     assert "noise_every" in str(raised.value)
     assert "shrink" in str(raised.value)
+
+
+@pytest.mark.parametrize(("gpu", "step_s"), [(False, 0.08), (True, 0.002)])
+def test_compression_is_worth_its_time_on_a_slow_link_but_not_on_a_fast_one(gpu, step_s):
+    mlp = Workload(parameters=10**7, step_s=step_s, gpu=gpu)
+    assert recommend_exchange(mlp, Link(2e-6, 100e9), 2).taken.candidate.name == "sync"
+    assert recommend_exchange(mlp, Link(2e-5, 125e6), 2).taken.candidate.compress != "none"
