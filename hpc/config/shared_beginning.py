@@ -41,11 +41,11 @@ from typing import Any, Final, NamedTuple
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.run_config import LENGTH_KEYS, Config
 from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY
-from structlearn.hpc.config.sections.exchange import PerSyn, Sync
-from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, WsdSchedule
+from structlearn.hpc.config.sections.lr_schedule import WsdSchedule
 from structlearn.hpc.config.sections.model import BuiltinModel
 from structlearn.hpc.config.sections.tokens import TokensPerParameter
 from structlearn.hpc.run_folder import MANIFEST_FILE, complete_checkpoints
+from structlearn.methods.facts import LengthFacts
 
 SHORTER_RUNS_VARIABLE: Final = "STRUCTLEARN_SHORTER_RUNS"
 """A job sets this for a run that may share its beginning: the folder names of its shorter runs, separated by spaces."""
@@ -62,28 +62,21 @@ class Beginning(NamedTuple):
 
 
 def find_length_dependence(config: Config) -> Iterator[str]:
-    """Yield each key by which the first steps may depend on the run's length, or on when it is evaluated."""
-    schedule, exchange = config.schedule, config.exchange
-    if not isinstance(schedule, ConstantSchedule | WsdSchedule):
-        yield f"schedule.name: {schedule.name}"
-    if schedule.warmup_fraction:
-        yield "schedule.warmup_fraction"
-    if config.length_key != "epochs":  # an epoch then ends with each evaluation
-        in_epochs = {
-            "schedule.warmup_epochs": schedule.warmup_epochs,
-            "optimizer.drop_heads_after": config.optimizer.drops_heads,
-            "model.binarize_after": isinstance(config.model, BuiltinModel) and config.model.binarize_after,
-        }
-        yield from (key for key, is_set in in_epochs.items() if is_set)
-    if config.pruning.name != "none":
-        yield "pruning"
-    yield from (key for key in ("sparsity", "swa", "early_stopping", "callbacks") if getattr(config, key))
+    """Yield each key by which the first steps may depend on the run's length, on its evaluations, or on timing."""
+    counts_steps = config.length_key != "epochs"
+    sections: dict[str, object] = {"schedule": config.schedule, **config.method_sections}
+    sections |= {"ema": config.ema, "swa": config.swa, "early_stopping": config.early_stopping}
+    sections |= {f"callbacks.{number}": callback for number, callback in enumerate(config.callbacks)}
+    for key, section in sections.items():
+        # The class is asked, because a custom section has the user's options as attributes.
+        if isinstance(section, LengthFacts) and not type(section).depends_on_length:
+            yield from (f"{key}.{option}" for option in section.length_dependent_options(counts_steps=counts_steps))
+        elif section is not None:
+            name = getattr(section, "name", "")
+            yield f"{key}.name: {name}" if name else key
     yield from auto_strength_keys(config)
-    yield from (key for key in config.custom_sections if key.startswith("regularizers."))
-    if not isinstance(exchange, Sync | PerSyn):
-        yield f"exchange.name: {exchange.name}"
-    if isinstance(exchange, Sync) and exchange.balance is True:
-        yield "exchange.balance"
+    if counts_steps and isinstance(config.model, BuiltinModel) and config.model.binarize_after:
+        yield "model.binarize_after"
     if config.compute.fault_tolerance != "none":
         yield "compute.fault_tolerance"
 

@@ -64,6 +64,7 @@ class distill(Method):
 
     has_teacher = True
     changes_loss = True
+    depends_on_length = False
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model, and try the teacher on the example, if there is one."""

@@ -31,6 +31,8 @@ class dropconnect(LayerRegularizer):
     first_layer: Flag = False
     """With `layers: null`, act on the first linear layer, too, if there are others."""
 
+    depends_on_length = False
+
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `first_layer` if `layers` are named, too."""
         if self.first_layer and self.layers is not None:

@@ -28,6 +28,7 @@ class dropout(LayerRegularizer):
     input."""
 
     can_shard = True
+    depends_on_length = False
 
     @property
     def has_auto_strength(self) -> bool:

@@ -199,6 +199,7 @@ class local_sgd(ExchangeMethod):
 
     frequency_options = ("tau", "rate")
     can_shard = True
+    depends_on_length = False
 
     @property
     def strategy_module(self) -> str:

@@ -9,7 +9,22 @@ OptionProblems = Iterator[tuple[str, str]]
 """Pairs of an option and a reason, as in :class:`Problem`."""
 
 
-class MethodFacts:
+class LengthFacts:
+    """Whether a part of a training lets runs of several lengths share their beginning. By default it does not."""
+
+    depends_on_length: ClassVar[bool] = True
+    """Whether its first steps may depend on the training's length, on its evaluations, or on timing."""
+
+    def length_dependent_options(self, *, counts_steps: bool) -> Iterator[str]:
+        """Yield each option whose value makes them depend on these, although `depends_on_length` is false.
+
+        Args:
+            counts_steps: Whether the length is given in steps or tokens, so that each evaluation ends an epoch.
+        """
+        yield from ()
+
+
+class MethodFacts(LengthFacts):
     """The facts of a method, or of a run's optimizer or exchange. A subclass overrides those that differ."""
 
     name: str

@@ -26,6 +26,7 @@ class label_smoothing(Method):
 
     changes_loss = True
     can_shard = True
+    depends_on_length = False
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""

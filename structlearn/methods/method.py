@@ -21,7 +21,8 @@ To add a method:
      ``structlearn/penalties/network_penalty.py``.
 
 3. Declare its facts (``structlearn/methods/facts.py``), from which follows what it can be combined with. Rules that
-   concern only this method go into its `own_problems`, `problems_beside` and `check_task`.
+   concern only this method go into its `own_problems`, `problems_beside` and `check_task`. Runs of several lengths
+   share their beginning only if it sets `depends_on_length` to false.
 4. Test its formula against one that is written from the publication. Then add it to the common tests:
 
    - pruning: ``tests/unit/hpc/methods/test_structured_pruning.py`` and ``tests/parallel/test_pruning.py``;

@@ -29,6 +29,7 @@ class input_noise(Method):
     """Standard deviation of the noise, where inputs have standard deviation 1."""
 
     can_shard = True
+    depends_on_length = False
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
@@ -54,6 +55,8 @@ class weight_noise(LayerRegularizer):
     layers: Annotated[Layers, IfNull(rule="all linear layers and convolutions")] = None
     """Names of the layers, linear or convolutions; null: all of them."""
 
+    depends_on_length = False
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers
@@ -77,6 +80,8 @@ class norm_noise(Method):
     spread: NonNegative = defaults.NORM_NOISE_SPREAD
     """How far the samples of a batch differ from these means: at most in the shift, as a deviation in the scale."""
 
+    depends_on_length = False
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers
@@ -98,6 +103,7 @@ class label_noise(Method):
 
     changes_loss = True
     can_shard = True
+    depends_on_length = False
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""

@@ -40,6 +40,7 @@ class LayerPenalty(Method):
     """
 
     key = "penalties"
+    depends_on_length = False
 
     @property
     def has_auto_strength(self) -> bool:

@@ -39,6 +39,7 @@ class reve(Method):
     """Number of Gaussians in the density of each coordinate: a mixture of two, or one."""
 
     changes_loss = True
+    depends_on_length = False
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `refresh` if no weights are decomposed."""

@@ -98,3 +98,5 @@ class scala(Scaled):
     """
 
     name: Literal["scala"] = "scala"
+
+    depends_on_length = False

@@ -57,6 +57,7 @@ class ScheduleFreeMethod(OptimizerMethod):
     averages_weights = True
     can_reset = False  # the average is in the optimizer's state
     can_shard = True
+    depends_on_length = False
 
     @property
     def needs_validation(self) -> bool:

@@ -37,6 +37,7 @@ class shade(Method):
     Names are those of the converted model: where `scala` adds a BatchNorm, `features.1` becomes `features.1.0`."""
 
     changes_loss = True
+    depends_on_length = False
 
     @property
     def has_auto_strength(self) -> bool:

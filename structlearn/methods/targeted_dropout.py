@@ -29,6 +29,8 @@ class targeted_dropout(LayerRegularizer):
     layers: Annotated[Layers, IfNull(rule="all linear layers and convolutions")] = None
     """Names of the layers, linear or convolutions; null: all of them."""
 
+    depends_on_length = False
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers

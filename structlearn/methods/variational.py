@@ -75,6 +75,7 @@ class variational(LayerRegularizer):
     undecayed = "the deviations of weights"
     first = True  # it draws weights, and others that change weights for a pass must change the drawn ones
     changes_loss = True
+    depends_on_length = False
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `share` if `strength` is given, too."""

@@ -1,5 +1,6 @@
 """The section ``exchange``: the distributed strategy by which ranks share gradients or weights."""
 
+from collections.abc import Iterator
 from copy import copy
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Self
 
@@ -89,6 +90,7 @@ class Sync(ExchangeOptions):
 
     is_replicated = True
     can_shard = True
+    depends_on_length = False
 
     @property
     def strategy_module(self) -> str:
@@ -109,6 +111,11 @@ class Sync(ExchangeOptions):
     def nccl_bucket_bytes(self) -> int:
         """The bytes of the largest message of NCCL."""
         return int((self.bucket_mb or NCCL_BUCKET_MB) * 2**20)
+
+    def length_dependent_options(self, *, counts_steps: bool) -> Iterator[str]:
+        """Yield `balance` if it follows measured speeds."""
+        if self.balance is True:
+            yield "balance"
 
     def own_problems(self, context: Context) -> OptionProblems:
         """Refuse a `rank` or `payload` that does not fit the compression."""

@@ -1,5 +1,6 @@
 """The section ``schedule``: how the learning rate changes over a run."""
 
+from collections.abc import Iterator
 from typing import Annotated, Final, Literal
 
 from pydantic import Field, Tag
@@ -7,6 +8,7 @@ from pydantic import Field, Tag
 from structlearn.arguments.used_values import IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
+from structlearn.methods.facts import LengthFacts
 from structlearn.methods.options import Count, Fraction, Natural, NonNegative, Positive, section
 
 Interval = Literal["step", "epoch"]
@@ -14,7 +16,7 @@ WARMUP_KEYS: Final = ("warmup_epochs", "warmup_steps", "warmup_fraction")
 
 
 @section
-class ScheduleSection:
+class ScheduleSection(LengthFacts):
     """Keys common to all learning-rate schedules. A schedule is a factor on the learning rate."""
 
     warmup_epochs: NonNegative = 0.0
@@ -25,12 +27,21 @@ class ScheduleSection:
     warmup_fraction: Fraction = 0.0
     """Length of the warm-up as a fraction of all steps."""
 
+    def length_dependent_options(self, *, counts_steps: bool) -> Iterator[str]:
+        """Yield a warm-up whose steps follow from the length or from the evaluations."""
+        if self.warmup_fraction:
+            yield "warmup_fraction"
+        if self.warmup_epochs and counts_steps:
+            yield "warmup_epochs"
+
 
 @section
 class ConstantSchedule(ScheduleSection):
     """Keep the learning rate as it is given."""
 
     name: Literal["constant"] = "constant"
+
+    depends_on_length = False
 
 
 @section
@@ -83,6 +94,8 @@ class WsdSchedule(ScheduleSection):
     """Shape of the decay; ``sqrt`` is 1 minus the square root of its progress."""
     floor: Fraction = 0.0
     """Factor on the learning rate that is approached at the end of the run."""
+
+    depends_on_length = False
 
     def decay_start(self, steps: int) -> int:
         """Return how many of a run's steps come before the decay, unless the warm-up takes more."""

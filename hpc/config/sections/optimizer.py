@@ -135,6 +135,7 @@ class Sgd(OptimizerSection):
 
     is_sgd = True
     can_shard = True
+    depends_on_length = False
 
     def own_problems(self, context: Context) -> OptionProblems:
         """Refuse Nesterov's momentum without a momentum."""
@@ -156,6 +157,7 @@ class Adam(OptimizerSection):
     """Decay the weights directly instead of through the gradient (AdamW)."""
 
     can_shard = True
+    depends_on_length = False
 
 
 @section
@@ -169,6 +171,7 @@ class Adagrad(OptimizerSection):
     """Small number added to the denominator of the step."""
 
     can_shard = True
+    depends_on_length = False
 
 
 @section
@@ -186,6 +189,7 @@ class RmsProp(OptimizerSection):
     """Small number added to the denominator of the step."""
 
     can_shard = True
+    depends_on_length = False
 
 
 @section
@@ -209,6 +213,8 @@ class PerUnit(OptimizerSection):
     """Steps between two entries of the copies' posterior probabilities in the record's /alrao; null: only at the ends
     of epochs."""
 
+    depends_on_length = False
+
     @property
     def differs_by_rank(self) -> bool:
         """Whether each rank draws its own rates."""
@@ -218,6 +224,11 @@ class PerUnit(OptimizerSection):
     def drops_heads(self) -> bool:
         """Whether `drop_heads_after` is given."""
         return self.drop_heads_after is not None
+
+    def length_dependent_options(self, *, counts_steps: bool) -> Iterator[str]:
+        """Yield `drop_heads_after` if it counts evaluations."""
+        if self.drops_heads and counts_steps:
+            yield "drop_heads_after"
 
     def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
         """Refuse rates that differ between replicas."""
@@ -318,6 +329,7 @@ class Prodigy(OptimizerSection):
     can_reset = False
     chooses_lr = True
     has_one_rate = True
+    depends_on_length = False
 
 
 @section
@@ -365,6 +377,8 @@ class CustomOptimizer(CustomSection, OptimizerSection):
     `penalties`. null: true if the optimizer fails its trial step without a graph, and passes with one. Not with
     `compute.compile`, or a group that has a `name`. If the constructor has a parameter `create_graph`, that gets the
     value, unless `options` gives it one."""
+
+    depends_on_length = False  # only an OptimizerMethod is told the length, and the ranks look for that
 
     @property
     def takes_closure(self) -> bool:

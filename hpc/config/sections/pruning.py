@@ -22,6 +22,7 @@ class NoPruning(Method):
     name: Literal["none"] = "none"
 
     can_shard = True
+    depends_on_length = False
 
 
 @section

@@ -1,12 +1,13 @@
 """The sections ``ema`` and ``swa``: averages of the weights that become the run's final model."""
 
 from structlearn.methods.ema import EmaOptions
+from structlearn.methods.facts import LengthFacts
 from structlearn.methods.options import Count, section
 from structlearn.methods.swa import SwaOptions
 
 
 @section
-class Ema(EmaOptions):
+class Ema(EmaOptions, LengthFacts):
     """An exponential moving average of the weights, which becomes the run's final model.
 
     After each optimizer step, a rank adds its model to the average, BatchNorm statistics included. The average is what
@@ -16,6 +17,8 @@ class Ema(EmaOptions):
       leaves out a parameter server. With `exchange: {name: none}` it is that of rank 0.
     - With `data.grow`, BatchNorm statistics are recomputed on 10,000 samples, as for `swa`.
     """
+
+    depends_on_length = False
 
 
 @section
