@@ -18,6 +18,23 @@ State = Literal["open", "paused", "done", "diverged", "unread", "failed", "cance
 | `failed` | No job will restart it. |
 | `cancelled` | The user has given it up by its id. |
 | `interrupted` | It was cancelled together with others, or its folder is gone. |
+
+`read_progress` in ``search/results.py`` derives a run's state from its folder. `Objective.read_result` then reads the
+score, which may turn `done` or `paused` into `diverged` or `unread`.
+
+| from | event | to |
+|---|---|---|
+| `open` | It reaches a rung, or its end. | `paused`, `done` |
+| `open` | It is preempted, or fails and will be restarted. | `open` |
+| `open` | Its job gives up on it. | `failed` |
+| `paused` | It is promoted, and resumes. | `open` |
+| `open`, `paused`, `failed` | It is cancelled. | `cancelled`, `interrupted` |
+| `failed`, `cancelled`, `interrupted` | It is retried. | `open`, or `paused` at a rung |
+| `unread` | Its record can be read again. | `paused`, `done`, `diverged` |
+| `done` | It loses its record. A search that has read its score keeps that. | `open` |
+
+A trial may have a run for each of several seeds. `Cell.read_trial` combines their states for tuning, and `mean_result`
+for TPE. Under halving a trial is one run, which also has a `Phase` (``search/halving/promotion.py``).
 """
 _Trial = TypeVar("_Trial")
 

@@ -1,6 +1,7 @@
 """The plan of a sweep: which runs are wanted, which wait for others, and which are obsolete.
 
-Every command and every job asks the plan, and nothing else reads the state of a search.
+Every command and every job asks the plan which runs to train. Outside ``jobs/sweep/``, a search is only read, to
+describe or check a study. A contract in ``.importlinter`` lists those readers.
 
 - A run is **wanted** if the submitted file lists it, or if the file's search has chosen it by the results on disk.
   Wanted runs without a job are in the backlog, or in the hands of the search, or they wait for ``retry``.

@@ -28,6 +28,32 @@ from structlearn.jobs.sweep.state.log_tail import read_last_line
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, Submission, SweepFolder
 
 StateKind = Literal["new", "pending", "running", "stopped", "lost", "failed", "paused", "done"]
+"""The state of a run, as commands show it. `RunStatus.kind` says what each word means.
+
+It is not stored. :func:`derive_run_state` derives it from the run's status file, attempts and locks, and from its job.
+
+| from | event | to |
+|---|---|---|
+| `new`, `stopped`, `lost` | `submit` or `retry` gives it a job. | `pending` |
+| `failed` | `retry --failed` gives it a job. | `pending` |
+| `pending` | Its job launches it. | `running` |
+| `pending` | It is cancelled, or its job ends first. | `new`, or what its last attempt has left |
+| `running` | It reaches its end, stops early or diverges. | `done` |
+| `running` | It stops or fails, and its job will launch it again. | `pending` |
+| `running` | It stops on request, and no job will resume it. | `stopped` |
+| `running` | It fails, and its job has ended or gives up (``attempts.py``). | `failed` |
+| `running` | Its job, locks and heartbeat are gone, without a final status. | `lost` |
+| `running` | It reaches a rung. | `paused` |
+| `paused` | Halving promotes it. | `pending`; `stopped` if the sweep has no job |
+| `done` | Its record is deleted or damaged. | `lost` |
+
+`Plan.adjust_states` then adds what only the sweep knows. A run is `paused` at a rung, or `pending` without a job while
+it waits for a free one. A trial whose score its search remembers keeps its state without a record, and is `purged`.
+A run is also `lost` if it must train again because a model that runs start from is gone or has changed.
+
+Four flags of `RunStatus` say that the sweep can end without a run: see `RunStatus.is_needed`. `cancelled` is a flag
+too, and no state. Searches ask no scheduler, and so have their own states, in ``jobs/sweep/trial_ranking.py``.
+"""
 STATE_KINDS: Final[tuple[StateKind, ...]] = ("new", "pending", "running", "stopped", "lost", "failed", "paused", "done")
 SUBMITTABLE_STATES: Final = frozenset({"new", "stopped", "lost"})
 """States of the runs that are submitted; a run that failed waits for ``structlearn retry --failed``."""

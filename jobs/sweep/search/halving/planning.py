@@ -65,7 +65,7 @@ class HalvingProposal(SearchProposal):
             return list(idle)
         state.claim_runs(states, idle, promote=False)
         for trial in state.trials.values():
-            if trial.id in named and not (trial.done or trial.out):
+            if trial.id in named and trial.can_continue:
                 trial.until = trial.epochs or _UNLIMITED_EPOCHS
         return list(idle)
 

@@ -8,11 +8,27 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.search.results import Score
 from structlearn.jobs.sweep.trial_ranking import State, rank_trials
+
+Phase = Literal["out", "assigned", "unscored", "done", "at_rung"]
+"""Where a trial stands in halving. It follows from the stored fields: the first row that fits holds.
+
+| phase | meaning | becomes |
+|---|---|---|
+| `out` | It has failed or was cancelled, so no other run waits for it. | any other, once it is retried |
+| `assigned` | A job is to train it up to the epoch `until`. | `at_rung`, `done` or `out`, when its folder is read |
+| `unscored` | It has no job, and no score at any rung. | `assigned` or `out` |
+| `done` | It has trained to its end. | `assigned`, if it must train again for a lost record |
+| `at_rung` | It has scores, and no job. | `assigned`, if it is promoted and a job takes it; or `out` |
+
+`HalvingState.claim_runs` and `HalvingSearch.assign` give a trial to a job, and `HalvingState.refresh_trial` takes it
+back. A new rule drops its scores until they are read again. The flags `aside` and `unread` are independent of the
+phase. Promotion is no phase either, because it depends on all trials: see `HalvingDecision.due`.
+"""
 
 
 @dataclass
@@ -60,9 +76,25 @@ class Trial:
         return self.state in {"failed", "cancelled", "interrupted"}
 
     @property
+    def can_continue(self) -> bool:
+        """Whether it has epochs left, and may train them without a retry."""
+        return not (self.done or self.out)
+
+    @property
+    def phase(self) -> Phase:
+        """Where it stands in halving."""
+        if self.out:
+            return "out"
+        if self.until:
+            return "assigned"
+        if not self.scores:
+            return "unscored"
+        return "done" if self.done else "at_rung"
+
+    @property
     def is_at_rest(self) -> bool:
-        """Whether it is done or at a rung, has its scores, and has no job."""
-        return bool(self.scores) and not (self.until or self.out or self.unread)
+        """Whether it is done or at a rung, and its scores could be read."""
+        return self.phase in {"done", "at_rung"} and not self.unread
 
     def score(self, level: int) -> Score:
         """Return the score at rung number `level`. A final score holds for all later rungs, a divergence for all."""
@@ -113,7 +145,7 @@ def apply_halving_rule(rule: Halving, trials: Iterable[Trial], *, growing: bool 
         # The settings that have come this far train up to this rung. One that is due at a lower rung moves up.
         for setting in field:
             for trial in setting:
-                if not (trial.done or trial.out) and (trial.until or trial.epoch < epochs):
+                if trial.can_continue and (trial.until or trial.epoch < epochs):
                     due.pop(trial.id, None)
                     due[trial.id] = epochs
         # A setting with a seed on its way counts in the ranking, but is not promoted before that seed has arrived.

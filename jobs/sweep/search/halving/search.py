@@ -57,7 +57,7 @@ class HalvingSearch(Search):
             if trial is None:
                 break
             self._state.refresh_trial(trial)  # the user may have cancelled it, or trained it by hand
-            if not (trial.out or trial.done):
+            if trial.can_continue:
                 return trial.id
             self._due = None
         return None

@@ -125,10 +125,8 @@ class HalvingState:
     def refresh_changed(self, states: Sequence[RunStatus]) -> None:
         """Refresh the trials whose run folders may have changed."""
         for state in states:
-            if (trial := self.trials.get(state.id)) is None:
-                continue
-            moved = (trial.epoch, trial.done) != (state.epoch, state.kind == "done")
-            if moved or trial.out or state.cancelled or state.error or trial.unread:
+            trial = self.trials.get(state.id)
+            if trial is not None and _may_be_stale(trial, state):
                 self.refresh_trial(trial)
 
     def refresh_and_decide(self, states: Sequence[RunStatus]) -> HalvingDecision:
@@ -149,15 +147,17 @@ class HalvingState:
 
         def refined(state: RunStatus) -> RunStatus:
             trial = self.trials.get(state.id)
-            if trial is None or trial.until or trial.out or not trial.scores or state.kind == "running":
+            if trial is None or state.kind == "running":
                 return state
-            if trial.done:
+            if trial.phase == "done":
                 return state if state.kind == "done" or state.id in best else state.as_purged()
-            if state.id not in due and not (self.folder.run_dir(state.id) / RECORD_FILE).exists():
-                return state.as_purged("paused") if trial.is_at_rest else replace(state, kind="lost")
-            if state.id not in due:
+            if trial.phase != "at_rung":
+                return state
+            if state.id in due:
+                return replace(state, kind="pending" if live else "stopped", job="")
+            if (self.folder.run_dir(state.id) / RECORD_FILE).exists():
                 return replace(state, kind="paused", error="")
-            return replace(state, kind="pending" if live else "stopped", job="")
+            return replace(state, kind="lost") if trial.unread else state.as_purged("paused")
 
         return list(map(refined, states))
 
@@ -179,7 +179,7 @@ class HalvingState:
             trial = self.trials[run]
             if trial.done:  # it has lost its record, and keeps its place at the rungs while it trains again
                 trial.until = trial.epochs or trial.epoch
-            if trial.out or trial.done:
+            if not trial.can_continue:
                 trial.state = "open"
             if trial.unread:  # it trains again if it has lost its record, and else its job reads the scores
                 trial.epoch, trial.scores, trial.unread = 0, [], False
@@ -191,6 +191,15 @@ class HalvingState:
         for run, rung in chosen.items():
             self.trials[run].until = rung
         return [*chosen, *(run for run in wanted if run not in self.trials)]
+
+
+def _may_be_stale(trial: Trial, state: RunStatus) -> bool:
+    """Return whether a run's folder may say more than its trial knows."""
+    if trial.out or trial.unread:  # it may have been retried, or have become readable
+        return True
+    if state.cancelled or state.error:  # it may be out by now
+        return True
+    return (trial.epoch, trial.done) != (state.epoch, state.kind == "done")
 
 
 def resources_key(resources: Resources) -> str:

@@ -150,7 +150,7 @@ class SearchState:
         """Read the results that may have changed. The `trials` of halving show which paused runs have moved."""
         for run in (run for setting in self.settings for run in setting.runs):
             known, trial = self.results.get(run, Result()), trials.get(run)
-            at_same_rung = trial and trial.epoch == known.epoch and not (trial.done or trial.out)
+            at_same_rung = trial and trial.epoch == known.epoch and trial.can_continue
             if known.state != "done" and not (known.state == "paused" and at_same_rung):
                 progress = read_progress(self.folder.run_dir(run), new_rules.get(run))
                 has_moved = trial and not trial.is_at_rest
