@@ -1,4 +1,4 @@
-"""The training loop of ``submit --rehearse``: the ordinary one, with a clock around each of its parts.
+"""The clock that ``submit --rehearse`` puts around each part of the training loop.
 
 The record's /profile cannot serve. In so short a run it mostly holds first calls, which compile and allocate.
 """
@@ -7,38 +7,45 @@ import json
 import resource
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import torch
 
 from structlearn.budget import StepPruner
+from structlearn.hpc.balance.step_shares import StepShares
 from structlearn.hpc.config.rehearsal_log import LaunchCosts, twin_marker
-from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.exchange import Pause
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.locks.atomic_write import append_line
+from structlearn.hpc.loop.observer import LoopObserver
 from structlearn.hpc.methods.torch_state import state_checksum
-from structlearn.hpc.reporting.progress_display import ProgressDisplay
+from structlearn.hpc.reporting.phase_timer import PhaseTimer
+from structlearn.hpc.reporting.reporter import Reporter
 from structlearn.hpc.run_folder import REHEARSAL_LOG
 from structlearn.hpc.state.components import Components
-from structlearn.hpc.task.score import Score
 from structlearn.torch_utils.restore_state import preserve_rng_state
 
 WARMUP_STEPS: Final = 2
 """Steps after each pause that are not timed. They choose kernels for new shapes, and use up prefetched batches."""
 
 
-class RehearsalEngine(Engine):
-    """Trains as :class:`Engine` does, and appends its costs to the rehearsal's log. No timed step waits for a GPU."""
+def build_rehearsal_engine(components: Components) -> Engine:
+    """Return an engine that is timed. The twin of a rehearsed run does not pause."""
+    if twin_marker(Path(components.config.run_dir)).exists():
+        components = replace(components, rung=0)
+    return Engine(components, RehearsalClock)
 
-    def __init__(self, components: Components) -> None:
-        if twin_marker(Path(components.config.run_dir)).exists():
-            components = replace(components, rung=0)
-        super().__init__(components)
+
+class RehearsalClock(LoopObserver):
+    """Appends the loop's costs to the rehearsal's log. No timed step waits for a GPU."""
+
+    def __init__(self, reporter: Reporter, shares: StepShares, timer: PhaseTimer) -> None:
+        super().__init__(reporter, shares, timer)
+        components, self.state = reporter.components, reporter.state
         counts, pruner = components.split_counts, components.training.pruner
         self._costs = LaunchCosts(
             steps_per_pass=components.loader.steps_per_epoch if "train" in counts else None,
@@ -51,16 +58,21 @@ class RehearsalEngine(Engine):
         self._warm_times: list[float] = []
         self._evaluating_s = 0.0
 
+    @property
+    def _components(self) -> Components:
+        return self.reporter.components
+
     def _now(self) -> float:
-        if self.components.device.type == "cuda":
-            torch.cuda.synchronize(self.components.device)
+        if self._components.device.type == "cuda":
+            torch.cuda.synchronize(self._components.device)
         return time.perf_counter()
 
-    def run(self, display: ProgressDisplay) -> str:
-        """Train, then write the costs. Collective."""
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Write the costs once the loop has ended. Collective."""
         initial_bytes = self._count_weight_bytes()
-        final_state = super().run(display)
-        costs, comm, device = self._costs, self.components.comm, self.components.device
+        yield
+        costs, comm, device = self._costs, self._components.comm, self._components.device
         costs.weight_bytes = initial_bytes, self._count_weight_bytes()
         costs.selects_best = bool(self.state.record.selected_epoch)
         costs.is_last_best = self.state.record.selected_epoch == self.state.progress.epoch
@@ -74,64 +86,70 @@ class RehearsalEngine(Engine):
         ranks = comm.all_gather(asdict(costs), "gather the costs of the rehearsal")
         if comm.rank == 0:
             peaks = {key: max(rank[key] for rank in ranks) for key in ("host_bytes", "device_bytes")}
-            append_line(Path(self.components.config.run_dir) / REHEARSAL_LOG, json.dumps(ranks[-1] | peaks))
-        return final_state
+            append_line(Path(self._components.config.run_dir) / REHEARSAL_LOG, json.dumps(ranks[-1] | peaks))
 
     def _count_weight_bytes(self) -> int:
-        weights = self.components.model.parameters()
+        weights = self._components.model.parameters()
         return sum(weight.numel() * weight.itemsize for weight in weights if weight.requires_grad)
 
-    def _train_until_pause(self, batches: Iterator[Batch]) -> Pause:
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        """Time the steps that follow the warm-up."""
         self._warm_step = self.state.local_steps + WARMUP_STEPS
-        pause = super()._train_until_pause(batches)
+        yield
         timed = self.state.local_steps - self._warm_step
         if timed > 0:
             steps = timed + WARMUP_STEPS
             self._costs.step_s += [(self._now() - self._warm_times[-1]) / timed] * steps
-            self._costs.data_s += self._timer.take()["data"] / timed * steps
-        return pause
+            self._costs.data_s += self.timer.take()["data"] / timed * steps
 
-    def _train_step(self, batches: Iterator[Batch]) -> None:
-        if self._shares.have_just_changed:  # a long run takes hardly any steps with the earlier ones
+    def before_step(self) -> None:
+        """Start the clock once the warm-up has ended."""
+        if self.shares.have_just_changed:  # a long run takes hardly any steps with the earlier ones
             self._warm_step = self.state.local_steps + WARMUP_STEPS
             self._costs.step_s, self._costs.data_s = [], 0.0
         if self.state.local_steps == self._warm_step:
-            self._timer.take()
+            self.timer.take()
             self._warm_times.append(self._now())
-        super()._train_step(batches)
 
-    def _cut_if_due(self, *, ends_level: bool) -> None:
-        began, next_cut = self._now(), self.components.training.next_pause
-        super()._cut_if_due(ends_level=ends_level)
-        if self.components.training.next_pause != next_cut:
+    @contextmanager
+    def cutting(self) -> Iterator[None]:
+        """Time a cut, if there is one."""
+        began, next_cut = self._now(), self._components.training.next_pause
+        yield
+        if self._components.training.next_pause != next_cut:
             self._costs.cut_s.append(self._now() - began)
 
-    def _end_epoch(self) -> None:
+    @contextmanager
+    def ending_epoch(self) -> Iterator[None]:
+        """Time the rest of an epoch's end, and note the weights' checksums. Collective."""
         began = self._time_outside_evaluations_and_checkpoints()
-        super()._end_epoch()
+        yield
         self._costs.epoch_end_s.append(self._time_outside_evaluations_and_checkpoints() - began)
-        checksum = state_checksum(parameter.detach() for parameter in self.components.model.parameters())
-        self._costs.checksums.append(self.components.comm.all_gather(checksum, "gather the rehearsal's checksums"))
+        checksum = state_checksum(parameter.detach() for parameter in self._components.model.parameters())
+        self._costs.checksums.append(self._components.comm.all_gather(checksum, "gather the rehearsal's checksums"))
 
     def _time_outside_evaluations_and_checkpoints(self) -> float:
         return self._now() - self._evaluating_s - sum(self._costs.checkpoint_s)
 
-    def _evaluate(self, part: Any, *, alone: bool = False) -> Score:
+    @contextmanager
+    def evaluating(self, part: str, repeat: Callable[[], object], *, alone: bool) -> Iterator[None]:
+        """Time a second, warm evaluation of the larger split, once. Collective."""
         costs, began = self._costs, self._now()
-        score = super()._evaluate(part, alone=alone)
+        yield
         count = costs.split_counts[part]
         if alone:
-            costs.final_evaluations = self.components.exchange.num_workers
+            costs.final_evaluations = self._components.exchange.num_workers
         elif count and count == max(costs.split_counts.values()) and not costs.sample_s:
             warm = self._now()
-            with preserve_rng_state(self.components.model):  # each launch does this, and a twin has only one
-                super()._evaluate(part)
-            costs.sample_s = (self._now() - warm) / min(count, self.components.config.evaluation.samples or count)
+            with preserve_rng_state(self._components.model):  # each launch does this, and a twin has only one
+                repeat()
+            costs.sample_s = (self._now() - warm) / min(count, self._components.config.evaluation.samples or count)
         self._evaluating_s += self._now() - began
-        return score
 
-    def _save_checkpoint(self, *, wait: bool = True) -> None:
-        began, last_saved = self._now(), self.state.last_saved
-        super()._save_checkpoint(wait=wait)
-        if self.state.last_saved != last_saved:
-            self._costs.checkpoint_s.append(self._now() - began)
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """Time a checkpoint."""
+        began = self._now()
+        yield
+        self._costs.checkpoint_s.append(self._now() - began)

@@ -62,7 +62,7 @@ _ACTIVITY_RULES: Final = (
     (Activity.MODEL, "structlearn.hpc.methods.build_training"),
     (Activity.DATA, "structlearn.hpc.data"),
     (Activity.DATA, "structlearn.hpc.images"),
-    (Activity.MODEL, "structlearn.hpc.run:build_components"),
+    (Activity.MODEL, "structlearn.hpc.building.components:build_components"),
 )
 """The first rule whose modules or functions are all on the stack applies."""
 

@@ -34,7 +34,7 @@ class StopFlag(Protocol):
 
 @dataclass
 class Components:
-    """The components of a run on one rank; ``structlearn.hpc.run.build_components`` builds them."""
+    """The components of a run on one rank; ``hpc/building/components.py`` builds them."""
 
     config: Config
     """The run, with the chosen exchange in place of ``auto``, and with the ``steps`` that ``tokens`` take."""

@@ -237,6 +237,12 @@ class RunState:
         self.recurrent_state.reset()
         self.scaler.reset()
 
+    def keep_rollback(self, components: Components) -> None:
+        """Under fault tolerance, keep the state to which the survivors return if a rank is lost at this epoch's end."""
+        if components.config.compute.fault_tolerance == "shrink":
+            components.callbacks.record(self.record)  # so that it is restored with the rest
+            self.rollback = (*self.checkpoint_state(components), list(components.exchange.consensus_errors))
+
     def _mark_epoch(self, components: Components, valid: Score) -> None:
         """Add the evaluated epoch to /marks."""
         cuts, before = components.training.cuts, self.record["marks"].last()

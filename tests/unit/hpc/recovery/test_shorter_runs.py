@@ -13,7 +13,7 @@ from structlearn.analysis.html_report.figure_sections import _default_cost
 from structlearn.analysis.paper.appendix.resources import _find_shared_costs
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.shared_beginning import list_beginnings
-from structlearn.hpc.engine import Engine
+from structlearn.hpc.loop.step import TrainingStep
 from structlearn.hpc.run_folder import complete_checkpoints
 from structlearn.jobs.commands.clean import clean_sweep
 from structlearn.jobs.commands.submit import submit_sweep
@@ -89,13 +89,13 @@ def assert_as_if_alone(run_dir, length, keys, key="steps"):
 
 @pytest.fixture
 def steps_taken(monkeypatch):
-    taken, train_step = [], Engine._train_step
+    taken, train_step = [], TrainingStep.take
 
-    def counting(engine, batches):
-        taken.append(engine)
-        train_step(engine, batches)
+    def counting(step, batches):
+        taken.append(step)
+        train_step(step, batches)
 
-    monkeypatch.setattr(Engine, "_train_step", counting)
+    monkeypatch.setattr(TrainingStep, "take", counting)
     return taken
 
 
@@ -130,14 +130,14 @@ def test_a_length_that_is_added_later_ends_with_the_same_bits(tmp_path, keys, ke
 
 @pytest.mark.parametrize("after", [3, 8, 11], ids=["before the decay", "at the decay", "in the longer run"])
 def test_a_preemption_changes_nothing(tmp_path, monkeypatch, steps_taken, after):
-    optimizer_step = Engine._optimizer_step
+    optimizer_step = TrainingStep._optimizer_step
 
-    def preempted(engine, *arguments):
-        optimizer_step(engine, *arguments)
+    def preempted(step, *arguments):
+        optimizer_step(step, *arguments)
         if len(steps_taken) == after:
-            engine.components.stop.requested = True
+            step.components.stop.requested = True
 
-    monkeypatch.setattr(Engine, "_optimizer_step", preempted)
+    monkeypatch.setattr(TrainingStep, "_optimizer_step", preempted)
     keys = ADAMW | {"evaluation": {"every_steps": 7}}
     submit(tmp_path / "runs", [10, 20], keys)
     assert len(steps_taken) < 22

@@ -11,6 +11,7 @@ from devices import DEVICE, host_waits
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.engine import Engine
+from structlearn.hpc.loop.step import TrainingStep
 from structlearn.hpc.state import run_costs
 from structlearn.hpc.state.run_costs import RunCosts
 from structlearn.hpc.task.batch_counts import BatchCounter
@@ -48,9 +49,9 @@ def takes(monkeypatch):
 
 @pytest.mark.parametrize("stop_after", [None, 7])
 def test_train_seconds_are_those_of_steps_and_pruning(tmp_path, takes, stop_after):
-    takes(Engine, "_train_step", 1)
+    takes(TrainingStep, "take", 1)
     takes(TrainingCore, "prune_after_epoch", 10)
-    takes(Engine, "_forward_backward", 1000, compiles=True)
+    takes(TrainingStep, "_forward_backward", 1000, compiles=True)
     takes(Engine, "_evaluate", 1000)
     takes(Engine, "_save_checkpoint", 1000)
     values = SHORT | {"checkpoint": {"every_steps": 2}}

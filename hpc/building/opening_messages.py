@@ -1,0 +1,90 @@
+"""What a run says before its first step."""
+
+from pathlib import Path
+
+from structlearn.arguments.exchange_labels import describe_exchange
+from structlearn.hpc.accelerator import device_setup
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.checks.exchange_warnings import single_rank_warnings
+from structlearn.hpc.config.checks.weak_choices import repeated_data_warnings, weak_choice_warnings
+from structlearn.hpc.config.default_optimizer import describe_optimizer
+from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import with_known_steps
+from structlearn.hpc.engine import Engine
+from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
+from structlearn.hpc.reporting.progress_display import ProgressDisplay
+from structlearn.hpc.run_folder import (
+    keep_complete_record,
+)
+from structlearn.hpc.run_warnings import clear_warnings, save_warnings
+from structlearn.hpc.runtime.console import format_count
+from structlearn.hpc.runtime.object_names import OBJECT_PREFIX
+from structlearn.hpc.state.components import Components
+
+
+def show_opening_lines(display: ProgressDisplay, first: str, engine: Engine) -> None:
+    """Show what the run is, its samples, the path of tensors between ranks, and the choice of ``exchange: auto``."""
+    components = engine.components
+    display.message(first)
+    display.message(components.split_sizes)
+    if components.comm.size > 1:
+        display.message(f"tensors go through {components.comm.transport}")
+    if choice := engine.state.record.exchange_choice:
+        verb = "takes" if components.measuring_s else "keeps"
+        display.message(f"exchange auto {verb} {choice['label']}: {choice['reason']}")
+
+
+def show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigChange], engine: Engine) -> None:
+    """Show the keys that have changed since the last attempt, and warn of weak choices."""
+    components, position = engine.components, engine.state.progress
+    config = with_known_steps(components.given_config, components.comm.size, components.parameters)
+    if changed:
+        first = f"step {position.step + 1}" if config.steps else f"epoch {position.epoch + 1}"
+        since = "the run ends here" if position.ended_by else f"from {first} on"
+        display.message(f"{since}: {describe_changes(changed)}")
+    if not position.ended_by:
+        warnings = list(weak_choice_warnings(config, components.comm.size, components.length.steps))
+        warnings += single_rank_warnings(config, components.comm.size)
+        if "train" in components.split_counts:  # a stream may be endless
+            loader = components.loader
+            warnings += repeated_data_warnings(config, loader.steps_per_epoch, loader.skipped_steps)
+        clear_warnings(Path(config.run_dir), "attempt")
+        save_warnings(Path(config.run_dir), warnings, "attempt")
+        for text in (*warnings, *engine.reporter.pruning.start_messages(config.epochs)):
+            display.message(text)
+        notice = device_setup.slow_precision_notice(config.compute, components.device)
+        if notice:
+            display.message(notice)
+
+
+def opening_line(
+    config: Config, comm: Communicator, components: Components, engine: Engine, loaded: LoadedCheckpoint | None
+) -> str:
+    """Return the run's folder, model, data and methods, and where it resumes."""
+    parameters = sum(parameter.numel() for parameter in components.model.parameters())
+    choices = [f"optimizer: {describe_optimizer(config)}"]
+    for key, section in (("pruning", config.pruning), ("sparsity", config.sparsity)):
+        if section and section.name != "none":
+            choices.append(f"{key}: {section.name.removeprefix(OBJECT_PREFIX)}")
+    if comm.size > 1:
+        choices.append(f"exchange: {describe_exchange(vars(components.config.exchange), comm.size)}")
+    position = ""
+    if loaded is not None:
+        before = f"was done ({engine.state.progress.ended_by})" if engine.state.progress.ended_by else "resumed"
+        position = f"; {before} at epoch {engine.state.progress.epoch}, step {engine.state.progress.step}"
+        if loaded.world_size != comm.size:
+            position += f", from a checkpoint of {format_count(loaded.world_size, 'rank')}"
+    return (
+        f"{config.run_dir}: {config.model.name} ({parameters:,} parameters) on {config.data.name}, "
+        f"{format_count(comm.size, 'rank')} on {components.device.type}{position}\n{', '.join(choices)}"
+    )
+
+
+def keep_earlier_result(display: ProgressDisplay, run_dir: Path, loaded: LoadedCheckpoint | None) -> None:
+    """Keep a complete record whose last epochs are trained again, as when a purge has taken the last checkpoint."""
+    if loaded is None or loaded.shared["place"]["ended_by"]:
+        return
+    copy = keep_complete_record(run_dir)
+    if copy is not None:
+        display.message(f"this run had ended, and resumes from an earlier checkpoint; its record is kept as {copy}")

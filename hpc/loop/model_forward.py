@@ -1,0 +1,58 @@
+"""``compute.compile``: when the model runs compiled."""
+
+import torch
+
+from structlearn.hpc.accelerator.narrow_convolutions import NarrowConvolutionGuard
+from structlearn.hpc.reporting.reporter import Reporter
+from structlearn.hpc.state.components import Components
+from structlearn.tasks.model_call import ForwardFn
+
+
+class ModelForward:
+    """The compiled model, or else the model itself."""
+
+    def __init__(self, reporter: Reporter) -> None:
+        self.reporter, self.state = reporter, reporter.state
+        self._narrow_convolutions = NarrowConvolutionGuard(reporter.components.model)
+        self._compiled: ForwardFn | None = None
+        """None while the model runs eagerly, and from a change of the model until training continues."""
+
+    def reset(self) -> None:
+        """Run eagerly until training continues, because the model has changed."""
+        self._compiled = None
+
+    @property
+    def components(self) -> Components:
+        """The current components, which change when a rank is lost."""
+        return self.reporter.components
+
+    def prepare(self) -> None:
+        """Choose how the model runs until the next pause.
+
+        A training step must be the first compiled call, as in a resumed run. After an evaluation with another batch
+        size, torch would compile it for dynamic shapes.
+        """
+        self._guard_narrow_convolutions()
+        if self.components.training.cuts.is_cut_soon or self._narrow_convolutions.is_needed:
+            self._compiled = None
+        elif self.components.config.compute.compile and self._compiled is None:
+            with self.state.costs.preparing_to_compile():
+                torch.compiler.reset()  # graphs of earlier shapes hold memory, and count towards torch's limit of eight
+                self._compiled = self.components.task.compile(self.components.model)
+
+    @property
+    def current(self) -> ForwardFn:
+        """The function that runs the model."""
+        return self.components.model if self._compiled is None else self._compiled
+
+    def _guard_narrow_convolutions(self) -> None:
+        compute, guard = self.components.config.compute, self._narrow_convolutions
+        if not (compute.channels_last or compute.compile):
+            return
+        was_needed = guard.is_needed
+        guard.update()
+        if compute.compile and guard.is_needed and not was_needed:
+            self.reporter.show_message(
+                "compute.compile: the model trains uncompiled, because torch's compiled code crashes on the CPU for a "
+                "strided 1x1 convolution with 2 to 7 input channels; wider layers avoid that"
+            )
