@@ -23,6 +23,7 @@ from structlearn.hpc.files.done_marker import fingerprint_inputs, write_done_mar
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
+from structlearn.hpc.recovery.foreign_errors import is_caused_by_stop
 from structlearn.hpc.recovery.lost_hosts import watching_hosts
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
 from structlearn.hpc.run_folder import read_status
@@ -66,7 +67,8 @@ def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_js
 
     def abort(error: BaseException, comm: Communicator) -> int:
         exit_on_device_failure(error, config, comm)
-        return abort_all_ranks(error, config, comm, holding=holding, began=began)
+        is_stop = holding and is_caused_by_stop(error, stop)
+        return abort_all_ranks(error, config, comm, holding=holding, began=began, is_stop=is_stop)
 
     # Under `shrink`, ranks revoke and mark others as failed while the progress thread polls.
     concurrent_calls = config.compute.fault_tolerance == "shrink"

@@ -240,11 +240,15 @@ def set_damaged_record_aside(run_dir: Path) -> None:
         record.rename(run_dir / LOGS_DIR / f"damaged-record-{written:.0f}.h5")
 
 
-def write_final_status(run_dir: Path, state: str, error: str, exit_code: int, *, raised: bool = False) -> None:
+def write_final_status(
+    run_dir: Path, state: str, error: str, exit_code: int, *, raised: bool = False, ended_by: str = ""
+) -> None:
     """Add how a run ended to its last status. Any failing rank, or the launcher, may call this."""
     how = {"state": state, "error": error, "exit_code": exit_code, "raised": raised, "heartbeat": time.time()}
     before = {key: value for key, value in read_status(run_dir).items() if key not in {"ended_by", "failed"}}
     status = {**before, **how}
+    if ended_by:
+        status["ended_by"] = ended_by
     write_atomically(run_dir / STATUS_FILE, json.dumps(status, indent=1) + "\n")
     if log := OutputLog.unless_captured(run_dir):
         log.write(f"structlearn: {error}\n")

@@ -21,6 +21,7 @@ from structlearn.hpc.in_process.object_config import ObjectRun, resolve_objects
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.methods.model_object import save_model_object
 from structlearn.hpc.recovery.abort import abort_all_ranks
+from structlearn.hpc.recovery.foreign_errors import is_caused_by_stop, shorten_error
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import is_resumable
@@ -76,10 +77,13 @@ def _train(run: ObjectRun, stop: StopRequest, progress: str) -> None:
             raise
         except Exception as error:
             confirm_ownership()  # before the error is written into the folder
-            abort_all_ranks(error, config, comm, holding=True)  # with one rank, this only reports the error
+            is_stop = is_caused_by_stop(error, stop)
+            abort_all_ranks(error, config, comm, holding=True, is_stop=is_stop)  # with one rank, this only reports it
+            if is_stop:
+                return
             if isinstance(error, RunError):
                 raise
-            raise RunError(f"{type(error).__name__}: {error}") from error
+            raise RunError(shorten_error(f"{type(error).__name__}: {error}")) from error
         finally:
             gc.collect()  # the run's threads and device memory go with its objects, which have reference cycles
 

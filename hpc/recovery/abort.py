@@ -15,6 +15,7 @@ from structlearn.hpc.comm.ulfm import UlfmCommunicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files.heartbeat import describe_last_heartbeats, find_unresponsive_ranks, is_any_process_gone
 from structlearn.hpc.machine.launcher import LaunchInfo, WorldSizeMismatchError, detect_launch
+from structlearn.hpc.recovery.foreign_errors import StoppedError, find_foreign_error, shorten_error
 from structlearn.hpc.recovery.hung_mpiexec import kill_open_mpi_launcher
 from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
 from structlearn.hpc.run_folder import (
@@ -35,6 +36,7 @@ from structlearn.hpc.runtime.errors import (
     ReadTimeoutError,
     RunError,
 )
+from structlearn.hpc.runtime.stop_signals import ENDED_BY_SIGNAL
 
 PROCESS_EXIT_WAIT_S: Final = 0.3
 """Longest wait, in seconds, for the process of a lost rank to disappear."""
@@ -42,7 +44,13 @@ MAX_RANKS_LISTED: Final = 8
 
 
 def abort_all_ranks(
-    error: BaseException, config: Config, comm: Communicator, *, holding: bool, began: float = math.inf
+    error: BaseException,
+    config: Config,
+    comm: Communicator,
+    *,
+    holding: bool,
+    began: float = math.inf,
+    is_stop: bool = False,
 ) -> int:
     """Report this rank's error and abort all ranks, even if reporting fails too.
 
@@ -53,6 +61,7 @@ def abort_all_ranks(
         holding: whether this run has locked its folder. If not, it must not change the status of another run there.
         began: when this rank started, as Unix time. An error that another rank has reported since then stays in the
             status, because this rank's timeout is only its consequence.
+        is_stop: whether a stop has caused the error. The run then ends as stopped, even if it has no checkpoint.
 
     Returns:
         The exit code, if there are no other ranks to abort.
@@ -61,15 +70,18 @@ def abort_all_ranks(
     rank = _rank_number(comm)
     original, no_memory = error, explain_memory_error(error, config)
     error = no_memory or explain_disk_error(error, config.run_dir) or error
+    is_consequence = isinstance(error, RankTimeoutError) or comm.is_rank_failure(error)
+    if is_stop and not is_consequence:
+        error = StoppedError(error)
     (code, message), lost = _code_and_message(error, comm), comm.is_rank_failure(error)
+    shown = shorten_error(message) if holding and find_foreign_error(original) is not None else message
+    has_details, message = is_stop or no_memory is not None or shown != message, shown
     # A rank whose data hangs races with those that wait for it. Report and exit code must not depend on who is first.
     hangs = isinstance(error, ReadTimeoutError) and comm.size > 1
-    left = isinstance(error, RankTimeoutError) or lost
-    if left or hangs:
-        code = EXIT_STOPPED if is_resumable(run_dir) else 1
+    if is_consequence or hangs:
+        code = EXIT_STOPPED if is_stop or is_resumable(run_dir) else 1
         message += _describe_other_ranks(error, config, comm, lost=lost, hangs=hangs, holding=holding)
-        if code == EXIT_STOPPED and not is_in_sweep_job(run_dir):
-            message += "\nRun the same command again to resume from the last checkpoint."
+        message += _resume_advice(run_dir)
     if isinstance(error, RunError) and rank > 0:
         time.sleep(0.5)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
     _exit_if_reported(comm, code)
@@ -80,12 +92,14 @@ def abort_all_ranks(
                 message += f" (traceback in {_save_traceback(error, run_dir, rank)})"
             else:
                 message += f"\n{_format_traceback(error)}"
-        elif no_memory and holding:
+        elif has_details and holding:
             message += f" (details in {_save_traceback(original, run_dir, rank)})"
-        if holding and not _keeps_status(error, run_dir) and not (left and _error_reported_since(run_dir, began)):
+        is_reported = holding and is_consequence and _error_reported_since(run_dir, began)
+        if holding and not _keeps_status(error, run_dir) and not is_reported:
             state = "stopped" if code == EXIT_STOPPED else "failed"
-            raised = not left and (no_memory is not None or _is_raised_by_code(original, comm))
-            write_final_status(run_dir, state, f"{prefix}{message}", code, raised=raised)
+            raised = not (is_consequence or is_stop) and (no_memory is not None or _is_raised_by_code(original, comm))
+            ended_by = ENDED_BY_SIGNAL if is_stop else ""
+            write_final_status(run_dir, state, f"{prefix}{message}", code, raised=raised, ended_by=ended_by)
     except OSError as trouble:  # a full disk, perhaps
         if explain_disk_error(original.__cause__ or original, config.run_dir) is None:  # or the message says so
             message += f"\n(and {run_dir} could not be written to: {trouble})"
@@ -146,6 +160,12 @@ def _code_and_message(error: BaseException, comm: Communicator) -> tuple[int, st
     code = error.exit_code if isinstance(error, RunError) else 1
     message = str(error) if isinstance(error, RunError) else f"{type(error).__name__}: {error}"
     return code, f"{RANK_LOST_MESSAGE} ({message.strip()})" if comm.is_rank_failure(error) else message
+
+
+def _resume_advice(run_dir: Path) -> str:
+    if is_resumable(run_dir) and not is_in_sweep_job(run_dir):
+        return "\nRun the same command again to resume from the last checkpoint."
+    return ""
 
 
 def _is_device_error(error: BaseException) -> bool:

@@ -8,6 +8,8 @@ from types import FrameType
 from typing import Final, Self
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
+ENDED_BY_SIGNAL: Final = "signal"
+"""The reason for every stop but that at a rung: preemption, a time limit, a cancellation."""
 
 
 class StopRequest:

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.run_folder import CONFIG_COPY, MESSAGES_DIR, STOP_FILE
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.runtime.stop_signals import ENDED_BY_SIGNAL
 from structlearn.hpc.script.loader_workers import protect_loader_workers
-from structlearn.hpc.script.protocol import ATTEMPT_VARIABLE, ENDED_BY_SIGNAL, RUN_DIR_VARIABLE
+from structlearn.hpc.script.protocol import ATTEMPT_VARIABLE, RUN_DIR_VARIABLE
 from structlearn.hpc.script.ranks import ScriptRanks
 from structlearn.hpc.script.row_writer import RowWriter, check_position, check_values
 

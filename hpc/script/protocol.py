@@ -42,6 +42,7 @@ from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, RUNG_VARIABLE
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE, LOGS_DIR, MESSAGES_DIR, METRICS_LOG, STOP_FILE
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
+from structlearn.hpc.runtime.stop_signals import ENDED_BY_SIGNAL
 from structlearn.hpc.script.joined_rows import JoinedRows
 from structlearn.hpc.script.segments import (
     ENDED_AT_RUNG,
@@ -58,8 +59,6 @@ ATTEMPT_VARIABLE: Final = "STRUCTLEARN_ATTEMPT"
 """A token that differs between attempts."""
 STARTED_VARIABLE: Final = "STRUCTLEARN_STARTED"
 """The Unix time at which the command was started, on the clock of its node."""
-ENDED_BY_SIGNAL: Final = "signal"
-"""The reason for every stop but that at a rung: preemption, a time limit, a cancellation."""
 
 Row = dict[str, Any]
 _BEFORE_ALL_ROWS: Final = {"epoch": 0, "step": -1}

@@ -33,7 +33,7 @@ from structlearn.hpc.run_folder import (
 )
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RunError
-from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import ENDED_BY_SIGNAL, StopRequest
 from structlearn.jobs.ranks import fork_server
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.scripts.outcome import ENDED_BY_REQUEST
@@ -356,7 +356,8 @@ def classify_attempt(
         return "done", ""
     if fresh and "exit_code" in status:  # the ranks reported the failure themselves
         reason = str(status.get("reason") or status.get("error", "")).partition("\n")[0]
-        return ("stopped" if stop_requested else "failed"), reason
+        is_stop = stop_requested or status.get("ended_by") == ENDED_BY_SIGNAL  # a signal may reach only the ranks
+        return ("stopped" if is_stop else "failed"), reason
     if fresh and status.get("state") == "stopped":
         return "paused" if paused_epoch(status) else "stopped", ""
     taken = is_locked(run_dir)  # by another process, which owns the status

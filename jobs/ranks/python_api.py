@@ -28,7 +28,7 @@ from structlearn.hpc.machine.launcher import RANKS_VARIABLE, detect_launch
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, is_resumable, read_status
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, ConfigError, RunError
-from structlearn.hpc.runtime.stop_signals import end_with_parent
+from structlearn.hpc.runtime.stop_signals import ENDED_BY_SIGNAL, end_with_parent
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.ranks.start_training import (
     check_unchanged,
@@ -210,7 +210,8 @@ def _train_in_subprocess(run_dir: Path, ranks: int, progress: str) -> dict[str, 
         raise KeyboardInterrupt(f"the run in {run_dir} has {how}; make the same call again to {action}")
     status = read_status(run_dir)
     fresh = status.get("heartbeat", 0) >= began
-    if code == 0 or (code == EXIT_STOPPED and fresh and "error" not in status):
+    is_stop = "error" not in status or status.get("ended_by") == ENDED_BY_SIGNAL
+    if code == 0 or (code == EXIT_STOPPED and fresh and is_stop):
         return _summary(run_dir)
     _, known, message = f"\n{output_tail}".rpartition("\nstructlearn: ")
     if fresh and "error" in status:

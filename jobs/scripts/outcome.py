@@ -18,7 +18,8 @@ from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import LOGS_DIR
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
-from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, ScriptLog
+from structlearn.hpc.runtime.stop_signals import ENDED_BY_SIGNAL
+from structlearn.hpc.script.protocol import ScriptLog
 
 _EXITS_DIR: Final = Path(LOGS_DIR, "exits")
 ENDED_BY_REQUEST: Final = "request"

@@ -30,10 +30,10 @@ from structlearn.hpc.run_folder import RECORD_FILE, STOP_FILE, read_status, try_
 from structlearn.hpc.run_warnings import remove_warnings, save_warnings
 from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
-from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
+from structlearn.hpc.runtime.stop_signals import ENDED_BY_SIGNAL, StopRequest, end_with_parent
 from structlearn.hpc.script.devices import note_device, read_devices
 from structlearn.hpc.script.joined_rows import WARNINGS
-from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, ScriptLog, begin_attempt, end_attempt, request_stop
+from structlearn.hpc.script.protocol import ScriptLog, begin_attempt, end_attempt, request_stop
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import (
     PAUSED,
