@@ -80,6 +80,7 @@ _FRAME_DTYPES: dict[str, dict[str, str]] = {
     "alrao": {"step": "int64", "head": "int64", "probability": "float64"},
     "heads_and_units": {"step": "int64", "heads_lost": "int64", "units_lost": "int64"},
     "rates": {"layer": "object", "unit": "int64", "rate": "float64"},
+    "kept_rates": {"layer": "object", "unit": "int64", "rate": "float64"},
     EVALUATIONS: EVALUATION_DTYPES,
     ESTIMATES: ESTIMATE_DTYPES,
 }
@@ -143,7 +144,8 @@ class Records:
             many layers were held at one unit.
         alrao: One row for each run, record and output layer.
         heads_and_units: One row for each run and record: how many output layers, and how many of the units, are lost.
-        rates: One row for each run, layer and unit.
+        rates: One row for each run, layer and unit of Alrao: its rate at the start, before any cut. Unless
+            `optimizer.clip_units` is null, a rate is an upper limit.
         sources: One row per run: file, size, hash and the versions it was written with. `devices`, `used_values`,
             `split_sizes`, `scored_samples` and `score_code` are the record's attributes, as JSON; they are empty for
             older records.
@@ -171,6 +173,8 @@ class Records:
             unknown.
         marks: One row for each `epoch` of a configured run, with the `level`, `tier` and `loss_counts` that say whether
             it can be the result. They are inferred for a record from before version 0.5.0.
+        kept_rates: As `rates`, for the units that are left after the last epoch. Layers are named as in `structure`.
+            A record from before version 0.6.0 has no rows.
     """
 
     name: str
@@ -203,6 +207,9 @@ class Records:
     evaluations: pd.DataFrame = field(default_factory=lambda: _build_frame({}, EVALUATIONS, EVALUATION_DTYPES))
     estimates: pd.DataFrame = field(default_factory=lambda: _build_frame({}, ESTIMATES, ESTIMATE_DTYPES))
     marks: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "marks", _FRAME_DTYPES["marks"]))
+    kept_rates: pd.DataFrame = field(
+        default_factory=lambda: _build_frame({}, "kept_rates", _FRAME_DTYPES["kept_rates"])
+    )
 
 
 def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> Records:

@@ -327,7 +327,9 @@ def _read_groups(
     if "changes" in record:
         groups["changes"] = _read_changes(file, record)
     if "alrao" in record:
-        groups["alrao"], groups["heads_and_units"], groups["rates"] = _read_alrao(file, record)
+        groups["alrao"], groups["heads_and_units"] = _read_alrao(file, record)
+        for name in ("rates", "kept_rates"):
+            groups[name] = _read_unit_rates(file, record, f"alrao/{name}")
     return groups
 
 
@@ -446,8 +448,8 @@ def _read_texts(record: StoredRecord, name: str) -> np.ndarray:
     return np.array(values, dtype=object)
 
 
-def _read_alrao(file: Path, record: StoredRecord) -> tuple[Columns, Columns, Columns]:
-    """Return the posterior over output layers, the lost heads and units, and the rates of units, one value per row."""
+def _read_alrao(file: Path, record: StoredRecord) -> tuple[Columns, Columns]:
+    """Return the posterior over output layers, and the lost heads and units, one value per row."""
     posterior = _read_array(file, record, "alrao/posterior", "float", 2)
     columns = {
         name: _read_array(file, record, f"alrao/{name}", "integer", 1) for name in ("step", "heads_lost", "units_lost")
@@ -457,18 +459,19 @@ def _read_alrao(file: Path, record: StoredRecord) -> tuple[Columns, Columns, Col
         if len(column) != records:
             got = f"/alrao/posterior has {records} rows, /alrao/{name} {len(column)}"
             raise _corrupt_record_error(file, got, "as many rows in each")
-    rates = {name: _read_array(file, record, f"alrao/rates/{name}", "float", 1) for name in record.below("alrao/rates")}
-    sizes = [len(rate) for rate in rates.values()]
     heads_of_rows = np.tile(np.arange(heads, dtype="int64"), records)
-    return (
-        {"step": np.repeat(columns["step"], heads), "head": heads_of_rows, "probability": posterior.ravel()},
-        columns,
-        {
-            "layer": np.repeat(np.array(list(rates), dtype=object), sizes),
-            "unit": np.concatenate([np.arange(size) for size in sizes] or [np.zeros(0, dtype="int64")]),
-            "rate": np.concatenate([*rates.values()] or [np.zeros(0)]),
-        },
-    )
+    return {"step": np.repeat(columns["step"], heads), "head": heads_of_rows, "probability": posterior.ravel()}, columns
+
+
+def _read_unit_rates(file: Path, record: StoredRecord, group: str) -> Columns:
+    """Return a row for each unit of a group that has the learning rates of each layer; none if it is absent."""
+    rates = {name: _read_array(file, record, f"{group}/{name}", "float", 1) for name in record.below(group)}
+    sizes = [len(rate) for rate in rates.values()]
+    return {
+        "layer": np.repeat(np.array(list(rates), dtype=object), sizes),
+        "unit": np.concatenate([np.arange(size) for size in sizes] or [np.zeros(0, dtype="int64")]),
+        "rate": np.concatenate([*rates.values()] or [np.zeros(0)]),
+    }
 
 
 def _corrupt_record_error(file: Path, got: str, allowed: str) -> RecordError:

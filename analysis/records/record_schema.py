@@ -189,6 +189,7 @@ OPTIONAL_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
 #               [levels, layers] integer, factors [levels, layers] float
 #   /changes    epoch, step [changes] integer; key, before, after [changes] text
 #   /alrao      posterior [records, K] float; step, heads_lost, units_lost [records] integer; rates/LAYER [units] float
+#               and, since 0.6.0, kept_rates/LAYER [units] float
 
 DTYPES: Final[dict[ColumnKind, tuple[str, str]]] = {"integer": ("iu", "int64"), "float": ("f", "float64")}
 """Numpy kinds that a file may hold, and the type in frames, for each kind."""

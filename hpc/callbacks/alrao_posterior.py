@@ -17,7 +17,7 @@ from structlearn.pruning.cut_decision import Decision
 
 
 class AlraoCallback(RecordingCallback):
-    """Records rank 0's posterior over the heads, and the numbers of heads and units lost to divergence.
+    """Records rank 0's rates, its posterior over the heads, and the numbers of heads and units lost to divergence.
 
     Args:
         config: the section ``optimizer``.
@@ -31,6 +31,7 @@ class AlraoCallback(RecordingCallback):
         self._initial_rates = {
             name.removeprefix(network.name_prefix): rates.cpu().clone() for name, rates in optimizer.rates.items()
         }
+        self._kept_rates: dict[str, torch.Tensor] = {}
         self._heads = network.switch.count
         self._pending: list[tuple[int, torch.Tensor]] = []
         self._decision = Decision()
@@ -54,7 +55,9 @@ class AlraoCallback(RecordingCallback):
             alive.copy_(local_alive)
 
     def on_epoch_end(self, context: CallbackContext) -> None:
-        """Store the posterior of the consensus; after epoch ``drop_heads_after``, decide which head stays."""
+        """Store the rates and the consensus's posterior; after epoch ``drop_heads_after``, decide which head stays."""
+        # Not in `record`: that also runs between the cuts within an epoch, of which /structure has no row yet.
+        self._kept_rates = {name: rates.clone() for name, rates in self._optimizer.rates.items()}
         epoch, step = context.epoch, context.step
         if self._pending and self._pending[-1][0] == step:
             self._pending.pop()
@@ -67,9 +70,12 @@ class AlraoCallback(RecordingCallback):
         return self._decision
 
     def record(self, record: Record) -> None:
-        """Record the rates once, and the rows of the posterior since the last call."""
+        """Record the drawn rates once, and what was stored since the last call."""
         table = record.alrao
         table.rates = table.rates or self._initial_rates
+        if self._kept_rates:
+            table.kept_rates = {name: rates.cpu() for name, rates in self._kept_rates.items()}
+            self._kept_rates = {}
         for step, numbers in self._pending:
             *posterior, heads, units = numbers.tolist()
             table.append(step, posterior, int(heads), int(units))

@@ -59,9 +59,21 @@ GROUPS: Final = {
             ),
             "heads_lost": Field(int, "Heads that are no longer used."),
             "units_lost": Field(int, "Units given up because they diverged, including lost and dropped heads."),
-            "rates/LAYER": Field(float, "Learning rate of each unit, or of each head, on rank 0.", "units"),
+            "rates/LAYER": Field(
+                float,
+                "Learning rate that each unit, or each head, had on rank 0 at the start, before any cut. `LAYER` lacks "
+                "the prefix `model.`, which Alrao adds. The heads are in the order of `posterior`.",
+                "units",
+            ),
+            "kept_rates/LAYER": Field(
+                float,
+                "Rates of the units that are left after the last epoch, in their order then; 0 for a lost unit. "
+                "`LAYER` is named as in `/structure/layers`. Records from before version 0.6.0 lack it.",
+                "units",
+            ),
         },
-        "`/epochs/lr` is then the schedule's factor on all rates. In a regression, `train_loss` is the mean squared "
+        "Unless `optimizer.clip_units` is null, all these rates are upper limits, also those of the heads. "
+        "`/epochs/lr` is the schedule's factor on all rates. In a regression, `train_loss` is the mean squared "
         "error of the most probable head. With `data.standardize_targets: false` it is the negative log-likelihood of "
         "a mixture of normal distributions with variance 1.",
     ),
@@ -94,6 +106,8 @@ class AlraoTable:
     def __init__(self) -> None:
         self.rates: dict[str, torch.Tensor] = {}
         """The rates of each layer's units, as they were drawn."""
+        self.kept_rates: dict[str, torch.Tensor] = {}
+        """Those of the units that are left after the last epoch, by the layers' names in /structure."""
         self._steps: list[tuple[int, int, int]] = []
         self._posterior: list[list[float]] = []
         self._step_array, self._posterior_array = IncrementalArray(int), IncrementalArray(float)
@@ -111,20 +125,23 @@ class AlraoTable:
         step, heads, units = self._step_array(self._steps).reshape(-1, 3).T
         found = {"posterior": self._posterior_array(self._posterior), "step": step}
         found |= {"heads_lost": heads, "units_lost": units}
-        return found | {f"rates/{layer}": rates.double().numpy() for layer, rates in self.rates.items()}
+        for name, by_layer in (("rates", self.rates), ("kept_rates", self.kept_rates)):
+            found |= {f"{name}/{layer}": rates.double().numpy() for layer, rates in by_layer.items()}
+        return found
 
     def state_dict(self) -> dict[str, Any]:
         """Return rows and rates; empty if there are none."""
         if not self._steps:
             return {}
         rows = torch.from_numpy(self._step_array(self._steps)), torch.from_numpy(self._posterior_array(self._posterior))
-        return {"steps": rows[0], "posterior": rows[1], "rates": dict(self.rates)}
+        return {"steps": rows[0], "posterior": rows[1], "rates": dict(self.rates), "kept_rates": dict(self.kept_rates)}
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore what :meth:`state_dict` returned."""
         self._steps = [(step, heads, units) for step, heads, units in state["steps"].tolist()] if state else []
         self._posterior = state["posterior"].tolist() if state else []
         self.rates = dict(state["rates"]) if state else {}
+        self.kept_rates = dict(state.get("kept_rates", {}))
 
 
 class StructureTable:

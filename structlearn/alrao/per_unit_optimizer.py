@@ -187,7 +187,7 @@ class PerUnit(Optimizer, OptimizerTraits):
 
     @property
     def rates(self) -> dict[str, Tensor]:
-        """The rates of each layer's units, by the layer's name."""
+        """The rates of each layer's units, by the layer's name. With `clip_units`, they are upper limits."""
         (group,) = self.param_groups
         return {name: group["rates"][numbers.start : numbers.stop] for name, numbers in self.layers.items()}
 

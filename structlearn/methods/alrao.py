@@ -37,8 +37,9 @@ class AllRates(OptimizerMethod):
     """Upper end of the interval."""
     heads: Count = defaults.ALRAO_HEADS
     """Number of copies of the output layer. Their rates go from `lr_min` to `lr_max`, evenly spaced on a log scale; a
-    single copy has the geometric mean of both. In a step, each copy takes at least five times the memory of the
-    batch's logits in float32. If the device has less, a warning says so before they are computed.
+    single copy has the geometric mean of both. `clip_units` caps these rates. In a step, each copy takes at least five
+    times the memory of the batch's logits in float32. If the device has less, a warning says so before they are
+    computed.
     """
     head: Text | None = None
     """Name of the output layer within the model; null: found automatically."""
@@ -58,7 +59,9 @@ class AllRates(OptimizerMethod):
 
     clip_units: Positive | None = 1.0
     """Longest step of a unit with n weights: this fraction of their 2-norm (at least 1), divided by sqrt(n). It keeps
-    units with too high a rate from diverging; null: no limit, as in Wolinski 2020.
+    units with too high a rate from diverging; null: no limit, as in Wolinski 2020. It works by a cap on the rates of
+    each layer, and one more for all heads together. So the drawn and recorded rates are upper limits, and all heads
+    above the cap step at the same rate. To study which rates work, give null.
     """
     rescue: Flag = True
     """When the loss explodes, discard the step's gradients, and set the units that have grown most to zero for good.
@@ -152,7 +155,7 @@ class alrao(AllRates):
 class alrao_adam(AllRates):
     """Alrao-Adam: Adam with a random learning rate for every unit (Wolinski 2020). Otherwise as `alrao`.
 
-    It is less reliable with the published rates, which go up to 10, so the default interval is narrower.
+    It is less reliable with the published rates, which go up to 1, so the default interval is narrower.
     """
 
     name: Literal["alrao-adam"] = "alrao-adam"
@@ -164,7 +167,7 @@ class alrao_adam(AllRates):
     lower than for Alrao-SGD. If only `lr_min` is given, it is 0.1; in a run with an `lr_min` of 0.1 or more it is 10.
     """
     clip_units: Positive | None = 0.3
-    """As for ``alrao``."""
+    """As for ``alrao``. Unless it is null, the rates of units and heads are upper limits."""
     betas: tuple[Fraction, Fraction] = defaults.ADAM_BETAS
     """Decay rates of the two running averages."""
     eps: Positive = defaults.ADAM_EPS

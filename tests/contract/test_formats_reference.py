@@ -35,7 +35,7 @@ def test_each_group_has_the_documented_datasets_with_their_types_and_axes():
     record = Record()
     for name, table in TABLES.items():
         record[name].append(**dict.fromkeys(table.fields, 1))
-    record.alrao.rates = {"LAYER": nn.Linear(1, 3).bias.detach()}
+    record.alrao.rates = record.alrao.kept_rates = {"LAYER": nn.Linear(1, 3).bias.detach()}
     record.alrao.append(1, [0.5, 0.5], 0, 0)
     record.structure.append({"a": 3}, "pruning", "0" * 16, 0, strength=0.1)
     record.changes.append(1, 1, "epochs", "1", "2")

@@ -151,6 +151,7 @@ def test_optional_groups_are_read_where_they_are(tmp_path: Path, write_run: Make
     assert records.alrao[["step", "head", "probability"]].to_numpy().tolist() == [[7, 0, 0.25], [7, 1, 0.75]]
     assert records.heads_and_units[["step", "heads_lost", "units_lost"]].to_numpy().tolist() == [[7, 1, 3]]
     assert records.rates["rate"].tolist() == [0.1, 0.2, 0.3]
+    assert records.kept_rates.empty
 
 
 def test_groups_and_columns_of_a_later_writer_are_left_alone(tmp_path: Path, write_run: Make) -> None:

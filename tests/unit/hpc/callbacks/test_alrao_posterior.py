@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from structlearn import analysis
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
@@ -59,6 +60,31 @@ def test_a_run_learns_and_records_rates_and_posterior(tmp_path, capsys, name):
     np.testing.assert_allclose(found["rates/head"], 1e-5 * (high / 1e-5) ** (np.arange(10) / 9), rtol=1e-5)
     assert (epochs["lr"] == 1).all()
     assert summary["parameters"] == 64 * 65 + 10 * 10 * 65
+
+
+def test_each_unit_that_is_left_has_its_own_rate_in_the_record_also_after_a_resume(tmp_path, capsys, monkeypatch):
+    (tmp_path / "every_other.py").write_text(
+        "import structlearn\n"
+        "class Pruner(structlearn.CustomPruner):\n"
+        "    def plan(self, epoch):\n"
+        "        return {name: list(range(1, width, 2)) for name, width in self.widths.items()}\n"
+    )
+    monkeypatch.chdir(tmp_path)
+    for epochs, kept in ((1, slice(1, None, 2)), (2, slice(3, None, 4))):
+        _, found, _ = train(tmp_path, capsys, {"name": "alrao"}, epochs=epochs, pruning={"name": "every_other:Pruner"})
+        assert len(found["rates/features.1"]) == 64
+        np.testing.assert_array_equal(found["kept_rates/model.features.1"], found["rates/features.1"][kept])
+
+
+def test_the_kept_rates_match_the_structure_and_follow_the_sorting_of_scalp(tmp_path, capsys):
+    pruning = {"name": "scalp", "strength": 0.0, "threshold": 0.1}
+    _, found, _ = train(tmp_path, capsys, {"name": "alrao"}, pruning=pruning)
+    records = analysis.load(tmp_path / "run")
+    last = records.structure.iloc[-1]
+    kept = records.kept_rates.loc[records.kept_rates["layer"] == last["layer"], "rate"]
+    places = [found["rates/features.1.0"].tolist().index(rate) for rate in kept]
+    assert len(set(places)) == last["width"] < 64
+    assert places != sorted(places)
 
 
 def test_a_schedule_is_a_factor_on_all_rates(tmp_path, capsys):
@@ -155,6 +181,7 @@ def test_clipping_leaves_the_heads_out(tmp_path):
 def test_the_record_keeps_its_rows_over_a_save(tmp_path):
     record, again = Record(), Record()
     record.alrao.rates = {"features.1": torch.tensor([0.5, 0.25]), "head": torch.tensor([1.0])}
+    record.alrao.kept_rates = {"model.features.1": torch.tensor([0.25])}
     record.alrao.append(7, [0.75, 0.25], 0, 1)
     record.alrao.append(9, [1.0, 0.0], 1, 2)
     again.load_state_dict(record.state_dict())
