@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from structlearn.analysis.exports import ExportError
 from structlearn.analysis.records.column_table import axis_costs
 from structlearn.analysis.records.record_schema import RecordError
-from structlearn.analysis.report_options import FIGURE_NAMES, PANEL_NAMES, OptionError, read_options
+from structlearn.analysis.report_options import OptionError, read_options
+from structlearn.arguments.figure_table import FIGURE_NAMES, PANEL_NAMES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

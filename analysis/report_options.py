@@ -13,6 +13,7 @@ import yaml
 from structlearn.analysis.exports import KINDS
 from structlearn.analysis.records.column_table import axis_costs
 from structlearn.analysis.records.discovery import expand_path
+from structlearn.arguments.figure_table import FIGURE_NAMES, PANEL_NAMES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -21,11 +22,6 @@ if TYPE_CHECKING:
 OptionValues = str | Sequence[str] | Mapping[str, Any]
 """One or more command-line values. `{KEY: VALUE}` stands for `KEY=VALUE`, and `{KEY: [A, B]}` for `KEY=A,B`."""
 
-FIGURE_NAMES: Final = (
-    "tuned_values", "expected_best", "differences", "effects", "pareto_size", "pareto_flops", "pareto_time",
-    "pareto_batch", "sparsity", "learning_curves", "layer_widths", "smoothness", "time_profile",
-)  # fmt: skip
-PANEL_NAMES: Final = ("train_loss", "valid_loss", "test_loss", "valid_accuracy", "test_accuracy", "parameters")
 _MAX_FILE_BYTES: Final = 64_000
 _MAX_YAML_DEPTH: Final = 5
 _WIDTH_RANGE_CM: Final = (8, 30)

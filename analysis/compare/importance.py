@@ -27,14 +27,13 @@ import pandas as pd
 
 from structlearn.analysis.grouping import is_missing, is_number, row_identities
 from structlearn.analysis.seed_statistics import t_critical_value
+from structlearn.arguments.figure_table import MIN_SPARE_SETTINGS
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
 MAX_CATEGORICAL_VALUES: Final = 5
 """Maximum number of distinct values for which a numeric key is treated as categorical."""
-MIN_SPARE_SETTINGS: Final = 8
-"""Minimum number of settings beyond the number of fitted coefficients."""
 _NEGLIGIBLE_SHARE: Final = 0.05
 _BREAKPOINT_LEVELS: Final = (0.5, 0.01, 0.01, 0.01)
 """Significance levels of the first and of further breakpoints. A missed cliff costs more than one needless breakpoint,

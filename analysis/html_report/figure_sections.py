@@ -1,4 +1,7 @@
-"""Build the report's sections with figures. A section appears only if the runs have data for it."""
+"""Build the report's sections with figures. A section appears only if the runs have data for it.
+
+``structlearn/arguments/figure_table.py`` lists the sections, and names their builders in this module.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from structlearn.analysis import formatting, grouping
 from structlearn.analysis.compare import noise_scale, paired_differences
 from structlearn.analysis.compare.comparable_runs import ComparableRuns, describe_unranked
-from structlearn.analysis.compare.importance import MIN_SPARE_SETTINGS, is_continuous
+from structlearn.analysis.compare.importance import is_continuous
 from structlearn.analysis.compare.pareto_fronts import front_figure, front_table
 from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.compare.rung_scores import format_rung_table, rung_table
@@ -38,10 +41,11 @@ from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, 
 from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.records.column_table import COLUMNS, model_sizes
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.report_options import FIGURE_NAMES, OptionError, unknown_value_error
+from structlearn.analysis.report_options import OptionError, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import PAGE_WIDTH
 from structlearn.analysis.what_ran import describe_loss, has_token_budget, is_script
+from structlearn.arguments.figure_table import FIGURE_NAMES, OUTPUTS, find_output
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -160,11 +164,14 @@ def build_sections(
                 "--panel: nothing to draw for these runs", panel, known or ["none, before the first epoch"]
             )
     found, ready = {}, ready or {}
-    for kind in dict.fromkeys([*options.figure, *ready, "rungs", *FIGURE_NAMES, "noise"]):
-        if kind not in _SECTION_BUILDERS:
-            made, needs = list(ready.get(kind, ())), "a finished trial of a variant with tune"
+    outputs = {output.name: output for output in OUTPUTS["report"]}
+    assert ready.keys() <= outputs.keys(), "each section needs an entry in OUTPUTS"
+    for kind in dict.fromkeys([*options.figure, *outputs]):
+        needs = outputs[kind].needs
+        if not outputs[kind].builder:
+            made = list(ready.get(kind, ()))
         elif compare:
-            made, needs = _sections_of_kind(study, kind), _SECTION_BUILDERS[kind][1]
+            made = _sections_of_kind(study, kind)
         else:
             made, needs = [], "a final run, and there are only trials so far"
         if kind in options.figure and not any(section.draw for section in made):
@@ -181,12 +188,12 @@ def build_sections(
 
 def _sections_of_kind(study: ReportData, kind: str) -> list[Section]:
     """Return a kind of section for each task. Raises OptionError if `--x` or `--baseline` leaves nothing to show."""
-    options, make = study.options, _SECTION_BUILDERS[kind][0]
+    options, make = study.options, globals()[find_output("report", kind).builder]
     made = [_with_score_notes(study, section, kind, task) for task in study.tasks for section in make(study, task)]
     if kind == "learning_curves" and options.x and made and not any(section.draw for section in made):
         raise OptionError(f"--x {options.x}: nothing to draw; it needs {COLUMNS[options.x].needs}")
     if kind == "differences":  # each task's first score keeps the number of its task
-        made += [section for task in study.tasks for section in _difference_sections(study, task, slice(1, None))]
+        made += [section for task in study.tasks for section in difference_sections(study, task, slice(1, None))]
     if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
         raise OptionError(
             "--baseline: no other setting has finished with the same seed and data, or it matches several "
@@ -209,7 +216,8 @@ def _with_score_notes(study: ReportData, section: Section, kind: str, task: Comp
     return replace(section, caption=" ".join(filter(None, sentences)))
 
 
-def _rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the scores at the rungs of halving."""
     if grouping.rung_epochs(task.runs) and len(table := rung_table(task, study.records.epochs)):
         caption = (
             f"{metric_name(task.chosen_by, capital=True)}{' (%)' * task.in_percent} after the same number of epochs;"
@@ -222,7 +230,7 @@ def _rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]
         )
 
 
-def _difference_sections(study: ReportData, task: ComparableRuns, scores: slice = slice(1)) -> Iterator[Section]:
+def difference_sections(study: ReportData, task: ComparableRuns, scores: slice = slice(1)) -> Iterator[Section]:
     """Yield a task's part of the differences of `paper`, for some of its scores."""
     found, asked = study.against_baseline, study.options.baseline
     column = next((column for column in found.baselines if column.label == task.label), None)
@@ -264,7 +272,8 @@ def _difference_section(
     return Section(title, caption.strip(), draw if len(best) else None, table, texts)
 
 
-def _importance_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def importance_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the keys' shares of the variance, if one matters or the search was random."""
     found, title = study.searches[task.name], f"{task.name}: which key matters"
     count, many = len(found.scores), [name for name in found.settings if is_continuous(found.settings[name].tolist())]
     table = found.effects
@@ -272,7 +281,8 @@ def _importance_sections(study: ReportData, task: ComparableRuns) -> Iterator[Se
     if not expected and not (table["verdict"] == "matters").any():
         return
     if table["share"].isna().all():
-        yield Section(title, f"{count} settings are too few, or too alike, to tell. It takes {_NEEDS_ENOUGH_SETTINGS}.")
+        needs = find_output("report", "effects").needs
+        yield Section(title, f"{count} settings are too few, or too alike, to tell. It takes {needs}.")
         return
     basis = f"{count} settings, ranked by {metric_name(found.measure)}" + (
         f" at epoch {found.epoch}" if found.epoch else ""
@@ -307,22 +317,33 @@ def _pareto_sections(
     yield Section(title, caption, draw, table, shown)
 
 
-def _flop_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def flop_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the front by FLOPs."""
     return _pareto_sections(study, task, "flops", "FLOPs", "FLOPs for one sample")
 
 
-def _size_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def size_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
     """Yield the front by parameters. It is folded if that by FLOPs has the same settings, unless it was asked for."""
 
     def settings(section: Section) -> list[str]:
         return [] if section.shown is None else section.shown["group"].tolist()
 
-    by_flops = next(_flop_sections(study, task), None)
+    by_flops = next(flop_sections(study, task), None)
     for by_size in _pareto_sections(study, task, "parameters", "size", "parameters"):
         if by_flops and settings(by_flops) == settings(by_size) and "pareto_size" not in study.options.figure:
             yield replace(by_size, repeats=by_flops.title)
         else:
             yield by_size
+
+
+def sample_time_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the fronts by the time for one sample."""
+    return _latency_sections(study, task, "inference_ms")
+
+
+def batch_time_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the fronts by the time for a batch."""
+    return _latency_sections(study, task, "inference_batch_ms")
 
 
 def _latency_sections(study: ReportData, task: ComparableRuns, cost: str) -> Iterator[Section]:
@@ -343,7 +364,7 @@ def _latency_sections(study: ReportData, task: ComparableRuns, cost: str) -> Ite
         yield from _pareto_sections(study, replace(task, runs=device_runs), cost, what, axis, absent)
 
 
-def _curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
     """Yield the learning curves. Against a cost, they come without and with the first training, if there was one."""
     yield from _draw_curves(study, task, with_first_training=False)
     if study.options.x and has_first_training(task.runs):
@@ -421,7 +442,8 @@ def curves_caption(runs: pd.DataFrame, unit: str = "epoch") -> str:
     return text
 
 
-def _width_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def width_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the layers' widths during training."""
     structure = _rows_of_task(study.records.structure, task)
     cut = structure.loc[structure.groupby(["run", "layer"])["width"].diff().abs() > 0, "run"]
     changing = set(task.runs.loc[task.runs["run"].isin(cut), "group"])
@@ -439,7 +461,8 @@ def _width_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section
     yield Section(title, caption, partial(layer_widths, structure, runs, title=heading, width=study.width))
 
 
-def _sparsity_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def sparsity_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the score at each level of the sparse runs."""
     if not task.runs.loc[task.runs["state"] == "done", "run"].isin(study.records.sparsity["run"]).any():
         return
     tested = (
@@ -464,7 +487,8 @@ def _sparsity_sections(study: ReportData, task: ComparableRuns) -> Iterator[Sect
     yield Section(title, caption, draw, table, table[["line", "kept", "seeds", "parameters", tested, "step"]])
 
 
-def _smoothness_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def smoothness_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the loss along the gradient."""
     if len(rows := task.runs.filter(["run", "group", VARIANT]).merge(_rows_of_task(study.records.smoothness, task))):
         title, count = f"{task.name}: smoothness along the gradient", rows["group"].nunique()
         caption = (
@@ -475,7 +499,8 @@ def _smoothness_sections(study: ReportData, task: ComparableRuns) -> Iterator[Se
         yield Section(title, caption, partial(smoothness_figure, rows, heading, study.width))
 
 
-def _noise_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def noise_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the noise scale of the gradient."""
     if len(table := noise_scale.noise_table(study.records.noise, task.runs[~grouping.has_failed(task.runs)])):
         caption = (
             "The noise scale of the gradient over the whole training, with a nominal 95 % interval."
@@ -492,7 +517,8 @@ def _noise_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section
         )
 
 
-def _profile_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+def profile_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the time in each phase."""
     if len(profile := _rows_of_task(study.records.profile, task)):
         caption = "Time in each phase on rank 0, over all epochs."
         if folds(task.runs[task.runs["run"].isin(profile["run"])]):
@@ -505,25 +531,3 @@ def _profile_sections(study: ReportData, task: ComparableRuns) -> Iterator[Secti
 
 def _rows_of_task(frame: pd.DataFrame, task: ComparableRuns) -> pd.DataFrame:
     return frame[frame["run"].isin(task.runs["run"])]
-
-
-_NEEDS_ENOUGH_SETTINGS: Final = (
-    f"at least {MIN_SPARE_SETTINGS + 1} settings with different scores, and about two more for each key that varies"
-)
-_NEEDS_TIMED_RUNS: Final = "finished runs of two different networks, timed on one device by structlearn evaluate"
-_SECTION_BUILDERS: Final[dict[str, tuple[Callable[[ReportData, ComparableRuns], Iterator[Section]], str]]] = {
-    "rungs": (_rung_sections, "paused runs"),
-    "differences": (_difference_sections, "two settings that have finished with the same two seeds, or --baseline"),
-    "effects": (_importance_sections, _NEEDS_ENOUGH_SETTINGS),
-    "pareto_size": (_size_sections, "finished settings of different size"),
-    "pareto_flops": (_flop_sections, "finished settings with different FLOPs, or a run with pruning.sizes"),
-    "pareto_time": (partial(_latency_sections, cost="inference_ms"), _NEEDS_TIMED_RUNS),
-    "pareto_batch": (partial(_latency_sections, cost="inference_batch_ms"), _NEEDS_TIMED_RUNS),
-    "sparsity": (_sparsity_sections, "sparse runs that are done, with different numbers of weights"),
-    "learning_curves": (_curve_sections, "a finished epoch"),
-    "layer_widths": (_width_sections, "a run whose widths change from one epoch to another"),
-    "smoothness": (_smoothness_sections, "a run with record.smoothness_every"),
-    "time_profile": (_profile_sections, "a finished epoch"),
-    "noise": (_noise_sections, "a run with exchange.name: sync"),
-}
-"""The builder of each kind of section, and a description of the data that it needs."""

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from structlearn.arguments.figure_table import FIGURE_NAMES, PANEL_NAMES
 from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.cli.shared_options import JsonFlag, override_args
@@ -86,11 +87,8 @@ _Score = Annotated[
 _Answer = Annotated[
     Literal["best", "last"] | None, typer.Option(help="Show this epoch of each run; default: its selected one.")
 ]
-_FIGURES = (
-    "tuned_values, expected_best, differences, effects, pareto_size, pareto_flops, pareto_time, pareto_batch, "
-    "sparsity, learning_curves, layer_widths, smoothness, time_profile"
-)
-_PANELS = "train_loss, valid_loss, test_loss, valid_accuracy, test_accuracy, parameters"
+_FIGURES = ", ".join(FIGURE_NAMES)
+_PANELS = ", ".join(PANEL_NAMES)
 
 
 def report(

@@ -5,6 +5,8 @@ Write plain paragraphs. Some versions of Typer join single lines, and Rich takes
 
 from typing import Final
 
+from structlearn.arguments.figure_table import describe_outputs
+
 
 def unwrap(text: str) -> str:
     """Put each paragraph on one line, so that it is wrapped to the width of the terminal."""
@@ -210,7 +212,7 @@ The run should be one of a single rank on a compute node. With six epochs or mor
 override its values.
 """)
 
-REPORT: Final = unwrap("""
+REPORT: Final = unwrap(f"""
 Settings: runs that differ only in their seed are one setting, shown as the mean ± the sample standard deviation of its
 finished runs. On a logarithmic axis, bands span the seeds instead. Paused runs appear only in curves, `rungs` and
 `effects`.
@@ -227,31 +229,30 @@ of a kind. Earlier files are replaced, or named if they are outdated, but never 
 first copied to `replaced/`. In csv files, text that a spreadsheet would take for a formula gets a leading apostrophe.
 All records are held in memory.
 
-A sweep with `tune` or `published` begins with `results`, the table of `paper`; so does a report with `--x`, `--reach`,
-`--rows`, `--columns` or `--score`. With `--baseline` there is `speedup`. With `tune` there are also `tuning`,
-`tuned_values` and `expected_best`. `structlearn paper --help` explains them all. Trials are in the last three, and in
-the list of runs, but in no other table or figure. `--only stage=tuning` compares the trials instead, and `effects` then
-shows which tuned key matters.
+Sections: beside its lists of settings and runs, the page has each of these for which the records have data.
 
-`differences` needs two shared seeds, or `--baseline`. It subtracts the baseline's test score seed by seed, with
+{describe_outputs("report")}
+
+Studies: `structlearn paper --help` explains the results, the speed-ups and the sections on tuning. Trials are in those
+on tuning, and in the list of runs, but in no other table or figure. `--only stage=tuning` compares the trials instead,
+and `effects` then shows which tuned key matters.
+
+Differences: the baseline's test score is subtracted seed by seed, with
 Student's 95 % interval. `better` and `worse` stand where `paper` has a star: the difference is significant after Holm's
 correction. Exactly equal differences are `unclear`, as is the lead of a setting that alone failed to learn at a seed;
 only the csv file has that word, and the page gives the reason. The interval covers only the variation between seeds,
 assumes that it is roughly normal, and is not corrected for multiple comparisons.
 
-`effects` shows which key matters: the share of the variance of the settings' ranks that a key explains alone (a
-first-order Sobol index). It needs 9 settings, and 2 more for each drawn number. `matters` means that the share exceeds
+Effects: each is the share of the variance of the settings' ranks that a key explains alone (a
+first-order Sobol index). `matters` means that the share exceeds
 a margin of about two jackknife standard errors, and with it reaches 5 %; `little`, that both together stay below 5 %.
 Shares have no interval, and hold only for the searched range. They miss a key that acts only together with another, and
 a cliff that fewer than two settings have met. Keys that always rise together are listed as `a & b`.
 
-`pareto_size` and `pareto_flops` need models of different sizes; size counts all parameters in training, with Alrao's
-heads. `pareto_time` and `pareto_batch` need inference times from `evaluate` or `export`. Fronts are chosen by
+Fronts: size counts all parameters in training, with Alrao's heads. Inference times come from `evaluate` or `export`.
+Fronts are chosen by
 validation, so their test scores may step down. Each variant has its own line.
 The page folds `pareto_size` if its front is that by FLOPs.
-
-The other figures appear when the records have their data: `learning_curves`, `sparsity`, `layer_widths` (the 12 best
-settings), `smoothness` (the first 4), `time_profile` (the 16 longest) and `noise` (four measurements under sync).
 
 Keys: any key of the configuration, also in a list (`regularizers.0.strength`), `variant` or `ranks`.
 `optimizer` is short for `optimizer.name`, and `lr` for the
@@ -262,16 +263,18 @@ logged.
 A script counts with its best epoch if it is ranked by a validation score, and otherwise with its last values.
 `--metric NAME=last` or `NAME=best` chooses, also after a direction, as in `reward=max,best`.
 
-The file of `--options` has the flags as keys, such as `baseline: {optimizer: sgd}`. A flag replaces the file's entry,
+The file of `--options` has the flags as keys, such as `baseline: {{optimizer: sgd}}`. A flag replaces the file's entry,
 but labels add up. `structlearn.analysis.report.report` takes the same keywords.
 """)
 
-PAPER: Final = unwrap("""
+PAPER: Final = unwrap(f"""
 Files: `table.tex` and `figure.tex` are floats with captions, to input into a document that loads booktabs and graphicx.
 `figure.pdf` is the drawing, and `table.csv` has the numbers. LaTeX must run in the current folder, or beside the folder
 of an absolute `--out`. A table or figure that is too wide for a column spans both. `structlearn_files.json` lists the
 files. Those that a later call does not renew are removed, or only named if you have edited them. An edited or unknown
-file is copied to `replaced/` before it is replaced.
+file is copied to `replaced/` before it is replaced. These are the tables and figures:
+
+{describe_outputs("paper")}
 
 Cells: the mean ± the sample standard deviation over the finished seeds of one setting. If `--rows` and `--columns`
 leave several settings for a cell, it has the best by validation, which the appendix names. It is an error if none has a

@@ -16,8 +16,6 @@ from structlearn.analysis.html_report.provenance import ReportFolder
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.report import report, write_report
 from structlearn.analysis.report_options import (
-    FIGURE_NAMES,
-    PANEL_NAMES,
     OptionError,
     ReportOptions,
     read_options,
@@ -210,7 +208,6 @@ def test_the_command_and_the_function_have_all_options() -> None:
         == set(inspect.signature(analysis_commands.report).parameters)
         == names
     )
-    assert (", ".join(FIGURE_NAMES), ", ".join(PANEL_NAMES)) == (analysis_commands._FIGURES, analysis_commands._PANELS)
 
 
 def test_validation_chooses_baseline_and_fronts(three) -> None:
