@@ -4,8 +4,7 @@ The optimizer and the compression are timed on stand-ins, on the device.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -29,10 +28,9 @@ from structlearn.hpc.config.exchange_choice.throughput_model import (
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.messages.low_rank import matrix_shape, shrinks
-from structlearn.hpc.task.loss_reduction import preserve_loss_state
 from structlearn.hpc.task.task import Task
+from structlearn.hpc.task.trial_passes import undoing_passes
 from structlearn.tasks.batch_tree import Batch, map_tensors
-from structlearn.torch_utils.restore_state import preserve_values, trial_pass
 
 LABEL: Final = "measure a step (exchange.name: auto)"
 _MIN_PASSES: Final = 2
@@ -184,7 +182,7 @@ def time_steps(config: Config, model: nn.Module, task: Task, batch: Batch, comm:
         model.zero_grad()
 
     passes: list[float] = []
-    with _undoing_passes(model, task):
+    with undoing_passes(model, task):
         one_pass()  # the first one allocates memory and chooses kernels
         comm.barrier(LABEL)
         began, elapsed_ms = perf_counter(), 0
@@ -205,18 +203,3 @@ def find_straggler(times: Sequence[Sequence[float]]) -> tuple[float, float]:
     *others, (fastest, _) = sorted(map(tuple, times))
     step_s = harmonic_mean([usual for _, usual in others])
     return step_s, max(1.0, fastest / step_s)
-
-
-@contextmanager
-def _undoing_passes(model: nn.Module, task: Task) -> Iterator[None]:
-    """Restore whatever forward and backward passes may change. That includes the weights of `Embedding(max_norm)`."""
-    stateful = [
-        task.regularizers,
-        *task.regularizers.each,
-        getattr(task, "criterion", None),
-        getattr(task, "user", None),
-    ]
-    with trial_pass(model), preserve_values(model.parameters()), ExitStack() as stack:
-        for each in stateful:
-            stack.enter_context(preserve_loss_state(each, task.device))
-        yield

@@ -9,6 +9,7 @@ A resumed run, and a run that is added to a sweep, take the stored set, so an up
   goes for a new key whose default is a new behavior: ``before`` is the value that gives the old one.
 - **To make a default depend on other keys**, write a rule in ``derived_defaults.py``, and add a :class:`Derived` under
   a new number. A later rule overrides an earlier one; do not edit a released rule.
+- **To correct a result that nobody would choose**, add a :class:`Corrected`, and let the code ask for it.
 
 Entries may be added to the latest set until it is released.
 """
@@ -54,6 +55,27 @@ class Derived:
     rule: str
 
 
+@dataclass(frozen=True)
+class Corrected:
+    """A correction of results that has no key. Earlier sets do without it, so a begun study stays comparable.
+
+    Attributes:
+        text: what holds from this set on, for the reference.
+    """
+
+    text: str
+
+    def is_in(self, version: int) -> bool:
+        """Return whether a set has the correction."""
+        return any(self in entries for number, entries in DEFAULT_SETS.items() if number <= version)
+
+
+COUNTS_COMPILED_ROWS: Final = Corrected("`auto` chooses the same rates with and without `compute.compile`.")
+ACCUMULATES_AS_ONE_BATCH: Final = Corrected(
+    "Under `accumulate`, `data.carry` and the merging of pruned units take the samples of one large batch."
+)
+
+
 def _prunes_units(config: Any) -> bool:
     return isinstance(config.pruning, UnitPruning)
 
@@ -72,7 +94,7 @@ def _has_min_interval(section: Any) -> bool:
 
 _PENALTIES: Final = ("l1", "l2", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")
 
-DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
+DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
     1: (),  # 0.1.0
     2: (
         Changed("answer", before="last", unless=_prunes_units),
@@ -135,6 +157,10 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("evaluate_beginning_of_text"),
         Derived("continue_order_of_pretrained_weights"),
         Derived("judge_language_models_by_loss"),
+    ),
+    14: (
+        COUNTS_COMPILED_ROWS,
+        ACCUMULATES_AS_ONE_BATCH,
     ),
 }
 """What each set changed from the one before."""

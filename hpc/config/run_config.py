@@ -7,7 +7,11 @@ from typing import Annotated, Final, Literal
 from pydantic import AfterValidator
 
 from structlearn.arguments.used_values import OFF, IfNull
-from structlearn.hpc.config.default_sets import check_defaults_version, latest_defaults_version
+from structlearn.hpc.config.default_sets import (
+    ACCUMULATES_AS_ONE_BATCH,
+    check_defaults_version,
+    latest_defaults_version,
+)
 from structlearn.hpc.config.sections.checkpoint import Checkpoint
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.custom_code import CallbackConfig, CustomSection, Loss, TaskSection
@@ -196,6 +200,11 @@ class Config:
         object.__setattr__(other, "steps", steps)
         other.__post_init__()
         return other
+
+    @property
+    def batch_parts(self) -> int:
+        """How many successive batches of a rank stand for one large batch, where that decides on the samples."""
+        return self.accumulate if ACCUMULATES_AS_ONE_BATCH.is_in(self.defaults_version) else 1
 
     @property
     def length_key(self) -> str:

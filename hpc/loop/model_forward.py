@@ -1,10 +1,15 @@
 """``compute.compile``: when the model runs compiled."""
 
+from functools import partial
+
 import torch
 
 from structlearn.hpc.accelerator.narrow_convolutions import NarrowConvolutionGuard
+from structlearn.hpc.config.default_sets import COUNTS_COMPILED_ROWS
 from structlearn.hpc.reporting.reporter import Reporter
 from structlearn.hpc.state.components import Components
+from structlearn.hpc.task.trial_passes import undoing_passes
+from structlearn.tasks.batch_tree import Batch, map_tensors
 from structlearn.tasks.model_call import ForwardFn
 
 
@@ -16,6 +21,8 @@ class ModelForward:
         self._narrow_convolutions = NarrowConvolutionGuard(reporter.components.model)
         self._compiled: ForwardFn | None = None
         """None while the model runs eagerly, and from a change of the model until training continues."""
+        config = reporter.components.config
+        self._hides_rows = config.compute.compile and not COUNTS_COMPILED_ROWS.is_in(config.defaults_version)
 
     def reset(self) -> None:
         """Run eagerly until training continues, because the model has changed."""
@@ -44,6 +51,34 @@ class ModelForward:
     def current(self) -> ForwardFn:
         """The function that runs the model."""
         return self.components.model if self._compiled is None else self._compiled
+
+    def for_training(self, batch: Batch) -> ForwardFn:
+        """Return the function that runs the model on a training batch, and let `auto` see those of the first step.
+
+        Its hooks cannot count in a compiled graph, so it gets a trial. Rejected: an uncompiled first step, which may
+        not fit into the memory of a compiled one; and scaling the count of a few samples, which is not exact.
+        """
+        if self._hides_rows:
+            return self.current
+        control = self.components.training.rate_control
+        if self._compiled is None:
+            control.watch_first_step()
+        elif control.watch_trial(partial(self._try_uncompiled, batch)):
+            return self._compiled
+        return self.components.model
+
+    def _try_uncompiled(self, batch: Batch) -> torch.Tensor:
+        """Return a batch's loss, or the logits if it is known to take these. Its softmax would copy them."""
+        model, task = self.components.model, self.components.task
+        forward = self.state.recurrent_state.wrap(model, keep=False)
+        if task.compiles_loss:
+            with undoing_passes(model, task):
+                output = task.forward(forward, map_tensors(torch.clone, batch))
+            if isinstance(output, torch.Tensor):
+                return output
+            del output
+        with undoing_passes(model, task):
+            return task.total_loss(forward, map_tensors(torch.clone, batch))[0]
 
     def _guard_narrow_convolutions(self) -> None:
         compute, guard = self.components.config.compute, self._narrow_convolutions

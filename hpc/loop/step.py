@@ -59,8 +59,6 @@ class TrainingStep:
                 self._shares.stop_work()  # a callback may wait for other ranks
                 components.callbacks.before_step(state.local_steps + 1, trial, batch)
                 self._shares.start_work()
-                if not components.config.compute.compile:
-                    components.training.rate_control.watch_first_step()
             yield batch
 
     def _forward_backward(self, batches: Iterator[Batch]) -> GradientAccumulator:
@@ -74,11 +72,11 @@ class TrainingStep:
             components.task, components.model, own_batches, exchange.step_comm, mean_batches, shares.waiting,
             on_divide=None if graph is None else graph.divide, keeps_objective=self._takes_closure,
         )  # fmt: skip
-        forward = self.state.recurrent_state.wrap(self._forward.current)
         shares.start_work()
         with nullcontext() if graph is None else graph.recording(exchange, scaler.factor):
             for number, batch in enumerate(batches, 1):
                 timer.enter("forward")
+                forward = self.state.recurrent_state.wrap(self._forward.for_training(batch))
                 scaled_loss = step.add(forward, batch)
                 timer.enter("backward")
                 exchange.before_backward(last=number == own_batches)

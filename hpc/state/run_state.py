@@ -157,7 +157,7 @@ class RunState:
         counter = SizeCounter(
             components.model, training.setting.inputs, counted_copy, training.analysis.flops_by_module
         )
-        recurrent = RecurrentState(components.model)
+        recurrent = RecurrentState(components.model, components.config.batch_parts)
         record = Record()
         record.exchange_choice = components.exchange_choice or {}
         costs = RunCosts(components.comm.rank, components.device)

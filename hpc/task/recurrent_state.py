@@ -19,12 +19,15 @@ class RecurrentState:
 
     Args:
         model: the model, or its compiled form.
+        interleaved: a batch continues the one that came so many batches before it.
     """
 
-    def __init__(self, model: object) -> None:
+    def __init__(self, model: object, interleaved: int = 1) -> None:
         modules = model.modules() if isinstance(model, nn.Module) else ()
         self._layers = [each for each in modules if isinstance(each, Recurrent) and each.carries]
+        self._capacity = interleaved * len(self._layers)
         self._states: list[State] = []
+        """The layers' states after each of the last `interleaved` batches, oldest first."""
 
     def reset(self) -> None:
         """Start the next batch from zeros."""
@@ -37,19 +40,20 @@ class RecurrentState:
     def _call_with_state(self, model: Callable[..., Any], inputs: Tensor, *, keep: bool) -> Any:
         """Call the model. A batch may be smaller than the previous one, if its last texts have ended."""
         for number, layer in enumerate(self._layers):
-            h, c = self._states[number] if self._states else (None, None)
+            h, c = self._states[number] if len(self._states) == self._capacity else (None, None)
             layer.before = () if h is None or c is None else (h[:, : len(inputs)], c[:, : len(inputs)])
         try:
             outputs = model(inputs)
             if keep:
-                self._states = [layer.after for layer in self._layers if layer.after is not None]
+                latest = [layer.after for layer in self._layers if layer.after is not None]
+                self._states = [*self._states, *latest][-self._capacity :]
         finally:
             for layer in self._layers:
                 layer.before = layer.after = None
         return outputs
 
     def state_dict(self) -> list[list[Tensor]]:
-        """Return the state of each layer; empty at the start of a text."""
+        """Return the stored states; empty at the start of a text."""
         return [list(state) for state in self._states]
 
     def load_state_dict(self, states: list[list[Tensor]], device: torch.device) -> None:

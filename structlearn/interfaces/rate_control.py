@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from torch import Tensor
+
     from structlearn.interfaces.replicas import Replicas
     from structlearn.torch_utils.model_hooks import ModelHooks
 
@@ -34,6 +36,17 @@ class RateControl:
 
     def watch_first_step(self) -> None:
         """Observe the coming forward and backward passes, unless those of a step have been seen."""
+
+    def watch_trial(self, forward: Callable[[], Tensor]) -> bool:
+        """Do as :meth:`watch_first_step` for a batch that will run compiled, where no hook sees the layers.
+
+        Args:
+            forward: Runs the model uncompiled on the batch, leaves no trace, and returns the loss or its only input.
+
+        Returns:
+            Whether the batch may run compiled. If not, the trial has shown too little, and the real pass is watched.
+        """
+        return True
 
     def meet_opponent(self) -> None:
         """Take note that another optimizer trains against this one."""

@@ -152,6 +152,14 @@ class AutoRate(LastGoodState, RateControl):
         """Let the rule observe the first step."""
         self.rule.watch_first_step()
 
+    def watch_trial(self, forward: Callable[[], Tensor]) -> bool:
+        """Count the rows of a batch in a trial, if the rule still needs them."""
+        self.watch_first_step()
+        control = self._step_control
+        if control is None or not control.row_counter.is_active:
+            return True
+        return control.row_counter.count_in_trial(forward)
+
     def connect(self, replicas: Replicas, report: Callable[[int, str], object]) -> None:
         """Receive the ranks. Unless they are synchronous, each decides from its own gradients."""
         self._all_ranks, self.report = replicas, report

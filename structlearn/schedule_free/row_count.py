@@ -7,22 +7,28 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from dataclasses import dataclass, field
 from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.function import FunctionCtx
 from torch.nn.utils import parametrize
 
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
 from structlearn.torch_utils.shards import is_sharded
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from torch.autograd.graph import Node
+
     from structlearn.interfaces.process_group import Collectives
 
 UNKNOWN_ROWS: Final = 1024.0
-"""Assumed where no layer can be watched: for bare parameters, and for a compiled or scripted model."""
+"""Assumed where no layer can be watched: for bare parameters, a scripted model, or one that the user compiles."""
 
 
 def own_matrices(layer: nn.Module) -> list[nn.Parameter]:
@@ -53,8 +59,35 @@ def _applied_matrices(layer: nn.Module) -> list[nn.Parameter]:
     return [weight for holder in holders for weight in own_matrices(holder)]
 
 
+def _graph_nodes(result: Tensor) -> set[Node]:
+    """Return the nodes that a backward pass from a tensor would visit."""
+    found: set[Node] = set()
+    pending = [result.grad_fn]
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in found:
+            found.add(node)
+            pending.extend(following for following, _ in node.next_functions)
+    return found
+
+
+def _refuse_backward(_dropped: None) -> Tensor:
+    raise RuntimeError("this pass keeps no activations")
+
+
+@dataclass
+class _Trial:
+    """The calls of layers in a forward pass that gets no backward pass."""
+
+    counts: list[tuple[Node | None, Callable[[], None]]] = field(default_factory=list)
+    """For each call, the node of its output, and the function that counts it."""
+    has_untracked_calls: bool = False
+
+
 class RowCounter(ModelHooks):
     """Counts in the backward pass, so accumulated batches add up, and evaluations and recomputations do not count."""
+
+    _trial: _Trial | None = None
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__(model)
@@ -76,9 +109,12 @@ class RowCounter(ModelHooks):
     def _is_needed(self) -> bool:
         if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return False
-        return self.is_active and torch.is_grad_enabled()
+        return self.is_active and (torch.is_grad_enabled() or self._trial is not None)
 
     def _after_call(self, layer: nn.Module, inputs: Any, output: Any) -> None:
+        if self._trial is not None and not torch.is_grad_enabled():
+            self._trial.has_untracked_calls = True
+            return
         while isinstance(output, tuple) and output:  # attention, recurrent layers, packed sequences
             output = output[0]
         if not isinstance(output, Tensor) or not output.requires_grad or output.is_nested or not output.dim():
@@ -90,8 +126,33 @@ class RowCounter(ModelHooks):
             self._squares.pop(layer, None)
         width = getattr(layer, "out_channels", output.shape[-1])
         if isinstance(width, int) and width > 0:
-            squares = self._squared_inputs(layer, inputs)
-            output.register_hook(partial(self._add, layer, output.numel() // width, squares))
+            count = partial(self._add, layer, output.numel() // width, self._squared_inputs(layer, inputs))
+            if self._trial is None:
+                output.register_hook(count)
+            else:
+                self._trial.counts.append((output.grad_fn, count))
+
+    def count_in_trial(self, forward: Callable[[], Tensor]) -> bool:
+        """Count what a backward pass from the result of `forward` would count, but keep no activations for one.
+
+        Returns:
+            Whether that has worked. The hooks are then removed. Otherwise they stay, to count in the real pass.
+        """
+        self._trial = trial = _Trial()
+        try:
+            with torch.autograd.graph.saved_tensors_hooks(lambda _: None, _refuse_backward):
+                nodes = _graph_nodes(forward())
+        except Exception:  # noqa: BLE001 - it may take gradients itself; any other error comes again in the real pass
+            return False
+        finally:
+            self._trial = None
+        if trial.has_untracked_calls and any(issubclass(type(node), FunctionCtx) for node in nodes):
+            return False  # a reentrant checkpoint builds the graph of its layers only in the backward pass
+        for node, count in trial.counts:
+            if node in nodes:
+                count()
+        self.remove()
+        return True
 
     def _squared_inputs(self, layer: nn.Module, inputs: tuple[Any, ...]) -> Tensor | None:
         if not inputs or layer is not linear_probe(self._model) or inputs[0].layout != torch.strided:
@@ -99,7 +160,7 @@ class RowCounter(ModelHooks):
         squares: Tensor = inputs[0].detach().float().square().sum()
         return squares
 
-    def _add(self, layer: nn.Module, rows: int, squares: Tensor | None, _gradient: Tensor) -> None:
+    def _add(self, layer: nn.Module, rows: int, squares: Tensor | None, _gradient: Tensor | None = None) -> None:
         self._rows[layer] += rows
         if squares is not None:
             self._squares[layer] = squares + self._squares.get(layer, 0.0)

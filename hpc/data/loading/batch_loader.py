@@ -57,6 +57,7 @@ class BatchLoader(ABC):
 
     _index_type: npt.DTypeLike = np.int64
     _computes_order = False
+    _interleaved = 1
     _origin: Sequence[int] = (0, 0)
     """The position of step 0: an epoch, and the samples of it that come before."""
     _begins_whole_epoch = False
@@ -73,13 +74,14 @@ class BatchLoader(ABC):
         self._share: range | None = None
         """Which of the batches of all ranks in a step are this rank's; None: its equal part."""
 
-    def with_accumulation(self, batches: int) -> Self:
+    def with_accumulation(self, batches: int, interleaved: int = 1) -> Self:
         """Return a loader of the same samples that yields several batches per step, for gradient accumulation.
 
-        A step covers the same samples as it would with one batch of the combined size.
+        A step covers the same samples as it would with one batch of the combined size. For a text with carried
+        state, that needs `interleaved` to equal `batches`: a batch continues the one that came so many before it.
         """
         other = copy.copy(self)
-        other._accumulation_steps = batches  # noqa: SLF001 - one of this class
+        other._accumulation_steps, other._interleaved = batches, interleaved  # noqa: SLF001 - one of this class
         return other.for_rank(self._rank, self._world_size)
 
     def for_rank(self, rank: int | None, world_size: int) -> Self:

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
@@ -156,3 +157,63 @@ def test_a_compiled_language_model_takes_no_unasked_pass_that_stores_its_logits(
     engine = start("run", LLAMA, compiles=compiles)
     finish(engine)
     assert len(engine.state.record["noise"].columns["step"]) == rows
+
+
+class Unusual(nn.Module):
+    """Its second layer multiplies other rows than the batch has."""
+
+    def __init__(self, way):
+        super().__init__()
+        self.first, self.second, self.way = nn.Linear(64, 10), nn.Linear(10, 10), way
+
+    def forward(self, images):
+        logits = self.first(images.flatten(1))
+        if self.way == "unused":
+            return {"logits": logits, "extra": self.second(logits[:1])}
+        return logits + checkpoint(self.second, logits[:1], use_reentrant=self.way == "reentrant")
+
+
+class Adversarial:
+    def loss(self, model, batch):
+        images, labels = batch
+        if model.training:
+            images = images.clone().requires_grad_()
+            (slope,) = torch.autograd.grad(functional.cross_entropy(model(images), labels), images)
+            images = images.detach() + slope.sign() / 10
+        return functional.cross_entropy(model(images), labels)
+
+
+AUTO = {"optimizer": {"name": "auto"}}
+COUNTED = {
+    "llama": TOGETHER["llama"],
+    "stateful task": APART["custom task"],
+    "carried state": APART["carried state"] | {"accumulate": 2},
+    "probe": MLP | {"model": {"name": "mlp", "widths": []}, "accumulate": 2},
+    "bfloat16": TOGETHER["bfloat16"],
+    "stateful model": MLP
+    | {"model": MLP["model"] | {"norm": "batch", "dropout": 0.2}, "accumulate": 2}
+    | {"regularizers": [{"name": "shade"}, {"name": "reve"}, {"name": "dropconnect"}]},
+    "adversarial": MLP | {"task": {"name": "compiled_models:Adversarial"}},
+    **{
+        way: MLP | {"model": {"name": "compiled_models:Unusual", "way": way}}
+        for way in ("unused", "checkpoint", "reentrant")
+    },
+}
+
+
+@pytest.mark.parametrize("case", COUNTED)
+def test_auto_counts_the_rows_of_an_uncompiled_run_and_trains_as_that(case):
+    compiled, plain = (start(str(flag), COUNTED[case] | AUTO, compiles=flag) for flag in (True, False))
+    generator = torch.get_rng_state()
+    found = finish(compiled)
+    torch.set_rng_state(generator)
+    torch.testing.assert_close(found, finish(plain))
+    assert compiled.components.optimizer.rows == plain.components.optimizer.rows < 1024
+
+
+@pytest.mark.parametrize(("defaults", "rows"), [({}, 12), ({"defaults_version": 13}, 1024)], ids=["new", "begun"])
+def test_counting_takes_no_uncompiled_step_or_second_graph_and_a_begun_study_does_without(defaults, rows, graphs):
+    engine = start("run", LLAMA | AUTO | defaults)
+    finish(engine)
+    steps = [call.graph for call in graphs if call.trains]
+    assert (len(steps), len(set(steps)), engine.components.optimizer.rows) == (4, 1, rows)
