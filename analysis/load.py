@@ -28,6 +28,7 @@ from structlearn.analysis.records.discovery import (
 )
 from structlearn.analysis.records.listed_rows import copy_shared_runs, join_metrics, restore_variant
 from structlearn.analysis.records.record_schema import (
+    AXIS,
     COMMUNICATION,
     CUSTOM_METHODS,
     HAS_USER_ROOT,
@@ -49,6 +50,7 @@ from structlearn.analysis.records.record_schema import (
     WARNINGS,
     RecordError,
 )
+from structlearn.analysis.records.run_axis import run_axis
 from structlearn.analysis.records.run_summary import exchange_used, summarize_run
 from structlearn.analysis.records.stored_scores import EVALUATION_DTYPES, EVALUATIONS, fill_evaluated_scores
 from structlearn.analysis.records.sweep_files import FINAL, REPLACED, STAGE, TUNED_KEYS, TUNING, Study, parse_study
@@ -131,8 +133,8 @@ class Records:
             any run has, or has logged. Its costs are totals from the run's start, and never estimates.
         exchange: One row for each run and rank.
         profile: One row for each run and epoch: seconds by phase.
-        steps: One row for each recorded step, with the columns that scripts have logged by step, and their
-            `seconds`.
+        steps: One row for each recorded step, with the columns that any run has by step: `loss_max`,
+            `gradient_norm`, `lr`, `tokens` and the methods' series, or what a script has logged, and its `seconds`.
         consensus: One row for each time the distance between ranks was measured.
         ranks: One row for each run and rank: the scores of the rank's own final model.
         resized: One row for each time a run was resumed with another number of ranks.
@@ -148,7 +150,7 @@ class Records:
             `optimizer.clip_units` is null, a rate is an upper limit.
         sources: One row per run: file, size, hash and the versions it was written with. `devices`, `used_values`,
             `split_sizes`, `scored_samples` and `score_code` are the record's attributes, as JSON; they are empty for
-            older records.
+            older records. `axis` is what the run's curves are drawn against: `tokens`, `steps` or `epochs`.
         problems: The errors of records that could not be read.
         sparsity: One row for each run, level and layer of a sparse run: the level's first epoch, the layer's weights,
             how many are kept, lie between live units, and are kept by the guard alone, and the factor of rescaling.
@@ -364,8 +366,8 @@ def _build_records(root: Path, found: dict[str, RunRecord], problems: list[Recor
     scores |= {name: "float64" for run in found.values() for name in run.series}
     frames = _FRAME_DTYPES | {"epochs": _FRAME_DTYPES["epochs"] | scores}
     for table in ("epochs", "steps"):
-        logged = {name: "float64" for run in found.values() if run.logged for name in run.groups.get(table, ())}
-        frames[table] = frames[table] | logged | frames[table]
+        further = {name: "float64" for run in found.values() for name in run.groups.get(table, ())}
+        frames[table] = frames[table] | further | frames[table]
     added_keys = (run.attributes["added_keys"] for run in found.values())
     settings = config_columns([run.config for run in found.values()], added_keys)
     tables = {group: _build_frame(found, group, dtypes) for group, dtypes in frames.items()}
@@ -430,4 +432,5 @@ def _source_row(root: Path, name: str, run: RunRecord) -> dict[str, Any]:
         "config": run.attributes["config"],
         "versions": json.dumps(run.versions, sort_keys=True),
         **{name: run.attributes[name] for name in SOURCE_ATTRIBUTES},
+        AXIS: run_axis(run),
     }

@@ -26,7 +26,7 @@ class Role(Enum):
     TRAINING = auto()
     """A score on the epoch's training batches. The run has that of its last row."""
     STRENGTH = auto()
-    """A strength that is set to `auto`. It has only a curve, and only frames with such a run have the column."""
+    """An `auto` strength, or a term beside the loss. It has only a curve, and only frames with such a run have it."""
     SPEED = auto()
     """A speed of the run or of its model, which belongs to no epoch."""
 
@@ -168,6 +168,8 @@ COLUMNS: Final = {
     "samples_per_second": Column("samples/s", Role.SPEED, "per second", "max", in_epochs=False, is_reserved=True),
     "inference_ms": Column("one sample", Role.SPEED, "ms", "min", in_epochs=False, is_reserved=True),
     "inference_batch_ms": Column("batch", Role.SPEED, "ms", "min", in_epochs=False, is_reserved=True),
+    "regularizer_loss": Column("regularizer loss", Role.STRENGTH, "number"),
+    "penalty": Column("penalty", Role.STRENGTH, "number"),
     "shade_strength": Column("SHADE strength", Role.STRENGTH, "number"),
     "dropout_rate": Column("dropout rate", Role.STRENGTH, "number"),
     "penalty_strength": Column("penalty strength", Role.STRENGTH, "number"),

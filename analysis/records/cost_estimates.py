@@ -88,7 +88,8 @@ def _training_flops(flops: np.ndarray, samples: np.ndarray) -> np.ndarray:
     count from before the first row.
     """
     forward = np.concatenate([flops[:1], flops[:-1]])
-    total: np.ndarray = 3 * (np.diff(samples, prepend=0) * forward).cumsum()
+    with np.errstate(invalid="ignore"):  # counts that are not finite give NaN
+        total: np.ndarray = 3 * (np.diff(samples, prepend=0) * forward).cumsum()
     return total
 
 

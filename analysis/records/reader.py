@@ -37,6 +37,7 @@ from structlearn.analysis.records.record_schema import (
     SERIES,
     SHARED_BEGINNING,
     STATES,
+    STEP_COLUMNS,
     STRENGTH_COLUMNS,
     RecordError,
 )
@@ -142,6 +143,11 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
     logged, logged_last = _read_logged(file, record, attributes[LOGGED], groups) if attributes[LOGGED] else (None, {})
     config = record.config if isinstance(record.config, dict) else _parse_mapping(file, "config", attributes["config"])
     if logged is None:
+        if "steps" in groups:
+            further: dict[str, ColumnKind] = {
+                name: "float" for name in (*STEP_COLUMNS, *series) if f"steps/{name}" in record
+            }
+            groups["steps"] = _read_columns(file, record, "steps", OPTIONAL_GROUPS["steps"] | further)
         marks = read_marks(config, groups | {"structure": groups.get("pruning", {})})
         groups["marks"] = {name: np.asarray(column, "int64") for name, column in marks.items()}
     return RunRecord(

@@ -91,6 +91,8 @@ SHARED_BEGINNING: Final = "shared_beginning"
 """The attribute with the shorter `run` from whose checkpoint a run has begun, and the `costs` until then, as JSON."""
 SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES, SCORED_SAMPLES, SCORE_CODE, SHARED_BEGINNING)
 """They are also columns of `Records.sources`."""
+AXIS: Final = "axis"
+"""The attribute with the unit of a run's length: tokens, steps or epochs. `run_axis.py` reads it."""
 HAS_USER_ROOT: Final = "has_user_root"
 """The attribute that is 1 if `data.root` names the user's files. `Records.runs` has it, if any record does."""
 SCRIPT_SECONDS: Final = "seconds"
@@ -111,6 +113,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | float | str]] = {
     MONITOR_ANSWER: "",
     SCRIPT_SECONDS: 0.0,
     HAS_USER_ROOT: 0,
+    AXIS: "",
     **CODE_ATTRIBUTES,
     **dict.fromkeys(SOURCE_ATTRIBUTES, ""),
 }
@@ -142,7 +145,10 @@ REQUIRED_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
 }
 
 STRENGTH_COLUMNS: Final = {name: COLUMNS[name].heading for name in names_of(Role.STRENGTH)}
-"""Columns of `epochs` that only runs with such a strength set to `auto` have, with their titles."""
+"""Columns of `epochs` that only runs with such an automatic strength or such a term have, with their titles."""
+
+STEP_COLUMNS: Final = ("loss_max", "gradient_norm", "lr", "tokens")
+"""Further columns of a configured run's `steps`, beside its series. Only frames with such a run have them."""
 
 OPTIONAL_COLUMNS: Final[dict[str, dict[str, ColumnKind]]] = {
     "epochs": {

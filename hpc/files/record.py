@@ -45,18 +45,21 @@ OPTIONAL_TABLES: Final = frozenset(
 OPTIONAL_IN_CHECKPOINTS: Final = frozenset({"noise", "smoothness", "sizes", "shares", "marks"})
 """Tables that are left out of a checkpoint while they are empty."""
 
+_TABLES_WITH_SERIES: Final = ("epochs", "steps")
+
 MIN_WRITE_INTERVAL_S: Final = 2.0
 """Minimum seconds between two writes during training. One takes 10 ms, and checkpoints hold all rows anyway."""
 
 
 class Table:
-    """Rows of numbers under fixed columns."""
+    """Rows of numbers under fixed columns. The `optional` ones are left out while they are all nan."""
 
-    def __init__(self, columns: Mapping[str, type]) -> None:
+    def __init__(self, columns: Mapping[str, type], optional: Iterable[str] = ()) -> None:
         self._types = dict(columns)
         self.columns: dict[str, list[Any]] = {name: [] for name in columns}
         self._converted = {name: IncrementalArray(kind) for name, kind in columns.items()}
-        self._omissible = set(OPTIONAL_COLUMNS & columns.keys())
+        self._optional = set(optional)
+        self._omissible = set(self._optional)
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())))
@@ -67,6 +70,15 @@ class Table:
             self.columns[name] = [math.nan] * len(self)
             self._types[name], self._converted[name] = float, IncrementalArray(float)
             self._omissible.add(name)
+
+    def reset_column(self, name: str, *, optional: bool) -> None:
+        """Add a column of floats, in place of any that has its name."""
+        self.add_column(name)
+        self.columns[name] = [math.nan] * len(self)
+        if optional:
+            self._optional.add(name)
+        else:
+            self._optional.discard(name)
 
     def append(self, **row: float) -> None:
         """Add a row. Raises KeyError where its keys are not the columns."""
@@ -89,16 +101,14 @@ class Table:
         """Return each column as an int64 or float64 array."""
         arrays = {name: self._converted[name](values) for name, values in self.columns.items()}
         return {
-            name: values
-            for name, values in arrays.items()
-            if name not in OPTIONAL_COLUMNS or not np.isnan(values).all()
+            name: values for name, values in arrays.items() if name not in self._optional or not np.isnan(values).all()
         }
 
     def load(self, arrays: Mapping[str, torch.Tensor]) -> None:
         """Replace all rows by the given columns."""
         rows = len(next(iter(arrays.values())))
         for name in self.columns:
-            is_omitted = name in OPTIONAL_COLUMNS and name not in arrays
+            is_omitted = name in self._omissible and name not in arrays
             self.columns[name] = [math.nan] * rows if is_omitted else arrays[name].tolist()
 
 
@@ -106,7 +116,7 @@ class Record:
     """All tables of one run."""
 
     def __init__(self) -> None:
-        self.tables = {name: Table(columns) for name, columns in COLUMNS.items()}
+        self.tables = {name: Table(columns, OPTIONAL_COLUMNS[name]) for name, columns in COLUMNS.items()}
         self.alrao = AlraoTable()
         self.structure = StructureTable()
         self.changes = ChangesTable()
@@ -135,12 +145,12 @@ class Record:
                 self["epochs"].add_column(f"{part}_{name}")
 
     def declare_series(self, names: Iterable[str]) -> None:
-        """Give /epochs a column for each new series. One that is named like a newer column takes that over."""
+        """Give /epochs and /steps a column for each new series. One with the name of a newer column takes that over."""
         for name in names:
             if name not in self.series:
                 self.series.append(name)
-                self["epochs"].add_column(name)
-                self["epochs"].columns[name] = [math.nan] * len(self["epochs"])
+                self["epochs"].reset_column(name, optional=False)
+                self["steps"].reset_column(name, optional=True)
 
     def selected_row(self) -> dict[str, Any]:
         """Return the row of /epochs for the selected model; empty if there is none."""
@@ -183,7 +193,8 @@ class Record:
     def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
         """Restore what :meth:`state_dict` returned."""
         state = upgrade_record_state(state)
-        self.tables["epochs"], self.metrics = Table(COLUMNS["epochs"]), {}
+        self.tables |= {name: Table(COLUMNS[name], OPTIONAL_COLUMNS[name]) for name in _TABLES_WITH_SERIES}
+        self.metrics = {}
         self.declare_metrics(**state.get("metrics", {"modes": {}, "monitor": ""}))
         self.series = []
         self.declare_series(state.get("series", {}).get("names", ()))

@@ -18,9 +18,9 @@ SCHEMA_VERSION: Final = 1
 COLUMNS: Final = {name: {key: each.type for key, each in group.fields.items()} for name, group in TABLES.items()}
 """Every table's columns and their types, in order. All times are in seconds."""
 
-OPTIONAL_COLUMNS: Final = frozenset(
-    name for group in TABLES.values() for name, field in group.fields.items() if field.optional
-)
+OPTIONAL_COLUMNS: Final = {
+    table: frozenset(name for name, field in group.fields.items() if field.optional) for table, group in TABLES.items()
+}
 """Columns that not every run can fill. Rows may omit them, and files lack them while they are all nan."""
 
 

@@ -120,6 +120,11 @@ ATTRIBUTES: Final = {
     ),
     "git_commit": Field(str, "The commit of your project, as of the submission or the last start; empty without git."),
     "git_dirty": Field(int, "1 if the project had uncommitted changes, or code that git does not track; else 0."),
+    "axis": Field(
+        str,
+        "What the run's curves are drawn against: `tokens`, `steps` or `epochs`, as its length was given. Scripts and "
+        "older records lack it; `analysis.load` gives it for every run, in `sources`.",
+    ),
     "world_size": Field(int, "Number of ranks."),
     "state": Field(str, "`running`, `done` or `stopped`, as of the last write."),
     "ended_by": Field(
@@ -207,6 +212,18 @@ TABLES: Final = {
             "train_seconds": Field(
                 float, "Time of training so far, without evaluation, checkpoints and compilation.", optional=True
             ),
+            "regularizer_loss": Field(
+                float,
+                "Only if regularizers or distillation add terms to the loss: their sum, with their strengths, averaged "
+                "over the epoch's batches on all ranks. Batches in which it is not finite are left out.",
+                optional=True,
+            ),
+            "penalty": Field(
+                float,
+                "Only with `penalties`, or a pruner that has one: their sum, with their strengths, for the weights "
+                "after the epoch's last step. It is the mean over the training ranks. Weight decay is not included.",
+                optional=True,
+            ),
             "shade_strength": Field(
                 float, "Only with `strength: auto`: SHADE's strength during the epoch.", optional=True
             ),
@@ -285,11 +302,29 @@ TABLES: Final = {
         "With CUDA the first five are device times. After a resume within an epoch, its row covers only the rest.",
     ),
     "steps": Group(
-        "With `record.every_steps: N`, one row per N steps within an epoch. A shorter remainder is left out.",
+        "With `record.every_steps: N`, one row per N steps within an epoch, and one for a shorter remainder. Each name "
+        "in the attribute `series` may add a column: its mean over the training ranks after the row's last step.",
         {
-            "step": Field(int, "The last of the N steps, from 1."),
+            "step": Field(int, "The last of the row's steps, from 1."),
             "loss": Field(float, "Their mean training loss over all ranks."),
+            "loss_max": Field(float, "The largest loss of one of these steps.", optional=True),
+            "gradient_norm": Field(
+                float, "The largest 2-norm of the whole gradient in one of these steps, before clipping.", optional=True
+            ),
+            "lr": Field(float, "The learning rate of the last step, as in `/epochs`.", optional=True),
+            "tokens": Field(
+                float, "Only with the key `tokens`: `step` times the tokens of all ranks in a step.", optional=True
+            ),
         },
+        "The gradient is the one that clipping sees: accumulated, averaged over synchronous ranks, of all shards, "
+        "without the loss scale, and with the gradients of regularizers and penalties. It includes Alrao's heads. With "
+        "a closure, it is that of the first pass. A step that `float16` skips has no norm."
+        "\n\nUnder gossip, local SGD and a parameter server, there is no common gradient. `gradient_norm` is then the "
+        "largest of the ranks' own, each from a rank's batch and weights. Asynchronous ranks count their own steps "
+        "from the epoch's start, so the rows of a fast rank may go beyond its end."
+        "\n\nA loss or a norm that is not finite makes its maximum infinite. Both maxima keep the steps that `auto` "
+        "has undone, while `loss` counts them with the loss from before. Records from before version 0.6.0 have only "
+        "`step` and `loss`, and no row for a remainder.",
     ),
     "consensus": Group(
         "With every exchange but `sync`, one row per `exchange.consensus_every` steps.",

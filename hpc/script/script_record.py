@@ -142,10 +142,10 @@ class ScriptRecord:
         }
         if code := update_run_code(run_dir, has_ended=state != "running"):
             attributes |= code.record_attributes()
-        groups = {name: _to_columns([], COLUMNS[name], []) for name in ("exchange", "profile")}
-        groups["epochs"] = _to_columns(self.epochs, COLUMNS["epochs"], logged["epochs"])
+        groups = {name: _to_columns([], _required(name), []) for name in ("exchange", "profile")}
+        groups["epochs"] = _to_columns(self.epochs, _required("epochs"), logged["epochs"])
         if self.steps:
-            groups["steps"] = _to_columns(self.steps, COLUMNS["steps"] | {"seconds": float}, logged["steps"])
+            groups["steps"] = _to_columns(self.steps, _required("steps") | {"seconds": float}, logged["steps"])
         attributes |= selection_attributes(self._rule, groups["epochs"], last, state)
         RecordContents(attributes, groups).write(run_dir / RECORD_FILE)
 
@@ -158,10 +158,14 @@ def _logged_names(rows: Sequence[Row]) -> list[str]:
     return list({name: None for row in rows for name in row if name not in _POSITION})
 
 
+def _required(table: str) -> dict[str, type]:
+    return {name: kind for name, kind in COLUMNS[table].items() if name not in OPTIONAL_COLUMNS[table]}
+
+
 def _to_columns(rows: Sequence[Row], fixed: Mapping[str, type], logged: list[str]) -> "dict[str, np.ndarray[Any, Any]]":
     """Return a table's fixed columns, and those of the logged names, by the names of their datasets."""
     columns = {}
-    for name in dict.fromkeys([*(name for name in fixed if name not in OPTIONAL_COLUMNS), *logged]):
+    for name in dict.fromkeys([*fixed, *logged]):
         values = np.array([row.get(name, math.nan) for row in rows], np.float64)
         if fixed.get(name) is int:
             values = np.where(abs(values) < 2.0**63, values, 0).astype(np.int64)

@@ -105,7 +105,7 @@ def test_collect_packs_records_that_have_no_copy(sweep):
         {"structure/layers": ["of variable", "length"]},
         {"epochs/test_top5_accuracy": h5py.SoftLink("lr")},
         {"epochs/lr": np.array([1, 2, 3], ">f4")},
-        {"steps/step": np.arange(writer.MAX_PACKED_BYTES // 16), "steps/loss": np.ones(writer.MAX_PACKED_BYTES // 16)},
+        {f"steps/{name}": np.ones(writer.MAX_PACKED_BYTES // 16, kind) for name, kind in COLUMNS["steps"].items()},
     ],
 )
 def test_unusual_records_are_collected_among_the_others(sweep, change):

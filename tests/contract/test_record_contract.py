@@ -164,9 +164,13 @@ def test_every_column_of_the_reader_is_one_of_the_writer_with_its_type():
         for name, columns in record_schema.REQUIRED_GROUPS.items()
     }
     required["epochs"] |= dict.fromkeys(record_schema.STRENGTH_COLUMNS, "float")
-    assert ours == required | {name: record_schema.OPTIONAL_GROUPS[name] for name in written.OPTIONAL_TABLES}
-    assert set().union(*record_schema.OPTIONAL_COLUMNS.values(), record_schema.STRENGTH_COLUMNS) == {
-        *written.OPTIONAL_COLUMNS,
+    optional = {name: dict(record_schema.OPTIONAL_GROUPS[name]) for name in written.OPTIONAL_TABLES}
+    optional["steps"] |= dict.fromkeys(record_schema.STEP_COLUMNS, "float")
+    assert ours == required | optional
+    assert set().union(
+        *record_schema.OPTIONAL_COLUMNS.values(), record_schema.STRENGTH_COLUMNS, record_schema.STEP_COLUMNS
+    ) == {
+        *set().union(*written.OPTIONAL_COLUMNS.values()),
         *ADDED_EPOCH_COLUMNS,
     }
 

@@ -119,7 +119,7 @@ def test_the_state_brings_back_every_row_exactly(rows):
 
 def test_a_state_of_an_earlier_version_lacks_columns_and_its_rows_have_nan_there():
     state = filled(2).state_dict()
-    added = (*OPTIONAL_COLUMNS.intersection(COLUMNS["epochs"]), *ADDED_EPOCH_COLUMNS)
+    added = (*OPTIONAL_COLUMNS["epochs"], *ADDED_EPOCH_COLUMNS)
     for name in added:
         del state["epochs"][name]
     del state["exchange"]["steps_per_round"]
@@ -224,7 +224,8 @@ def test_columns_stand_as_the_interface_states_them():
     assert " ".join(COLUMNS["epochs"]) == (
         "epoch step seconds train_loss valid_loss valid_accuracy test_loss test_accuracy parameters lr "
         "valid_top5_accuracy test_top5_accuracy valid_task_loss test_task_loss flops samples tokens network_bytes"
-        " train_seconds shade_strength dropout_rate penalty_strength weight_decay"
+        " train_seconds regularizer_loss penalty "
+        "shade_strength dropout_rate penalty_strength weight_decay"
     )
     assert " ".join(COLUMNS["exchange"]) == "rank sent received skipped bytes_sent mass seconds_blocked steps_per_round"
     assert set(COLUMNS["profile"]) >= {"data", "forward", "backward", "optimizer", "exchange", "checkpoint"}
