@@ -70,6 +70,7 @@ class AllRates(OptimizerMethod):
 
     has_own_loss = True
     has_unit_rates = True
+    has_heads = True
     supports_groups = False
     stream = "heads"
     last = True  # it wraps the whole model
@@ -86,11 +87,15 @@ class AllRates(OptimizerMethod):
             upper = context.setting(self, "lr_max", self.lr_max)
             yield "lr_min", f"got {self.lr_min:g}, above {upper}; rates are drawn from the interval between them"
 
+    def check_task(self, setting: Setting) -> None:
+        """Refuse a task whose likelihood the heads cannot mix."""
+        refuse_tasks(setting, "it mixes the likelihoods of one class or of real numbers", "multilabel", "custom")
+
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Wrap the model in Alrao, which has one copy of the output layer for each of several learning rates."""
         from structlearn.alrao import Alrao
 
-        refuse_tasks(setting, "it mixes the likelihoods of one class or of real numbers", "multilabel", "custom")
+        self.check_task(setting)
         return Alrao(
             model, task="regression" if setting.task == "regression" else "classification", heads=self.heads,
             head=self.head, theta=self.theta, per=self.per, same=setting.is_pretrained(model), rescue=self.rescue,

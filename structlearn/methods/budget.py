@@ -200,15 +200,20 @@ class budget(UnitRemoval, SizeTarget):
                 yield option, "only structlearn.optimizer and structlearn.prepare take it; leave it out of a run"
         if self.criterion_options and not (callable(self.criterion) or is_import_path(self.criterion)):
             yield "criterion_options", "there is no custom criterion to take them; give one, or leave them out"
+        if self.distill and context.task == "custom":
+            yield "distill", "true compares predictions, which the outputs of a custom task need not be; leave it out"
         for option in ("distill", "latency", "criterion"):
             if context.sharded_by and getattr(self, option):
                 yield option, f"it needs a whole model on one device, but {context.sharded_by} splits it; leave one out"
 
     def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
-        """Refuse a second teacher."""
+        """Refuse `distill` beside a second teacher, or several output layers."""
         if self.distill and other.has_teacher:
             reason = f"it has a teacher already ({context.locate(other, 'teacher')})"
             yield "distill", f"true makes the uncut model teach the model, but {reason}; leave one out"
+        if self.distill and other.has_heads:
+            reason = f"{context.label(other)} trains several output layers"
+            yield "distill", f"true needs one output, but {reason}; leave one out"
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer | None":
         """Attach the distillation from the uncut model."""

@@ -7,6 +7,7 @@ from pydantic import Field, ValidatorFunctionWrapHandler, WrapValidator
 from pydantic_core import PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
+from structlearn.methods.facts import Context, MethodFacts, OptionProblems
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import PathText, Positive, section
 
@@ -66,6 +67,20 @@ class distill(Method):
     changes_loss = True
     depends_on_length = False
 
+    def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
+        """Refuse several output layers."""
+        if other.has_heads:
+            yield "name", f"needs one output, but {context.label(other)} trains several output layers; leave one out"
+
+    def check_task(self, setting: Setting) -> None:
+        """Refuse a custom task, and a temperature in a regression."""
+        if setting.task == "custom":
+            raise ValueError(
+                "the outputs of a custom task need not be predictions; call the teacher in its loss instead"
+            )
+        if setting.task == "regression" and self.temperature != defaults.DISTILLATION_TEMPERATURE:
+            raise ValueError(f"got the temperature {self.temperature:g}, but a regression has none; leave it out")
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model, and try the teacher on the example, if there is one."""
         from structlearn import regularizers
@@ -75,8 +90,7 @@ class distill(Method):
                 f"got the teacher {self.teacher!r}, but only a run's configuration takes a name; give prepare the "
                 f"model itself"
             )
-        if setting.task == "regression" and self.temperature != defaults.DISTILLATION_TEMPERATURE:
-            raise ValueError(f"got the temperature {self.temperature:g}, but a regression has none; leave it out")
+        self.check_task(setting)
         distillation = regularizers.Distillation(
             model, self.teacher, weight=self.weight, temperature=self.temperature, task=setting.task
         )

@@ -47,6 +47,8 @@ class MethodFacts(LengthFacts):
     """Whether the optimizer finds one learning rate for all parameters, on which `lr` is only a factor."""
     has_unit_rates: ClassVar[bool] = False
     """Whether the optimizer gives each unit a random learning rate, so that some are meant to diverge."""
+    has_heads: ClassVar[bool] = False
+    """Whether it replaces the output layer by several copies."""
     removes_units: ClassVar[bool] = False
     """Whether it is structured pruning."""
     masks_weights: ClassVar[bool] = False

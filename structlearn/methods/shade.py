@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments.used_values import IfNull
+from structlearn.methods.facts import Context, MethodFacts, OptionProblems
 from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Flag, LayerFactors, NonNegative, section
 
@@ -44,12 +45,21 @@ class shade(Method):
         """Whether `strength` is `auto`."""
         return self.strength == "auto"
 
+    def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
+        """Refuse `logits` beside several output layers."""
+        if self.logits and other.has_heads:
+            yield "logits", f"true covers one output layer, but {context.label(other)} has several; leave logits out"
+
+    def check_task(self, setting: Setting) -> None:
+        """Refuse `logits` in a regression."""
+        if self.logits and setting.task == "regression":
+            raise ValueError("logits are the scores of classes, and this is a regression; leave logits out")
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
-        if self.logits and setting.task == "regression":
-            raise ValueError("logits are the scores of classes, and this is a regression; leave logits out")
+        self.check_task(setting)
         factors = self.factors and dict(
             zip(resolve_layer_names(list(self.factors), model) or (), self.factors.values(), strict=True)
         )

@@ -90,6 +90,12 @@ class ByLoss(ByScore):
     rounds help where a single one would empty a layer, and can cost accuracy elsewhere.
     """
 
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse a run's custom task. In `prepare`, the criterion gives the loss."""
+        if context.task == "custom" and not context.is_own_loop:
+            reason = "scores weights by the loss of outputs and targets, which a custom task does not have"
+            yield "name", f"{reason}; take a score that needs no data, such as magnitude"
+
     def _sparsifier_options(self, structure: "Structure", setting: Setting, seed: int | None) -> dict[str, Any]:
         return super()._sparsifier_options(structure, setting, seed) | {"rounds": self.rounds}
 

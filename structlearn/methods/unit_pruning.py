@@ -1,13 +1,14 @@
 """Base classes of the structured pruning methods, with their common options."""
 
 from dataclasses import replace
+from itertools import combinations
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeGuard
 
 from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 from pydantic_core import PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
-from structlearn.arguments.sizes import ALL_UNITS, UnitKind
+from structlearn.arguments.sizes import ALL_UNITS, Size, UnitKind
 from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.methods.declarations import Copies, Examples
 from structlearn.methods.facts import Context, OptionProblems
@@ -48,6 +49,13 @@ def units_field(*supported: UnitKind) -> tuple[Any, ...]:
     return PlainValidator(check), PlainSerializer(list), WithJsonSchema(schema)
 
 
+def _check_sizes_fall(sizes: list[Size]) -> None:
+    """Raise ValueError if fractions or amounts rise. Only the model tells how a fraction compares with an amount."""
+    for earlier, later in combinations(sizes, 2):
+        if earlier.relative == later.relative and later.value > earlier.value:
+            raise ValueError(f"got the size {later} after {earlier}; give the sizes in falling order")
+
+
 class UnitRemoval(Method):
     """A method that removes units from the model during training."""
 
@@ -84,7 +92,7 @@ class UnitRemoval(Method):
         """Refuse options that name no size, or contradict each other."""
         if self.size_target is not None:
             try:
-                self.size_target.target_sizes()
+                _check_sizes_fall(self.size_target.target_sizes())
             except ValueError as error:
                 yield "" if isinstance(self, SizeTarget) else "target", str(error)
 

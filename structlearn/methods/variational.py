@@ -81,13 +81,17 @@ class variational(LayerRegularizer):
         """Yield `share` if `strength` is given, too."""
         return overridden_share(self)
 
+    def check_task(self, setting: Setting) -> None:
+        """Refuse a custom task."""
+        refuse_tasks(setting, "it averages the predictions of a built-in task over draws", "custom")
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers
         from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments
         from structlearn.torch_utils.model_outputs import find_logits
 
-        refuse_tasks(setting, "it averages the predictions of a built-in task over draws", "custom")
+        self.check_task(setting)
         if hasattr(model, "main_input_name") and isinstance(setting.inputs, Mapping):  # a model of transformers
             output = call_on_copy(model, example_arguments(model, setting.inputs))
             if find_logits(output) is None:

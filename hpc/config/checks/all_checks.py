@@ -107,6 +107,7 @@ def _option_problems(config: Config, local_ranks: int | None, world_size: int) -
         *method_checks.overridden_option_problems(config),
         *training_checks.record_problems(config, world_size),
         *penalty_problems(config),
+        *method_checks.pruner_problems(config),
         *regularizer_problems(config),
         *logger_problems(config.loggers),
     ]

@@ -1,23 +1,32 @@
 """Apply the rules of ``structlearn.methods.rules`` to a configuration, and word their problems by dotted keys.
 
-``penalties`` and ``regularizers`` are also checked against the built-in model and the data.
+``penalties``, ``pruning`` and ``regularizers`` are also checked against the built-in model and the data.
 """
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from structlearn import methods
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import (
+    CustomModel,
     Lstm,
+    Mlp,
+    TransformerModel,
     effective_norm,
 )
 from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.methods.facts import Context, MethodFacts, OptimizerSummary
 from structlearn.methods.rules import find_problems
 from structlearn.methods.scala import Scaled
+from structlearn.methods.unit_pruning import UnitRemoval
+
+_TEACHER_WITHOUT_STATE: Final = (
+    "gives the teacher one batch at a time, without the recurrent state that the model carries from the batch before; "
+    "set data.carry: false"
+)
 
 
 @dataclass(frozen=True)
@@ -111,6 +120,35 @@ def penalty_problems(config: Config) -> Iterator[str]:
             )
 
 
+def pruner_problems(config: Config) -> Iterator[str]:
+    """Check that a built-in model has what the pruning method acts on."""
+    model, pruning = config.model, config.pruning
+    if isinstance(model, CustomModel) or not isinstance(pruning, UnitRemoval):
+        return
+    subject = f"pruning.name: {pruning.name}"
+    if _is_linear(config):
+        yield f"{subject} removes hidden units, and model.widths: [] has none; give a width, or leave pruning out"
+    elif pruning.penalizes_scales and not _may_have_batch_norm(config):
+        yield (
+            f"{subject} is on the scales of BatchNorms, and this {model.name} has none; take another method, or a "
+            f"network with BatchNorm, such as model: {{name: mlp, batch_norm: true}}"
+        )
+    elif isinstance(pruning, methods.shrinknets) and isinstance(model, Lstm):
+        yield f"{subject} has no switches for the cells of model.name: lstm; take another method, such as budget"
+    elif "channels" not in pruning.units and not isinstance(model, TransformerModel):
+        # Of other models, only a trace tells whether some units count as width.
+        is_plain_mlp = isinstance(model, Mlp) and effective_norm(model) in {"none", "batch"}
+        if "width" not in pruning.units or is_plain_mlp:
+            yield f"pruning.units: got {', '.join(pruning.units)}, of which this {model.name} has none; add channels"
+    if isinstance(pruning, methods.budget) and pruning.distill and config.data.carries_state:
+        yield f"pruning.distill: true {_TEACHER_WITHOUT_STATE}"
+
+
+def _is_linear(config: Config) -> bool:
+    """Return whether the model is an MLP without hidden layers."""
+    return isinstance(config.model, Mlp) and not config.model.widths
+
+
 def _may_have_batch_norm(config: Config) -> bool:
     """Return whether the model may contain a BatchNorm, either its own or one that pruning adds."""
     model, pruning = config.model, config.pruning
@@ -133,6 +171,14 @@ def regularizer_problems(config: Config) -> Iterator[str]:
                 f"regularizers.{number}.name: shade is for units before a rectifier, and {has}; take an activation "
                 f"such as relu, or leave shade out"
             )
+        needs_hidden = isinstance(method, methods.shade) or (isinstance(method, methods.dropout) and not method.layers)
+        if needs_hidden and _is_linear(config):
+            yield (
+                f"regularizers.{number}.name: {method.name} acts on hidden units, and model.widths: [] has none; give "
+                f"a width, or leave {method.name} out"
+            )
+        if isinstance(method, methods.distill) and config.data.carries_state:
+            yield f"regularizers.{number}.name: distill {_TEACHER_WITHOUT_STATE}"
         if isinstance(method, methods.input_noise) and config.data.facts.inputs == "tokens":
             yield f"regularizers.{number}.name: input_noise is for numbers, and a text has characters; leave it out"
         if isinstance(method, methods.norm_noise) and not _may_have_batch_norm(config):

@@ -2,9 +2,10 @@
 
 from collections.abc import Iterator
 
+from structlearn.hpc.config.checks.model_checks import has_scaled_layers
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync
-from structlearn.hpc.config.sections.optimizer import OptimizerConfig, ParamGroup, group_optimizer
+from structlearn.hpc.config.sections.optimizer import OptimizerConfig, ParamGroup, Prodigy, group_optimizer
 from structlearn.methods.facts import Context, MethodFacts
 
 
@@ -24,6 +25,11 @@ def optimizer_problems(config: Config, facts: MethodFacts) -> Iterator[str]:
             f"record.smoothness_every: it tries multiples of optimizer.lr, and {optimizer.name} {reason}; take another "
             f"optimizer, or leave it out"
         )
+    if isinstance(optimizer, Prodigy) and has_scaled_layers(config) and _removes_units(config):
+        yield (
+            f"optimizer.name: prodigy has state that cannot follow a cut in the scaled layers of pruning.name: "
+            f"{config.pruning.name}; take another optimizer, such as auto, or prune without scaling"
+        )
     if not facts.supports_groups:
         for key in ("groups", "layer_decay"):
             if getattr(optimizer, key):
@@ -37,6 +43,10 @@ def optimizer_problems(config: Config, facts: MethodFacts) -> Iterator[str]:
     for number, group in enumerate(optimizer.groups):
         yield from _group_problems(f"optimizer.groups.{number}", group, optimizer, facts)
     yield from _proximal_problems(config)
+
+
+def _removes_units(config: Config) -> bool:
+    return config.pruning.removes_units or (config.sparsity is not None and config.sparsity.remove_units)
 
 
 def _closure_problems(config: Config, facts: MethodFacts) -> Iterator[str]:

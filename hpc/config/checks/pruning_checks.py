@@ -64,10 +64,15 @@ def sparsity_problems(config: Config) -> Iterator[str]:
         elif Path(sparsity.file).suffix != SAFETENSORS:
             yield f"sparsity.file: got {sparsity.file}; {wanted}"
     if isinstance(sparsity, ticket):
-        yield from _ticket_problems(config)
+        yield from _ticket_problems(config, sparsity)
 
 
-def _ticket_problems(config: Config) -> Iterator[str]:
+def _ticket_problems(config: Config, sparsity: ticket) -> Iterator[str]:
+    if config.steps and sparsity.rewind >= config.steps and not is_resumable(Path(config.run_dir)):
+        yield (
+            f"sparsity.rewind: got {sparsity.rewind}, but a level has {config.steps} steps; give fewer, about a "
+            f"hundredth of these"
+        )
     if config.early_stopping is not None:
         yield (
             "early_stopping: every level of sparsity.name: ticket has all epochs; leave it out (the report finds the "

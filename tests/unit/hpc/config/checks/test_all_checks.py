@@ -60,7 +60,7 @@ BN_STEPS = {"name": "bn_lasso", "proximal": True}
         {"pruning": {"name": "scalp", "proximal": True}},
         {"pruning": {"name": "norm", "penalty": "sparse_group_lasso", "mix": 0.25}},
         {"pruning": {"name": "norm"}, "optimizer": {"name": "alrao"}},
-        {"pruning": {"name": "bn_lasso", "proximal": False}, "optimizer": {"name": "alrao-adam"}},
+        {"pruning": {"name": "bn_lasso", "proximal": False}, "optimizer": {"name": "alrao-adam"}, "model": NORMED},
         {"pruning": {"name": "norm", "penalty": "l2"}, "optimizer": {"weight_decay": 1e-4}},
         {"pruning": {"name": "norm"}, "exchange": {"name": "none"}},
         {"pruning": {"name": "norm"}, "early_stopping": {}},
@@ -80,7 +80,7 @@ BN_STEPS = {"name": "bn_lasso", "proximal": True}
         {"data": FIT, "regularizers": [{"name": "label_noise", "deviation": 0.2}]},
         {"penalties": [{"name": "l1", "proximal": True}], "pruning": {"name": "norm", "proximal": False}},
         {"penalties": [{"name": "l1", "proximal": True}], "pruning": {"name": "norm", "penalty": "l2"}},
-        {"penalties": [{"name": "l1", "proximal": True}], "pruning": {"name": "bn_lasso"}},
+        {"penalties": [{"name": "l1", "proximal": True}], "pruning": {"name": "bn_lasso"}, "model": NORMED},
         {"penalties": [{"name": "l1"}], "pruning": {"name": "norm"}, "optimizer": {"name": "adam"}},
         {"model": {"name": "alexnet", "kernel": 5, "stem": "cifar"}},
         {"model": {"name": "resnet18", "pooling": "weldon", "regions": 4}},
@@ -96,10 +96,10 @@ def test_what_goes_together_passes(values: dict[str, Any]) -> None:
         ({"optimizer": {"nesterov": True, "momentum": 0}}, "optimizer.nesterov"),
         ({"data": {"validation": 0}, "schedule": {"name": "plateau"}}, "schedule.name"),
         ({"data": {"validation": 0}, "early_stopping": {}}, "early_stopping"),
-        ({"data": {"validation": 0}, "pruning": {"name": "bn_lasso"}}, "pruning.name"),
+        ({"data": {"validation": 0}, "pruning": {"name": "bn_lasso"}, "model": NORMED}, "pruning.name"),
         ({"epochs": 3, "pruning": {"name": "norm", "every_epochs": 4}}, "pruning.every_epochs"),
         ({"pruning": {"name": "norm", "proximal": True}, "optimizer": {"name": "alrao"}}, "pruning.proximal"),
-        ({"pruning": {"name": "bn_lasso", "proximal": True}, "optimizer": {"name": "adam"}}, "pruning.proximal"),
+        ({"pruning": BN_STEPS, "optimizer": {"name": "adam"}, "model": NORMED}, "pruning.proximal"),
         ({"pruning": {"name": "norm", "penalty": "l2", "proximal": True}}, "pruning.proximal"),
         ({"pruning": {"name": "scalp", "penalty": "l2", "proximal": True}}, "pruning.proximal"),
         ({"pruning": {"name": "shrinknets"}, "optimizer": {"weight_decay": 1e-4}}, "optimizer.weight_decay"),
@@ -165,7 +165,7 @@ def test_what_does_not_is_told_by_its_key(values: dict[str, Any], key: str) -> N
 
 @pytest.mark.parametrize("name", ["scalp", "norm", "bn_lasso", "shrinknets"])
 def test_ranks_that_never_meet_are_not_pruned_together(name: str) -> None:
-    values = {"pruning": {"name": name}, "exchange": {"name": "none"}}
+    values = {"pruning": {"name": name}, "exchange": {"name": "none"}, "model": NORMED}
     (problem,) = problems(values, world_size=2)
     assert problem.startswith("pruning.name:")
     assert "exchange.name: none" in problem

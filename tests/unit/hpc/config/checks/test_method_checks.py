@@ -34,6 +34,7 @@ CHOICES = [
     ("bn_lasso_penalty", {"proximal": True}),
     ("norm", {"proximal": True, "target": {"flops": 0.8}}),
     ("budget", {"distill": True}),
+    ("shade", {"logits": True}),
     ("local_sgd", {"momentum": "reset"}),
     ("local_sgd", {"compress": "sign"}),
     ("gossip", {"momentum": "reset"}),
@@ -124,8 +125,8 @@ def refusal_of_prepare(*choices):
 def disagreements(chosen):
     for choices in chosen:
         configured, prepared = refusal_of_configuration(*choices), refusal_of_prepare(*choices)
-        needs_model = "distillation needs one output" in prepared  # a run finds that, too, when it builds the model
-        if (configured and not prepared) or (prepared and not (configured or needs_model)):
+        fails_at_a_cut = dict(choices).keys() == {"prodigy", "scalp"}  # only then does a loop see the optimizer's state
+        if bool(configured) != bool(prepared or fails_at_a_cut):
             yield choices, configured, prepared
 
 

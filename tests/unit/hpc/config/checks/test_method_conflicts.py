@@ -1,0 +1,59 @@
+"""A conflict that a file's keys decide is refused when the sweep is loaded, and the nearest valid file is not."""
+
+import pytest
+
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.file.expansion import load_sweep
+
+ALRAO = "optimizer: {name: alrao}"
+PRODIGY = "optimizer: {name: prodigy}"
+REGRESSION = "data: {name: 'json:loads', task: regression}"
+CUSTOM_TASK = "task: {name: 'json:loads'}"
+LINEAR = "model: {name: mlp, widths: []}"
+LSTM = "model: {name: lstm}, data: {name: text, root: text.txt, batch_size: 2}"
+DISTILL = "distill, teacher: 'json:loads'"
+BUDGET = "pruning: {name: budget, flops: 0.5, %s}"
+REGULARIZER = "regularizers: [{name: %s}]"
+PRUNING = "pruning: {name: %s}"
+SPARSITY = "sparsity: {name: %s}"
+
+# Other keys, a section with a gap, what is refused there, what is accepted, and the key that the error names.
+CONFLICTS = [
+    (ALRAO, REGULARIZER, "shade, logits: true", "shade", "regularizers.0.logits"),
+    (ALRAO, REGULARIZER, DISTILL, "reve", "regularizers.0.name"),
+    (ALRAO, BUDGET, "distill: true", "distill: null", "pruning.distill"),
+    (ALRAO, "data: {name: 'json:loads', task: %s}", "multilabel", "regression", "optimizer.name"),
+    (REGRESSION, REGULARIZER, "shade, logits: true", "shade", "regularizers.0.name"),
+    (REGRESSION, REGULARIZER, f"{DISTILL}, temperature: 7", DISTILL, "regularizers.0.name"),
+    (CUSTOM_TASK, REGULARIZER, "variational", "weight_noise", "regularizers.0.name"),
+    (CUSTOM_TASK, REGULARIZER, DISTILL, "shade", "regularizers.0.name"),
+    (CUSTOM_TASK, BUDGET, "distill: true", "distill: null", "pruning.distill"),
+    (CUSTOM_TASK, SPARSITY, "snip", "magnitude", "sparsity.name"),
+    (LINEAR, REGULARIZER, "shade", "reve", "regularizers.0.name"),
+    (LINEAR, REGULARIZER, "dropout", "dropout, layers: [head]", "regularizers.0.name"),
+    (LINEAR, PRUNING, "scalp", "scala", "pruning.name"),
+    (LSTM, PRUNING, "shrinknets", "norm", "pruning.name"),
+    (LSTM, REGULARIZER, DISTILL, "dropout", "data.carry"),
+    (LSTM, BUDGET, "distill: true", "distill: null", "data.carry"),
+    (PRODIGY, PRUNING, "scalp", "scala", "optimizer.name"),
+    (f"{PRODIGY}, {PRUNING % 'scala'}", SPARSITY, "random", "random, remove_units: false", "optimizer.name"),
+    ("model: {name: mlp}", PRUNING, "bn_lasso", "bn_lasso, scaling: uniform", "pruning.name"),
+    ("model: {name: cnn}", BUDGET, "units: [heads]", "units: [heads, channels]", "pruning.units"),
+    (BUDGET % "units: [width]", "model: {name: mlp, norm: %s}", "batch", "layer", "pruning.units"),
+    ("epochs: 2", BUDGET, "sizes: [0.3]", "sizes: [100K, 0.7]", "pruning"),
+    ("steps: 10", SPARSITY, "ticket, rewind: 10", "ticket, rewind: 9", "sparsity.rewind"),
+]
+
+
+@pytest.mark.parametrize(("others", "section", "refused", "accepted", "key"), CONFLICTS, ids=range(len(CONFLICTS)))
+def test_a_conflict_is_refused_before_any_job(others, section, refused, accepted, key, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "text.txt").write_text("one two three " * 2000)
+    file = tmp_path / "sweep.yaml"
+    file.write_text(f"{{run_dir: runs, {others}, {section % accepted}}}")
+    assert len(load_sweep(file).runs) == 1
+    file.write_text(f"{{run_dir: runs, {others}, {section % refused}}}")
+    with pytest.raises(ConfigError) as caught:
+        load_sweep(file)
+    (problem,) = caught.value.problems
+    assert f"{key}:" in problem
