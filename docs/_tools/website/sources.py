@@ -10,7 +10,7 @@ import re
 from pathlib import Path, PurePosixPath
 
 NAVIGATION = {
-    "Get started": ("Overview <README>", "install", "tutorial", "which-method"),
+    "Get started": ("Overview <README>", "install", "tutorial", "which-method", "published-methods"),
     "Guides": tuple(
         f"guides/{name}"
         for name in (
@@ -24,7 +24,10 @@ NAVIGATION = {
     ),
     "Concepts": tuple(
         f"concepts/{name}"
-        for name in ("run", "learning-rate", "pruning", "alrao", "scalp", "shade", "exchange", "comparisons", "doubts")
+        for name in (
+            *("run", "learning-rate", "pruning", "alrao", "scalp", "shrinknets", "priors", "shade", "reve", "maxmin"),
+            *("exchange", "comparisons", "doubts"),
+        )
     ),
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
     "Reference": (
