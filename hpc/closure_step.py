@@ -15,16 +15,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from structlearn.budget.target_pruner import TargetPruner
 from structlearn.hpc.comm.communicator import sum_over_ranks_
 from structlearn.hpc.methods.optim.closure_optimizer import Closure, ClosureOptimizer
+from structlearn.hpc.methods.penalty_terms import penalty_terms
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.state.training_state import is_custom
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
-from structlearn.penalties.network_penalty import NetworkPenalty
-from structlearn.pruning import Pruner
 from structlearn.tasks.batch_tree import Batch, map_tensors
 from structlearn.torch_utils.restore_state import preserve_attributes, trial_pass
 from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
@@ -57,10 +55,10 @@ class ClosureStep:
         """Copies of the weights and gradients of the first pass, until the closure is called."""
         self._first_versions: list[tuple[int, int]] = []
 
-    def first_pass(self, batches: Iterator[Batch]) -> Tensor:
-        """Set the gradients at the present weights, and return the loss to record. Collective."""
+    def first_pass(self, batches: Iterator[Batch]) -> GradientAccumulator:
+        """Set the gradients at the present weights, and return the losses to record. Collective."""
         self._first_losses = self._forward_backward(self._record(batches))
-        return self._first_losses.loss()
+        return self._first_losses
 
     def _record(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         """Yield the batches of the first pass, and keep copies: a model may change its inputs in place."""
@@ -136,22 +134,13 @@ class ClosureStep:
     def _global_loss(self, losses: GradientAccumulator) -> Tensor:
         """Return the loss that the gradients belong to. Ranks that share these get the same bits, and branch alike."""
         exchange, loss = self._components.exchange, losses.objective()
-        for penalty in self._penalties():
+        for penalty in penalty_terms(self._components.training):
             loss = loss + penalty
         if exchange.step_comm.size > 1:
             loss = loss / exchange.step_comm.size
             sum_over_ranks_(exchange.step_comm, loss.view(1), "average the loss of the optimizer's closure")
             exchange.counters.count_all_reduce(loss.element_size())
         return loss
-
-    def _penalties(self) -> Iterator[Tensor]:
-        """Yield the terms whose gradients the step hooks add."""
-        training = self._components.training
-        yield from (hook.value() for hook in training.acting if isinstance(hook, NetworkPenalty))
-        if isinstance(training.pruner, Pruner):
-            yield training.pruner.penalty()
-        elif isinstance(training.pruner, TargetPruner) and training.pruner.is_approaching:
-            yield training.pruner.method.penalty()
 
     def _gradients(self) -> list[Tensor]:
         return [parameter.grad for parameter in self._parameters if parameter.grad is not None]

@@ -59,6 +59,9 @@ class Callback:
     layers only later, give them a group with ``lr: 0`` and raise it in a hook. Configured groups come after those of
     the other parameters. With ``auto``, the default optimizer, ``lr`` is a factor on the rate that it chooses.
 
+    A callback may also have ``metrics(self)``, which returns numbers or scalar tensors by name. The run records them
+    after ``on_epoch_end``, and with ``record.every_steps`` also after the last ``on_step_end`` of each row.
+
     For ``callbacks: [{name: "module:StopAt", accuracy: 0.95}]``::
 
         class StopAt(structlearn.Callback):

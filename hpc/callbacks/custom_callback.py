@@ -47,6 +47,7 @@ class CustomCallback:
         section: its class and options.
 
     Attributes:
+        instance: the user's object.
         hooks: the hooks that it has, by name.
 
     Raises:
@@ -55,13 +56,13 @@ class CustomCallback:
 
     def __init__(self, key: str, section: CallbackSection) -> None:
         self.name, self._label = section.name, f"{key}: {section.name}"
-        self._callback = call_user_function(key, section, {})
+        self.instance = call_user_function(key, section, {})
         self._check_methods()
-        self.hooks = {hook: partial(self._call, hook) for hook in HOOKS if implements(self._callback, hook)}
+        self.hooks = {hook: partial(self._call, hook) for hook in HOOKS if implements(self.instance, hook)}
 
     def state_dict(self) -> Any:
         """Return a copy of its state; None if it has none. Raises ConfigError if a checkpoint cannot hold it."""
-        if not implements(self._callback, "state_dict"):
+        if not implements(self.instance, "state_dict"):
             return None
         try:
             skeleton, tensors = flatten_state(self._call("state_dict"))
@@ -74,18 +75,18 @@ class CustomCallback:
 
     def load_state_dict(self, state: Any) -> None:
         """Restore what :meth:`state_dict` returned."""
-        if state is not None and implements(self._callback, "load_state_dict"):
+        if state is not None and implements(self.instance, "load_state_dict"):
             self._call("load_state_dict", state)
 
     def _call(self, method: str, *arguments: Any) -> Any:
         try:
-            return getattr(self._callback, method)(*arguments)
+            return getattr(self.instance, method)(*arguments)
         except Exception as error:
             when = f" at step {arguments[0].step}" if method in HOOKS else ""
             raise RunError(f"{self._label}.{method} failed{when} with {describe_user_error(error)}") from error
 
     def _check_methods(self) -> None:
-        callback, allowed = self._callback, f"the hooks are {', '.join(HOOKS)}"
+        callback, allowed = self.instance, f"the hooks are {', '.join(HOOKS)}"
         for name in dir(callback):
             if (
                 name.startswith("on_")

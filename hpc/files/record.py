@@ -93,6 +93,13 @@ class Table:
         """Return the last row; empty if there is none."""
         return {name: values[-1] for name, values in self.columns.items()} if len(self) else {}
 
+    def drop_last(self, count: int) -> None:
+        """Remove the last rows."""
+        kept = len(self) - count
+        for name, values in self.columns.items():
+            del values[kept:]
+            self._converted[name].truncate(kept)
+
     def clear(self) -> None:
         """Remove all rows."""
         self.columns = {name: [] for name in self.columns}
@@ -126,7 +133,7 @@ class Record:
         self.metrics: dict[str, str] = {}
         """The direction of each metric that the run has ever had, by name: min, max, or empty if it is unknown."""
         self.series: list[str] = []
-        """The columns of /epochs that the methods' `metrics()` have added."""
+        """The columns of /epochs and /steps that the methods' `metrics()` have added."""
         self.monitor = ""
         """The column of /epochs that selects the model; empty for the default rule."""
         self.exchange_choice: dict[str, Any] = {}

@@ -38,8 +38,9 @@ print(best["run"], best["config.exchange.name"], best["test_accuracy"])
 ```
 
 - The file is HDF5 1.10. Checksums cover its data and its structure, so reading a damaged file is an error.
-- It is replaced atomically after an epoch (at most every 2 s), and at the end. After a crash it still says
-  `running`; `status.json` says what happened.
+- It is replaced atomically after an epoch (at most every 2 s), and at the end. With `loggers` and `record.every_steps`,
+  it is also replaced every 30 s within an epoch. After a crash it still says `running`;
+  `status.json` says what happened.
 - Text is fixed-length UTF-8, which h5py returns as `bytes`. Times are wall-clock seconds.
 - A missing value is NaN, such as the accuracy of a regression or the scores of an epoch without an evaluation.
 - Unless a shape is given, the datasets of a group are the columns of one table.
@@ -139,7 +140,9 @@ ATTRIBUTES: Final = {
     "answer_epoch": Field(int, "Epoch of the selected model (see the key `answer`); 0 before the first epoch."),
     "metrics": Field(str, "Only with metrics or a monitor. JSON: `min`, `max` or an empty string for each metric."),
     "monitor": Field(str, "Only with metrics or a monitor. The column that selects the model, or empty."),
-    "series": Field(str, "Only if a method has `metrics()`. JSON: the list of the columns that it adds to `/epochs`."),
+    "series": Field(
+        str, "Only if a method has `metrics()`. JSON: the list of the columns that it adds to `/epochs` and `/steps`."
+    ),
     "custom_methods": Field(
         str,
         "Only with a custom optimizer, regularizer, pruner, criterion or exchange. JSON: for each one's key, its "
@@ -364,8 +367,8 @@ TABLES: Final = {
         "| `easgd`, `downpour` | the center variable; unsent updates are lost | the mean over training ranks |\n\n"
         "The run resumes at the same fraction of the epoch, rounded down to whole steps, so some of its samples may be "
         "repeated or skipped. Steps are counted as if the run had always had the new number of ranks, so `step` drops "
-        "when ranks are added. That epoch's `train_loss` covers only its rest, and `/steps` numbers these steps from "
-        "the epoch's start. The counters of `/exchange` restart.",
+        "when ranks are added. That epoch's `train_loss` covers only its rest, and `/steps` keeps its complete rows. "
+        "The counters of `/exchange` restart.",
     ),
     "lost": Group(
         "With `compute.fault_tolerance: shrink`, one row per rank that died while the others continued.",

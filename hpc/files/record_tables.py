@@ -92,6 +92,10 @@ class IncrementalArray:
         self._source: list[Any] | None = None
         self._array = np.empty(0, self._dtype)
 
+    def truncate(self, length: int) -> None:
+        """Forget the entries from `length` on, which the list has lost."""
+        self._array = self._array[:length]
+
     def __call__(self, values: list[Any]) -> "np.ndarray[Any, Any]":
         """Return the list as an array."""
         known = max(0, len(self._array) - 1) if values is self._source else 0

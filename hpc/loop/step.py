@@ -8,6 +8,7 @@ import torch
 from structlearn.hpc.balance.step_shares import StepShares
 from structlearn.hpc.closure_step import ClosureStep
 from structlearn.hpc.data.loading.batch_loader import Batch
+from structlearn.hpc.loop.gradient_norm import GradientNorm
 from structlearn.hpc.loop.model_forward import ModelForward
 from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
@@ -29,18 +30,19 @@ class TrainingStep:
         self._counter = BatchCounter(components.task.kind, data.batch_size, getattr(data, "collate", None))
         self._graph = components.optimizer.graph if isinstance(components.optimizer, RunOptimizer) else None
         self._takes_closure = components.config.optimizer.takes_closure
+        self._norm = None if state.step_series is None else GradientNorm(components.training, components.optimizer)
 
     def take(self, batches: Iterator[Batch]) -> None:
         """Compute the gradients of the next batches, exchange them, and update the weights."""
         batches = self._step_batches(batches)
         if self._takes_closure:
             with closing(ClosureStep(self.components, self.state, self._forward_backward)) as closure:
-                loss = closure.first_pass(batches)
+                loss = self._loss_of(closure.first_pass(batches))
                 with closure.refusing_changes():
                     self.components.callbacks.after_backward(loss)
                 self._optimizer_step(loss, closure)
         else:
-            loss = self._forward_backward(batches).loss()
+            loss = self._loss_of(self._forward_backward(batches))
             self.components.callbacks.after_backward(loss)
             self._optimizer_step(loss)
 
@@ -88,6 +90,12 @@ class TrainingStep:
         scaler.unscale()
         return step
 
+    def _loss_of(self, step: GradientAccumulator) -> torch.Tensor:
+        """Return the loss to record, and note the regularizers' terms beside it."""
+        for term in step.regularizer_losses:
+            self.state.regularizer_losses.add(term)
+        return step.loss()
+
     def _optimizer_step(self, loss: torch.Tensor, closure: ClosureStep | None = None) -> None:
         """Take the step, in whose hooks the methods act, and note its loss."""
         training, state = self.components.training, self.state
@@ -95,6 +103,8 @@ class TrainingStep:
         recoveries = training.rate_control.recoveries
         step_loss = state.scaler.step(loss, closure.step if closure else None)  # optimizer.step() and zero_grad()
         state.losses.add(step_loss)
+        if state.step_series is not None and self._norm is not None:
+            state.step_series.add(loss, self._norm.take())
         if state.scaler.exhausted:
             training.rate_control.observe_overflow()
         if training.rate_control.recoveries > recoveries:

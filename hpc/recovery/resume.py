@@ -277,8 +277,9 @@ def _load_rank_state(
     if epoch_steps != state.steps_per_epoch * components.exchange.num_workers:  # batches of another size
         steps = sum(components.comm.all_gather(state.local_steps, "count steps"))
         redistribute_steps(state, components, steps, epoch_steps)
+        state.skip_epoch_values()
         return
-    state.losses.load_state_dict(per_rank["losses"])
+    state.load_epoch_values(per_rank)
     before, now = checkpoint_config(components.config, loaded), components.config
     if (before.data.batch_size, before.accumulate) == (
         now.data.batch_size,
@@ -314,6 +315,7 @@ def _load_merged_state(
     saved_states = (loaded.read_rank_state(rank)["exchange"] for rank in range(loaded.world_size))
     components.exchange.inherit_states(saved_states, loaded.world_size)
     redistribute_steps(state, components, steps, epoch_steps)
+    state.skip_epoch_values()
     if loaded.world_size != components.comm.size:
         _record_resize(state, components, loaded.world_size)
 
@@ -342,7 +344,7 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
         state.load_shared_state(shared)
         if training.pruner is not None:
             training.cuts.load_state_dict(shared["pruning"])
-        state.losses.load_state_dict(per_rank["losses"])
+        state.load_epoch_values(per_rank)
         components.callbacks.load_state_dict(per_rank.get("callbacks", {}))
         training.auto_strength.load_state_dict(shared.get("auto_strength", {}))
         consensus_errors = dict(unrecorded) | consensus_errors

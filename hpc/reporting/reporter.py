@@ -6,15 +6,20 @@ import time
 from pathlib import Path
 from typing import Final
 
+import torch
+
 from structlearn.hpc.accelerator.device_setup import describe_device
+from structlearn.hpc.methods.penalty_terms import has_penalty, penalty_terms
 from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_length, summarize_metrics
 from structlearn.hpc.reporting.method_series import MethodSeries
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, format_duration
 from structlearn.hpc.reporting.pruning_report import build_pruning_report
+from structlearn.hpc.reporting.step_rows import StepRows
 from structlearn.hpc.run_warnings import Scope, save_warnings
 from structlearn.hpc.runtime.console import format_loss, format_metric
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
+from structlearn.hpc.state.step_series import mean_by_name
 from structlearn.hpc.task.score import Score
 
 _MAX_SHOWN_METRICS: Final = 6
@@ -36,6 +41,7 @@ class Reporter:
         self._resumed_step = 0
         self._has_warned_of_rounds = False
         self._series = MethodSeries(lambda text: self.warn(text, "run"))
+        self.steps = None if state.step_series is None else StepRows(state, state.step_series, self._series)
         self._step_loss = math.nan
         """The last loss of this epoch that the display has fetched. The status reuses it, so as not to synchronize."""
 
@@ -158,21 +164,41 @@ class Reporter:
 
     def record_losses(self) -> float:
         """Return the mean training loss since the last evaluation, and add the rows of /steps if configured."""
-        every, state = self.components.config.record.every_steps, self.state
         self._step_loss = math.nan
-        mean, spans = state.losses.reduce_and_reset(self.components.comm, every)
-        start, ends = state.length.epoch_start(state.progress.epoch), state.record["epochs"].columns["step"]
-        if self.components.config.steps and ends:
-            start = ends[-1]  # in an extended run, an epoch may start between two multiples of its length
-        for number, loss in enumerate(spans, 1):
-            state.record["steps"].append(step=start + number * (every or 0), loss=loss)
-        return mean
+        if self.steps is not None:
+            self.steps.record(self.components, ends_epoch=True)
+        return self.state.losses.reduce_and_reset(self.components.comm)
+
+    def record_open_steps(self) -> None:
+        """Add the rows of /steps that the current epoch has so far. Collective, at a pause."""
+        if self.steps is not None:
+            self.steps.record(self.components)
+
+    def collect_terms(self) -> dict[str, float]:
+        """Return the terms beside the loss for the epoch's row, if the run has any. Collective, before a cut."""
+        training, comm, terms = self.components.training, self.components.comm, {}
+        if training.regularizers.each:
+            losses = list(filter(math.isfinite, self.state.regularizer_losses.tolist()))
+            totals, counts = zip(*comm.all_gather([sum(losses), len(losses)], "average the regularizers"), strict=True)
+            self.state.regularizer_losses.clear()
+            if any(counts):
+                terms["regularizer_loss"] = sum(totals) / sum(counts)
+        if has_penalty(training):
+            own = {"penalty": self._read_penalty()} if self.components.exchange.is_worker else {}
+            terms |= mean_by_name(comm.all_gather(own, "average the penalty"))
+        return terms
+
+    @torch.no_grad()
+    def _read_penalty(self) -> float:
+        try:
+            return sum(map(float, penalty_terms(self.components.training)))
+        except NotImplementedError:  # a custom one needs only its gradient to train
+            self._series.warn_once("penalty is not recorded: a custom penalty does not compute its value")
+            return math.nan
 
     def collect_series(self) -> dict[str, float]:
         """Return the methods' own values for the epoch's row, and give the record their columns. Collective."""
-        values = self._series.collect(self.components, self.state.record.series)
-        self.state.record.declare_series(values)
-        return values
+        return self._series.collect(self.components, self.state.record)
 
     def count_costs(self) -> dict[str, float]:
         """Return the costs for the epoch's row. Collective."""

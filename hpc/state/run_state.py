@@ -40,6 +40,8 @@ In each rank's file:
 | `average` | the average of `ema` or `swa`; under `sync`, that of the parameters is in `shared.h5` |
 | `exchange` | counters, and the state of the exchange |
 | `taken`, `losses` | this rank's steps, and its losses in this epoch |
+| `regularizer_losses` | the regularizers' terms for its batches in this epoch |
+| `step_series` | with `record.every_steps`: what it has measured in the steps of this epoch |
 | `random` | states of the random generators: `cpu`, `cuda` |
 | `scaler` | the loss scale of `float16` |
 | `custom_regularizers` | on several ranks, the state of each custom regularizer |
@@ -69,6 +71,7 @@ from structlearn.hpc.methods.torch_state import get_rng_states
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_costs import RunCosts
 from structlearn.hpc.state.selected_weights import copy_weights, read_weights, unchanged_weights
+from structlearn.hpc.state.step_series import StepSeries
 from structlearn.hpc.state.training_state import custom_regularizers, split_training_state
 from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState
@@ -115,6 +118,10 @@ class RunState:
     """Whether this rank keeps ``selected_weights``: rank 0, which writes them, or all ranks under fault tolerance."""
     size_counter: SizeCounter
     costs: RunCosts
+    regularizer_losses: LossBuffer
+    """The sum of the regularizers' terms for each batch of the epoch that has any."""
+    step_series: StepSeries | None
+    """None without `record.every_steps`."""
     record: Record = field(default_factory=Record)
     progress: RunProgress = field(default_factory=RunProgress)
     local_steps: int = 0
@@ -161,7 +168,12 @@ class RunState:
         record = Record()
         record.exchange_choice = components.exchange_choice or {}
         costs = RunCosts(components.comm.rank, components.device)
-        return cls(length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter, costs, record)
+        terms, every = LossBuffer(1, components.device), config.record.every_steps
+        series = StepSeries(every, components.device) if every else None
+        return cls(
+            length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter, costs, terms, series,
+            record,
+        )  # fmt: skip
 
     @property
     def steps_per_epoch(self) -> int:
@@ -345,10 +357,26 @@ class RunState:
         optional = {
             "scaler": self.scaler.state_dict(),
             "callbacks": components.callbacks.state_dict(),
+            "regularizer_losses": self.regularizer_losses.state_dict() if len(self.regularizer_losses) else {},
+            "step_series": {} if self.step_series is None else self.step_series.state_dict(),
             "carried": self.recurrent_state.state_dict(),
         }
         per_rank |= {key: value for key, value in optional.items() if value}
         return shared, per_rank
+
+    def load_epoch_values(self, per_rank: dict[str, Any]) -> None:
+        """Restore what this rank had measured in the steps of the current epoch."""
+        self.losses.load_state_dict(per_rank["losses"])
+        self.regularizer_losses.clear()
+        if "regularizer_losses" in per_rank:
+            self.regularizer_losses.load_state_dict(per_rank["regularizer_losses"])
+        if self.step_series is not None:
+            self.step_series.load_state_dict(per_rank.get("step_series", {}), self.losses)
+
+    def skip_epoch_values(self) -> None:
+        """Continue without these values, which were of other ranks or batches. Their rows of /steps stay."""
+        if self.step_series is not None:
+            self.step_series.start = self.progress.step
 
     def load_shared_state(self, shared: dict[str, Any]) -> None:
         """Restore the progress, the record and the schedules from a shared state."""

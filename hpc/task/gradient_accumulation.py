@@ -56,28 +56,34 @@ class GradientAccumulator:
         self._accumulating = list(model.parameters()) if self._batches > 1 else []
         self._losses: list[Tensor] = []
         self._scaled_losses: list[Tensor] = []
+        self.regularizer_losses: list[Tensor] = []
+        """The detached sum of the regularizers' terms, for each batch that has any."""
         self._weights: list[Tensor] = []
         self._total: Tensor | None = None
         """The total weight of a rank's batches, averaged over the ranks."""
 
     def add(self, forward: ForwardFn, batch: Batch) -> Tensor:
         """Return the scaled loss of the next batch, to call ``backward`` on. Collective for the last one."""
-        scaled_loss = self._scaled_loss(forward, batch)
+        terms: list[Tensor] = []
+        scaled_loss = self._scaled_loss(forward, batch, terms)
+        if terms:
+            with torch.no_grad():  # a custom term may be a number, or have the shape [1]
+                self.regularizer_losses.append(sum(terms, scaled_loss.new_zeros(())).view(()))
         if self._keeps_objective:
             self._scaled_losses.append(scaled_loss.detach())
         return scaled_loss
 
-    def _scaled_loss(self, forward: ForwardFn, batch: Batch) -> Tensor:
+    def _scaled_loss(self, forward: ForwardFn, batch: Batch, terms: list[Tensor]) -> Tensor:
         found = self._task.batch_loss(forward, batch)
         if self._task.batch_reduction == "sum":
             found.loss = found.loss * (self._mean_batches * self._comm.size)
         self._losses.append(found.reported)
         loss, weight = found.loss, found.weight
         if weight is None:
-            total_loss = found.total()
+            total_loss = found.total(terms)
             return total_loss / self._mean_batches if self._mean_batches > 1 else total_loss
         self._weights.append(weight)
-        penalty = found.terms()
+        penalty = found.terms(terms)
         if len(self._weights) < self._batches:
             return (loss + penalty) * weight.to(loss.dtype)
         loss_share, penalty_share = self._normalize()

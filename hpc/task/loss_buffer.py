@@ -23,6 +23,9 @@ class LossBuffer:
         self._set_storage(torch.zeros(steps, device=device))
         self._count = 0
 
+    def __len__(self) -> int:
+        return self._count
+
     def _set_storage(self, values: torch.Tensor) -> None:
         self._values = values
         # A CPU has nothing to wait for, and there a write to memory is much cheaper than two operators.
@@ -65,26 +68,23 @@ class LossBuffer:
         candidates = [*before, *([] if earlier is None else [earlier]), *values[usable][:1].tolist(), NO_LOSS]
         values[~values.isfinite()] = values[first:] = candidates[0]
 
-    def reduce_and_reset(self, comm: Communicator, every: int | None) -> tuple[float, list[float]]:
-        """Return (mean over all steps of all ranks, means over windows of ``every`` steps), and reset. Collective.
+    def reduce_and_reset(self, comm: Communicator) -> float:
+        """Return the mean over all steps of all ranks, and reset. Collective.
 
-        Every batch has the same number of samples, so the mean over batches is the mean over samples. A window's mean
-        is over the ranks that have completed it.
+        Every batch has the same number of samples, so the mean over batches is the mean over samples.
         """
-        local = self._values[: self._count].double().cpu()
-        spans = (
-            [float(_drop_empty_steps(span).mean()) for span in local.split(every) if len(span) == every]
-            if every
-            else []
-        )
-        everyone = comm.all_gather(
-            [float(_drop_empty_steps(local).sum()), len(_drop_empty_steps(local)), spans], "average the training loss"
-        )
+        local = _drop_empty_steps(self._values[: self._count].double().cpu())
+        everyone = comm.all_gather([float(local.sum()), len(local)], "average the training loss")
+        self.clear()
+        return float(sum(total for total, _ in everyone) / max(1, sum(count for _, count in everyone)))
+
+    def tolist(self) -> list[float]:
+        """Return the losses so far. Synchronizes with the device."""
+        return self._values[: self._count].tolist()
+
+    def clear(self) -> None:
+        """Remove all losses."""
         self._count = 0
-        longest = max(len(theirs) for _, _, theirs in everyone)
-        at = [[theirs[index] for _, _, theirs in everyone if index < len(theirs)] for index in range(longest)]
-        mean = sum(total for total, _, _ in everyone) / max(1, sum(count for _, count, _ in everyone))
-        return mean, [sum(values) / len(values) for values in at]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the losses so far."""

@@ -39,6 +39,8 @@ class Clipping(StepHook):
     """A step hook that clips the gradients of all parameters except Alrao's heads."""
 
     can_move = True
+    last_norm: "Tensor | None" = None
+    """The norm of the last step's gradients, before they were clipped."""
 
     def __init__(self, model: "nn.Module", norm: float, *, shorten: bool) -> None:
         from structlearn.torch_utils.model_traits import model_traits
@@ -51,7 +53,7 @@ class Clipping(StepHook):
         """Clip the gradients, and return the factor by which proximal steps are shortened."""
         from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 
-        length = clip_gradient_norm(self.parameters, self._norm)
+        length = self.last_norm = clip_gradient_norm(self.parameters, self._norm)
         if not self._shorten:
             return None
         return (self._norm / (length + 1e-6)).clamp(max=1.0)  # the factor that torch has taken

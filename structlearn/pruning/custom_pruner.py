@@ -84,7 +84,7 @@ class CustomPruner:
         """
 
     def metrics(self) -> dict[str, float | Tensor]:
-        """Return values for the record, at the end of each epoch. They are averaged over the ranks."""
+        """Return values for each row of the record's /epochs and /steps. They are averaged over the ranks."""
         return {}
 
     def state_dict(self) -> dict[str, Any]:

@@ -30,7 +30,7 @@ class Regularizer:
     Alrao or ScaLa, or converted to MaxMin.
 
     In a subclass every method is optional; most need only :meth:`loss`. One that defines ``metrics(self)``, which
-    returns numbers or scalar tensors by name, has these recorded after each epoch of a run.
+    returns numbers or scalar tensors by name, has these in each row of a run's /epochs and /steps.
 
     Args:
         model: The model to attach it to.
@@ -132,12 +132,14 @@ class Regularizers:
         for regularizer in self.each:
             regularizer.observe_criterion(loss_of)
 
-    def added(self, loss: Tensor, targets: Tensor) -> Tensor:
-        """Return the task's loss of the last batch, with the terms that the regularizers add."""
+    def added(self, loss: Tensor, targets: Tensor, terms: list[Tensor] | None = None) -> Tensor:
+        """Return the task's loss of the last batch, with the terms that the regularizers add; `terms` gets each."""
         self.heard = True
         for each in self.each:
             if (term := each.loss(targets)) is not None:
                 loss = loss + term
+                if terms is not None:
+                    terms.append(term)
         return loss
 
     def restructured(self) -> None:

@@ -29,8 +29,8 @@ class LossMethods(Protocol):
     def targets(self, targets: Tensor) -> Tensor:
         """Return the targets of a training step."""
 
-    def added(self, loss: Tensor, targets: Tensor) -> Tensor:
-        """Return a loss with the terms of the last forward pass."""
+    def added(self, loss: Tensor, targets: Tensor, terms: list[Tensor] | None = None) -> Tensor:
+        """Return a loss with the terms of the last forward pass, and append these to `terms`."""
 
 
 class StepTargets(NamedTuple):
@@ -61,13 +61,13 @@ class BatchLoss:
         """The loss to record, detached."""
         return self.loss.detach() if self.unscaled is None else self.unscaled
 
-    def total(self) -> Tensor:
-        """Return the loss to minimize: the task's, with the regularizers' terms."""
-        return self.regularizers.added(self.loss, self.targets)
+    def total(self, added: list[Tensor] | None = None) -> Tensor:
+        """Return the loss to minimize: the task's, with the regularizers' terms. `added` gets each term."""
+        return self.regularizers.added(self.loss, self.targets, added)
 
-    def terms(self) -> Tensor:
-        """Return the sum of the regularizers' terms alone."""
-        return self.regularizers.added(torch.zeros_like(self.loss), self.targets)
+    def terms(self, added: list[Tensor] | None = None) -> Tensor:
+        """Return the sum of the regularizers' terms alone. `added` gets each term."""
+        return self.regularizers.added(torch.zeros_like(self.loss), self.targets, added)
 
 
 @dataclass(eq=False)

@@ -16,10 +16,15 @@ def densify_gradients(parameters: Iterable[Tensor]) -> None:
             parameter.grad = gradient.to_dense()
 
 
+def gradient_norm(parameters: Iterable[Tensor]) -> Tensor:
+    """Return the 2-norm of all gradients together. Collective if they are sharded."""
+    return total_norm([_entries(parameter.grad) for parameter in parameters if parameter.grad is not None])
+
+
 def clip_gradient_norm(parameters: Iterable[Tensor], max_norm: float) -> Tensor:
     """Clip as torch's `clip_grad_norm_` does, and return the norm from before. Sparse gradients stay sparse."""
     parameters = list(parameters)
-    norm = total_norm([_entries(parameter.grad) for parameter in parameters if parameter.grad is not None])
+    norm = gradient_norm(parameters)
     for sharded in (False, True):  # one kernel cannot take both kinds
         alike = [parameter for parameter in parameters if is_sharded(parameter) == sharded]
         clip_grads_with_norm_(alike, max_norm, norm)

@@ -391,6 +391,10 @@ class TrainingCore:
 
     # --- the life cycle --------------------------------------------------------------------------------
 
+    def watch_gradients(self, watch: Callable[[], None]) -> None:
+        """Have a function called in each step, once the methods have changed the gradients."""
+        self._optimizer_hooks.after_methods = watch
+
     def observe_loss(self, loss: Tensor) -> None:
         """Pass a training loss on to the step hooks."""
         for hook in self.acting:

@@ -37,6 +37,7 @@ class OptimizerHooks:
 
     Attributes:
         before_methods: Called in each step once the gradients are ready, before any method sees them.
+        after_methods: Called once all methods have changed them, before the update.
         is_step_empty: Returns whether to skip a step. Otherwise one without gradients is an error.
     """
 
@@ -45,6 +46,7 @@ class OptimizerHooks:
     ) -> None:
         self._regularizers, self.pruner, self.acting = regularizers, pruner, list(acting)
         self.before_methods: Callable[[], None] = lambda: None
+        self.after_methods: Callable[[], None] | None = None
         self._saved_lrs: list[Any] = []
         self._scaled_lrs: list[Any] = []
         self._lr_factor = 1.0
@@ -91,6 +93,8 @@ class OptimizerHooks:
                 share = share * factor
         for each in hooks:
             each.share = share
+        if self.after_methods is not None:
+            self.after_methods()
         if self.pruner is not None and self.pruner.factor != 1:
             self._scale_rates(optimizer, self.pruner.factor)
 

@@ -25,6 +25,7 @@ def contents(seed=0, epochs=3, **attributes):
     """A record with every group."""
     record, rng = Record(), np.random.default_rng(seed)
     record.alrao.rates = {name: torch.tensor(rng.random(2)) for name in ("z", "a.10", "a/b", "a.2", "é")}
+    record.alrao.kept_rates = {name: rates[:1] for name, rates in record.alrao.rates.items()}
     for epoch in range(1, epochs + 1):
         for name, columns in COLUMNS.items():
             floats = [rng.random(), rng.random(), math.nan, math.inf]

@@ -31,7 +31,10 @@ class RecordConfig:
     """
 
     every_steps: Annotated[Count | None, OFF] = None
-    """Number of steps whose mean training loss makes one entry in the record's /steps; null: no entries."""
+    """Number of steps that make one row of the record's /steps; null: no rows. A row has their mean and largest loss,
+    their largest gradient norm before clipping, and the learning rate and each `metrics()` after the last of them.
+    No step waits for the device for these, unless your `metrics()` does.
+    """
     noise_every: Count | Literal["auto"] | None = "auto"
     """With `exchange.name: sync`, steps between two measurements of the gradient noise, from which the report estimates
     the critical batch size. auto: 100 with several ranks, whose gradients are compared; 500 with one rank. That needs

@@ -1,16 +1,17 @@
 # Source: Blot 2018
-# Table: table 5.1, figure 5.3a
+# Table: table 5.1, figures 5.3a and 5.3b
 # Data: CIFAR-10
 # Cost: 70 GPU-hours, estimated as 11.5 million steps of 22 ms on an A100
 #
-# REVE on three networks with weight decay. `paper --columns model` makes the table, and `--curve test_loss` adds figure
-# 5.3a.
+# REVE on three networks with weight decay. `paper --columns model` makes the table. `--curve test_loss` adds figure
+# 5.3a, and `--curve regularizer_loss` figure 5.3b.
 # The source leaves open: the rates and their decay (those of section 4.4.1.1, after each epoch; but 0.01 for this
 # AlexNet, which stayed at chance on CIFAR-10 with 0.1); the epochs (until the rate is a hundredth of the first); the
 # validation set (a tenth, never trained on); the initial weights (Glorot's, as in TensorFlow); the tested epoch (the
 # last); whether biases and norms decay (no); the grid (a decade around Blot's typical values).
-# Differences from the source: figures 5.3b and 5.3c cannot be drawn. They show REVE's own term, also for the baseline
-# and on the test set, and no run records it. The ensemble of six ResNets in section 5.4.1 is left out.
+# Differences from the source: figure 5.3b shows REVE's term times its strength, and lacks the baseline, which does not
+# compute it. Figure 5.3c cannot be drawn, because no run computes the term on the test set. The ensemble of six ResNets
+# in section 5.4.1 is left out.
 # Blot says that this ResNet (depth 28, k = 10) differs from that of his chapter 4 (N = 4, k = 10), but not how. Four
 # blocks in each group make a depth of 28, so blot-shade-cifar10 has the same network.
 # WARNING: on CIFAR-10, the ResNet stalls at the rate 0.7. The comments of blot-shade-cifar10 say why, and what to do.

@@ -124,7 +124,7 @@ def losses(records: analysis.Records, facts: pd.DataFrame) -> pd.DataFrame:
 
     Ranks that are ahead of the others have more steps in an epoch than it has: those are left out.
     """
-    steps = records.steps.merge(facts, on="run")
+    steps = records.steps[["run", "step", "loss"]].merge(facts, on="run")
     epoch = (steps.step - 1) // steps.epoch_steps
     within = steps.step - epoch * steps.epoch_steps
     steps = steps[within % steps.every == 0].copy()

@@ -86,7 +86,7 @@ def test_another_batch_size_trains_on_and_is_in_the_record(tmp_path, capsys):
     said = capsys.readouterr().out
     assert "from epoch 3 on: epochs 4, before 2; data.batch_size 64, before 32; record.every_steps 2, before 5" in said
     assert columns(run_dir)["step"] == [10, 20, 15, 20]  # as if all had been trained with the present size
-    assert columns(run_dir, "steps")["step"] == [5, 10, 15, 20, 12, 14, 17, 19]
+    assert columns(run_dir, "steps")["step"] == [5, 10, 15, 20, 12, 14, 15, 17, 19, 20]
     changed = columns(run_dir, "changes")
     assert changed["key"] == [b"epochs", b"data.batch_size", b"record.every_steps"]
     assert (changed["epoch"], changed["step"]) == ([3] * 3, [10] * 3)

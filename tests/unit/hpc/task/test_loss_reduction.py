@@ -196,7 +196,7 @@ def test_a_step_without_any_label_has_no_gradient_and_is_in_no_mean():
     losses = LossBuffer(3, DEVICE)
     for each in (torch.tensor(1.0), value, torch.tensor(2.0)):
         losses.add(each)
-    assert losses.reduce_and_reset(SingleProcess(), 3) == (1.5, [1.5])
+    assert losses.reduce_and_reset(SingleProcess()) == 1.5
 
 
 @pytest.mark.parametrize("name", LOSSES)
