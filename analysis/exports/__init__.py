@@ -21,6 +21,7 @@ names during a run.
 | `posterior/HEAD`, `alrao/heads_lost`, `alrao/units_lost` | steps | `/alrao` |
 | `result/COLUMN` | one value | the numbers in `records.runs` |
 
+- If a run's length was given in `tokens` or `steps`, all its curves are drawn against these instead.
 - A run's variant is its hyperparameter `variant`, a part of its name, and by default its group in W&B.
 - Compare runs by `result/`: the end of a curve need not be the selected model.
 - The trackers' files have no host, user, device, error text or `run_dir`. A path outside the working directory keeps

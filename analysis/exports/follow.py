@@ -4,7 +4,8 @@
 
 The tracker's copy is kept equal to the record, which grows, and which loses rows when the run is resumed.
 Files on disk are written again from the first epoch, by each attempt and whenever a point has changed. W&B's server
-cannot delete points, so it is only sent those that a checkpoint covers, and only those that it does not have.
+cannot delete points, so it is only sent those that a checkpoint covers, and only those that it does not have. The steps
+of a configured run are sent at once, since a checkpoint may be an hour away, and a resume repeats the same batches.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import os
 import secrets
 import shutil
 import signal
+import sys
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -22,12 +24,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.analysis import RecordError, load
-from structlearn.analysis.exports.history import display_name, iter_histories, points_until
+from structlearn.analysis.exports.history import iter_histories, points_until
+from structlearn.analysis.exports.run_names import link_by_name, read_variant, run_name
 from structlearn.analysis.exports.tensorboard_files import EventFile
 from structlearn.analysis.exports.wandb_run import ENVIRONMENT, WandbRun, project_name
 from structlearn.analysis.hidden_secrets import hide_secrets
-from structlearn.analysis.records.discovery import parse_variant
-from structlearn.analysis.records.record_schema import VARIANT_FILE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
 _POLL_S: Final = 1.0
 _MAX_CPU_FRACTION: Final = 0.02
 """Fraction of a core that reading the record may take: a long record is read less often."""
+_MAX_DELAY_S: Final = 25.0
+_MAX_LATE_CPU_FRACTION: Final = 0.2
+"""Where that would delay the points for longer, reading may take up to this fraction."""
 _ORPHAN_TIMEOUT_S: Final = 10
 _EXIT_TIMEOUT_S: Final = 120
 """Seconds after which this process ends itself if the run was killed, and if it was killed while waiting for this."""
@@ -65,7 +69,7 @@ class LiveRun(ABC):
         if self._writer is not None:
             self._writer.finish(run)
 
-    def _write_new(self, points: Iterable[HistoryPoint], start: float) -> None:
+    def _write_new(self, points: Iterable[HistoryPoint], run: RunHistory) -> None:
         assert self._writer is not None
         new = []
         for point in points:
@@ -73,7 +77,7 @@ class LiveRun(ABC):
             if values := {tag: value for tag, value in point.values.items() if tag not in known}:
                 known.update(values)
                 new.append(point._replace(values=values))
-        self._writer.add_points(new, start)
+        self._writer.add_points(new, time.time() - run.seconds, run.length_axis)
 
 
 class LocalRun(LiveRun):
@@ -94,7 +98,7 @@ class LocalRun(LiveRun):
         ):
             self.finish(None)
             self._writer, self._written = self._create(run), {}
-        self._write_new(run.points, time.time() - run.seconds)
+        self._write_new(run.points, run)
 
 
 class OnlineRun(LiveRun):
@@ -113,12 +117,13 @@ class OnlineRun(LiveRun):
         self._writer, self._sent_before = self.wandb_run, self.wandb_run.last_positions()
 
     def update(self, run: RunHistory, saved: dict[str, int]) -> None:
-        """Send the points that the server lacks, and that no later attempt will replace."""
+        """Send the points that the server lacks, and that need not wait for a checkpoint."""
         if not self._written:
             self.wandb_run.set_config(run.settings)
             _remove_offline_runs(self._folder)
+        saved = {"step": sys.maxsize} | saved  # only a script names a step
         points = run.points if run.state == "done" else points_until(run, saved)
-        self._write_new((each for each in points if each.at > self._sent_before[each.axis]), time.time() - run.seconds)
+        self._write_new((each for each in points if each.at > self._sent_before[each.axis]), run)
 
 
 def open_live_run(
@@ -127,13 +132,16 @@ def open_live_run(
     """Return the copy for an entry of the section `loggers`, with its files in `folder`, in the run's folder."""
     folder.mkdir(exist_ok=True)
     if options["name"] == "tensorboard":
+        try:
+            link_by_name(folder)
+        except OSError as error:
+            notify(f"cannot link the run under its name ({error}); its curves are in {folder}")
         return LocalRun(lambda run: EventFile(folder, run.name, run.settings, time.time() - run.seconds, run.variant))
     import wandb
 
     settings, run_dir = wandb.setup().settings, folder.parent.resolve()
     project = options["project"] or settings.project or project_name(run_dir.parent.name)
-    variant = _read_variant(run_dir)
-    name = display_name(run_dir.name.encode(errors="backslashreplace").decode(), variant)
+    variant, name = read_variant(run_dir), run_name(run_dir)
     if variant and not (options.get("group") or settings.run_group):
         options = options | {"group": variant}
     options = options | {"name": name, "project": project, "mode": options["mode"] or settings.mode}
@@ -155,13 +163,6 @@ def open_live_run(
         return offline
 
     return LocalRun(create_offline_run)
-
-
-def _read_variant(run_dir: Path) -> str:
-    """Return the name of a run's variant, which W&B needs before there is a record; empty if it has none."""
-    file = run_dir / VARIANT_FILE
-    variant = parse_variant(file.read_bytes()) if file.is_file() else None
-    return variant[1] if variant else ""
 
 
 def _wandb_id(folder: Path) -> str:
@@ -205,7 +206,8 @@ def _follow_record(attempt: _Attempt, live: LiveRun) -> None:
             if (mtime := file.stat().st_mtime_ns) != read_mtime or (is_last and run):
                 began = time.process_time()
                 run, read_mtime = next(iter_histories(hide_secrets(load(file)))), mtime
-                pause_s = max(_POLL_S, (time.process_time() - began) / _MAX_CPU_FRACTION)
+                cpu_s = time.process_time() - began
+                pause_s = max(_POLL_S, min(cpu_s / _MAX_CPU_FRACTION, _MAX_DELAY_S), cpu_s / _MAX_LATE_CPU_FRACTION)
         except FileNotFoundError:
             pass  # no epoch has ended yet
         except (OSError, RecordError):  # on a network file system, reading fails while the file is replaced

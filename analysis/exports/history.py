@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import numpy as np
 
 from structlearn.analysis.grouping import is_missing
-from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.records.record_schema import AXIS, VARIANT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,8 +41,23 @@ class HistoryPoint(NamedTuple):
     values: dict[str, float]
 
 
+class LengthAxis(NamedTuple):
+    """The common axis of all curves of a run whose length is in `tokens` or `steps`."""
+
+    name: str
+    positions: dict[str, int]
+    """Where each point lies on it, by keys such as "epoch 2", which survive JSON."""
+
+    def position(self, point: HistoryPoint) -> int:
+        """Return the tokens or steps up to a point."""
+        return self.positions[f"{point.axis} {point.at}"]
+
+
 class RunHistory(NamedTuple):
-    """One run. `results` are the numbers in its row of `Records.runs`; `points` are sorted by time."""
+    """One run. `results` are the numbers in its row of `Records.runs`; `points` are sorted by time.
+
+    Without `length_axis`, each point is drawn at its own epoch or step.
+    """
 
     name: str
     run_id: str
@@ -51,6 +66,7 @@ class RunHistory(NamedTuple):
     results: dict[str, float]
     points: list[HistoryPoint]
     variant: str = ""
+    length_axis: LengthAxis | None = None
 
     @property
     def seconds(self) -> float:
@@ -64,6 +80,7 @@ def iter_histories(records: Records) -> Iterator[RunHistory]:
     numbers = records.runs.select_dtypes("number").columns
     keys = [key for key in records.runs.columns if key.startswith("config.") and key != "config.run_dir"]
     seen: dict[str, dict[str, dict[str, int]]] = {key: {} for key in keys}
+    axes = dict(zip(records.sources["run"], records.sources.get(AXIS, ()), strict=False))
     for run in records.runs.to_dict("records"):
         settings = {
             key.removeprefix("config."): _anonymize_setting(run[key], seen[key], is_command=key == "config.command")
@@ -73,14 +90,16 @@ def iter_histories(records: Records) -> Iterator[RunHistory]:
         if run.get(VARIANT):
             settings.setdefault(VARIANT, run[VARIANT])  # a script may have a key of that name
         run_frames = {name: frame[run["run"]] for name, frame in frames.items() if run["run"] in frame}
+        points = sorted(_iter_points(run_frames), key=lambda point: point.seconds)
         yield RunHistory(
             name=run["run"].encode(errors="backslashreplace").decode(),
             run_id=run["run_id"],
             state=run["state"],
             settings=settings | {"world_size": run["world_size"]},
             results={f"result/{key}": run[key] for key in numbers if not is_missing(run[key])},
-            points=sorted(_iter_points(run_frames), key=lambda point: point.seconds),
+            points=points,
             variant=run.get(VARIANT, ""),
+            length_axis=_length_axis(axes.get(run["run"], "epochs"), run_frames, points),
         )
 
 
@@ -95,6 +114,30 @@ def points_until(run: RunHistory, position: dict[str, int]) -> list[HistoryPoint
     ends = _monotonic_steps(np.array([values.get("epochs/step", 0) for values in epochs]))
     last = {"step": max(ends, default=0)} | position
     return [point for point in run.points if point.at <= last[point.axis]]
+
+
+def _length_axis(name: str, frames: dict[str, dict[str, np.ndarray]], points: list[HistoryPoint]) -> LengthAxis | None:
+    """Return the positions of a run's points on its axis; None if that is `epochs`."""
+    if name == "epochs":
+        return None
+    positions = {}
+    if "epochs" in frames:
+        ends = _monotonic_steps(frames["epochs"]["tokens" if name == "tokens" else "step"])
+        positions = {f"epoch {epoch}": end for epoch, end in zip(frames["epochs"]["epoch"], ends, strict=True)}
+    steps = [point.at for point in points if point.axis == "step"]
+    spent = _tokens_at(steps, frames) if name == "tokens" else steps
+    return LengthAxis(name, positions | {f"step {step}": x for step, x in zip(steps, spent, strict=True)})
+
+
+def _tokens_at(steps: list[int], frames: dict[str, dict[str, np.ndarray]]) -> list[int]:
+    """Return the tokens up to some steps, from /steps or else /epochs. Beyond their rows, the mean pace continues."""
+    for name in ("steps", "epochs"):
+        tokens = frames.get(name, {}).get("tokens")
+        if tokens is not None and np.isfinite(tokens).all():
+            known, totals = _monotonic_steps(frames[name]["step"]), _monotonic_steps(tokens)
+            beyond = np.maximum(np.array(steps) - known[-1], 0) * (totals[-1] / max(1, known[-1]))
+            return [round(x) for x in (np.interp(steps, [0, *known], [0, *totals]) + beyond).tolist()]
+    return [0] * len(steps)  # it was stopped before its first row
 
 
 def _split_by_run(frame: pd.DataFrame) -> dict[Any, dict[str, np.ndarray]]:

@@ -17,7 +17,7 @@ from structlearn.analysis.exports.history import iter_histories
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from structlearn.analysis.exports.history import HistoryPoint, RunHistory
+    from structlearn.analysis.exports.history import HistoryPoint, LengthAxis, RunHistory
     from structlearn.analysis.load import Records
 
 FILE_PATTERN: Final = "**/events.out.tfevents.*.structlearn"
@@ -43,17 +43,17 @@ class EventFile:
             elif time.time() - file.stat().st_mtime > _KEEP_EMPTY_S:
                 file.unlink()
         self._writer = EventFileWriter(
-            str(folder / _folder_name(variant)), max_queue_size=1000, filename_suffix=".structlearn"
+            str(folder / folder_name(variant)), max_queue_size=1000, filename_suffix=".structlearn"
         )
         # A TensorBoard that has read an earlier file drops its points at this event.
         self._add_event(wall_time=start, step=0, session_log={"status": "START"})
         given = {key: value for key, value in settings.items() if value is not None}
         self._add_event(wall_time=start, summary=hparams_pb(given, trial_id=name, start_time_secs=start))
 
-    def add_points(self, points: Iterable[HistoryPoint], start: float) -> None:
+    def add_points(self, points: Iterable[HistoryPoint], start: float, axis: LengthAxis | None = None) -> None:
         """Write points of a run that would have begun at the time `start`, had it never been interrupted."""
         for point in points:
-            self._add_scalars(point.values, point.at, start + point.seconds)
+            self._add_scalars(point.values, axis.position(point) if axis else point.at, start + point.seconds)
         self._writer.flush()
 
     def finish(self, run: RunHistory | None) -> None:
@@ -79,14 +79,14 @@ def export_files(records: Records) -> Iterator[tuple[str, bytes]]:
     for run in iter_histories(records):
         with tempfile.TemporaryDirectory() as scratch:  # the library puts the host into a file's name
             events = EventFile(Path(scratch), run.name, run.settings | {"state": run.state}, now - run.seconds)
-            events.add_points(run.points, now - run.seconds)
+            events.add_points(run.points, now - run.seconds, run.length_axis)
             events.finish(run)
             folder = "/".join("__" if part in {"", ".."} else part for part in run.name.split("/"))
             if run.variant:
-                folder = f"{_folder_name(run.variant)}/{folder}"
+                folder = f"{folder_name(run.variant)}/{folder}"
             yield f"{folder}/events.out.tfevents.{int(now)}.structlearn", next(Path(scratch).iterdir()).read_bytes()
 
 
-def _folder_name(variant: str) -> str:
-    """Return a variant's name without what a file system would take for a path or refuse."""
-    return re.sub(r'[/\\:*?"<>|]|^\.', "_", variant)
+def folder_name(name: str) -> str:
+    """Return a name without what a file system would take for a path or refuse."""
+    return re.sub(r'[/\\:*?"<>|]|^\.', "_", name)

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from structlearn.analysis.exports.history import HistoryPoint, RunHistory, display_name, iter_histories
+from structlearn.analysis.exports.history import HistoryPoint, LengthAxis, RunHistory, display_name, iter_histories
 from structlearn.analysis.exports.wandb_run import ENVIRONMENT, WandbRun, project_name
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def write_offline_runs(lines: Iterator[str], project: str) -> None:
             settings={"host": ""},
         )
         offline.set_config(run.settings)
-        offline.add_points(run.points, now - run.seconds)
+        offline.add_points(run.points, now - run.seconds, LengthAxis(*run.length_axis) if run.length_axis else None)
         offline.finish(run)
 
     now = time.time()

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from pathlib import Path
 
-    from structlearn.analysis.exports.history import HistoryPoint, RunHistory
+    from structlearn.analysis.exports.history import HistoryPoint, LengthAxis, RunHistory
 
 ENVIRONMENT: Final = {
     "WANDB_ERROR_REPORTING": "false",
@@ -61,13 +61,15 @@ class WandbRun:
         """Set the hyperparameters; those of a resumed run may have changed."""
         self._run.config.update(dict(settings), allow_val_change=True)
 
-    def add_points(self, points: Iterable[HistoryPoint], start: float) -> None:
+    def add_points(self, points: Iterable[HistoryPoint], start: float, axis: LengthAxis | None = None) -> None:
         """Write points of a run that would have begun at the time `start`, had it never been interrupted."""
         for point in points:
-            self._define_metric(point.axis, hidden=True)
+            place = {point.axis: point.at} | ({axis.name: axis.position(point)} if axis else {})
+            for name in place:
+                self._define_metric(name, hidden=True)
             for tag in point.values:
-                self._define_metric(tag, step_metric=point.axis)
-            self._run.log({"_timestamp": start + point.seconds, point.axis: point.at, **point.values})
+                self._define_metric(tag, step_metric=axis.name if axis else point.axis)
+            self._run.log({"_timestamp": start + point.seconds, **place, **point.values})
 
     def finish(self, run: RunHistory | None) -> None:
         """Write the run's results and state, and end it; as failed, if it is not given."""

@@ -8,6 +8,9 @@ trains a copy of the engine's model, or a LlamaForCausalLM of the same size. All
 constant rate, with clipping, uncompiled and in float32. Evaluation, record and checkpoint are outside on all sides.
 
 The sides take turns within a round. Times are CPU times, and those of the engine include the threads that read ahead.
+
+The last column compares two engines, of which one has `record.every_steps: 1`. They take turns by short epochs, whose
+times include making the rows of the record.
 """
 
 import os
@@ -68,18 +71,19 @@ def write_shards(folder: Path, vocabulary: int) -> list[Path]:
     return shards
 
 
-def build_engine(size: Size, folder: Path, epochs: int) -> Engine:
+def build_engine(size: Size, folder: Path, epochs: int, every_steps: int | None = None) -> Engine:
     """Return the engine of a run whose epochs are rounds."""
     steps = TURNS * size.steps_per_turn
     data = {"root": str(folder), "length": size.length, "vocab_size": size.vocabulary, "batch_size": size.batch}
     config = resolve_config(
         {
-            "run_dir": str(folder / "run"),
+            "run_dir": tempfile.mkdtemp(dir=folder),
             "steps": epochs * steps,
             "evaluation": {"every_steps": steps},
             "data": {"name": "tokens", **data},
             "model": {"name": "llama", "embedding": size.embedding, "layers": size.layers, "heads": size.heads},
             "optimizer": {"name": "adamw", "lr": LR, "weight_decay": WEIGHT_DECAY, "clip_norm": CLIP_NORM},
+            "record": {"every_steps": every_steps},
             "schedule": {"name": "constant"},
         }
     )
@@ -143,6 +147,20 @@ def measure_round(engine: Engine, loops: list[Callable[[], float]], size: Size) 
     return [1e3 * each / (TURNS * size.steps_per_turn) for each in (total - sum(seconds), *seconds)]
 
 
+def measure_recording(size: Size, folder: Path, rounds: int) -> str:
+    """Return the ratio of the CPU times with and without a row of the record for each step."""
+    engines = [build_engine(size, folder, (rounds + 1) * TURNS, every_steps) for every_steps in (1, None)]
+    seconds = [[0.0] * (rounds + 1) for _ in engines]
+    for turn in range((rounds + 1) * TURNS):
+        for side in (0, 1) if turn % 2 else (1, 0):
+            engine, began = engines[side], time.process_time()
+            engine._train_epoch()  # noqa: SLF001 - what is measured
+            engine.reporter.record_losses()
+            seconds[side][turn // TURNS] += time.process_time() - began
+            engine.state.progress.epoch += 1
+    return format_ratio(seconds[0][1:], seconds[1][1:])  # the first round warms up
+
+
 def measure_size(size: Size, folder: Path, rounds: int) -> str:
     """Return the table's row for a size."""
     shards = write_shards(folder, size.vocabulary)
@@ -157,16 +175,20 @@ def measure_size(size: Size, folder: Path, rounds: int) -> str:
     ):
         measure_round(engine, loops, size)  # warm up
         ours, plain, theirs = zip(*(measure_round(engine, loops, size) for _ in range(rounds)), strict=True)
+    recording = measure_recording(size, folder, rounds)
     cells = [f"{parameters:,}", f"{size.batch} x {size.length}", *map(format_median, (ours, plain, theirs))]
-    return f"| {' | '.join(cells)} | {format_ratio(ours, plain)} | {format_ratio(plain, theirs)} |"
+    return f"| {' | '.join(cells)} | {format_ratio(ours, plain)} | {format_ratio(plain, theirs)} | {recording} |"
 
 
 def main() -> None:
     rounds = make_parser(__doc__, 9).parse_args().rounds
     pin_to_one_core()
     lines = [
-        "| parameters | batch | engine, ms | plain, ms | transformers, ms | engine / plain | plain / transformers |",
-        "|---|---|---|---|---|---|---|",
+        (
+            "| parameters | batch | engine, ms | plain, ms | transformers, ms | engine / plain | plain / transformers "
+            "| every_steps: 1 / engine |"
+        ),
+        "|---|---|---|---|---|---|---|---|",
     ]
     for size in SIZES:
         with tempfile.TemporaryDirectory() as folder:

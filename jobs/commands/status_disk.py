@@ -38,6 +38,8 @@ def measure_folder(path: Path, sweep: SweepFolder | None) -> list[dict[str, Any]
         stages = {sweep.run_dir(run.id): _stage_of(run) for run in sweep.runs().values()}
         stages |= {entry: "unlisted" for entry in sweep.path.iterdir() if entry not in stages}
         stages[sweep.metadata] = SWEEP_DIR
+        if sweep.path / "tensorboard" in stages:  # the links of that logger
+            stages[sweep.path / "tensorboard"] = SWEEP_DIR
     totals: dict[tuple[str, str], DiskUsage] = {}
     with ThreadPoolExecutor(_NUM_THREADS) as pool:
         for stage, kinds in zip(stages.values(), pool.map(_measure_kinds, stages), strict=True):

@@ -18,6 +18,10 @@ class TensorBoardLogger:
     """Event files for TensorBoard, in the run's folder `tensorboard/`.
 
     A resumed run replaces them with its whole history, so no point appears twice. An open TensorBoard follows.
+
+    TensorBoard names a run by its path. So a sweep has a folder `tensorboard/` too, with a link to each run under its
+    variant, swept values and seed: use `tensorboard --logdir runs/SWEEP/tensorboard`. Any folder above shows each run
+    twice, by its name and by its id.
     """
 
     name: Literal["tensorboard"] = "tensorboard"
@@ -31,6 +35,8 @@ class WandbLogger:
       offline run. Upload those with `wandb sync runs/SWEEP/*/wandb/offline-run-*`.
     - The server cannot delete points, so it gets an epoch only once a checkpoint covers it. A run that goes back
       further, such as a script that starts over, becomes a new run on the server.
+    - The steps of a configured run are sent at once. If a crash repeats some, the server keeps their first values.
+    - A run of a sweep is named by its variant, swept values and seed.
     - System metrics, code, console output and W&B's error reports are not sent.
     - It is tested against a mock server, not against the service.
     """

@@ -23,6 +23,7 @@
 | `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, drawn or chosen as a winner |
 | `sweep/reserve` | room that a job frees on a full disk, so that it can note why it ends; safe to delete |
 | `sweep/disk-full` | takes the reserve's place, with the error, until a job or `retry` finds room again |
+| `tensorboard/` | with that logger, a link to each run's event files, named by its label |
 | `sweep/logs/` | the output of the jobs, and submitit's files |
 
 An entry of `runs.json` has:
