@@ -28,10 +28,11 @@ from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel, layer_widths
 from structlearn.hpc.trained.export_inputs import DynamicAxes, ModelSignature, find_signature, resize_inputs
 from structlearn.hpc.trained.export_recurrent import is_recurrent
+from structlearn.hpc.trained.export_transformers import check_out_folder, with_short_example, write_transformers
 from structlearn.hpc.trained.export_weights import write_weights
 from structlearn.hpc.trained.peft_models import has_adapters
 from structlearn.hpc.trained.preprocessors import HUB_OPTIONS, ImageInputs, PreprocessorSource, save_preprocessor
-from structlearn.hpc.trained.transformers_folder import name_outputs, presents_as_transformer
+from structlearn.hpc.trained.transformers_folder import STOCK_FILE, name_outputs, presents_as_transformer
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors, map_tensors
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.model_traits import model_traits
@@ -70,6 +71,20 @@ def export_run(run_dir: Path, kind: str, out: Path, size: float | str | None = N
     return write_export(load_exportable(run_dir, size), kind, out)
 
 
+def export_folder(run_dir: Path, folder: Path, size: float | str | None = None) -> ExportResult:
+    """Write a run's trained model as a folder for transformers. Raises as :func:`export_run`."""
+    check_out_folder(folder)
+    finished = with_short_example(load_finished_run(run_dir, plain=False, size=size))
+    is_new = not folder.exists()
+    try:
+        return write_export(make_exportable(finished, run_dir), "transformers", folder / STOCK_FILE)
+    except RunError:
+        if is_new:
+            with suppress(OSError):
+                folder.rmdir()
+        raise
+
+
 def write_export(network: ExportableModel, kind: str, out: Path) -> ExportResult:
     """Write a loaded model to a file, as :func:`export_run` does."""
     model, inputs, is_folder = network.model, "", False
@@ -77,8 +92,9 @@ def write_export(network: ExportableModel, kind: str, out: Path) -> ExportResult
         out.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(".tmp", f".{out.name}.", out.parent) as folder:
             staged = Path(folder, out.name)
-            if kind == "safetensors":
-                model, notes, is_folder = write_weights(network, staged, out)
+            if kind in {"safetensors", "transformers"}:
+                write = write_weights if kind == "safetensors" else write_transformers
+                model, notes, is_folder = write(network, staged, out)
                 size = staged.stat().st_size
             else:
                 inputs, notes = write_most_dynamic(network, kind, staged)

@@ -65,7 +65,7 @@ def write_weights(network: ExportableModel, staged: Path, out: Path) -> WrittenW
     is_peft, is_transformer = is_peft_model(model), presents_as_transformer(model)
     with full_precision():
         if is_transformer and network.uncallable:
-            network = _with_random_reference(network)
+            network = with_random_reference(network)
         if is_peft and out.name == ADAPTER_FILE:
             try:
                 return WrittenWeights(model, [_write_adapter(network, staged.parent, out.parent)], is_folder=True)
@@ -74,7 +74,7 @@ def write_weights(network: ExportableModel, staged: Path, out: Path) -> WrittenW
         if out.name == STOCK_FILE and is_transformer:
             try:
                 network = network._replace(model=unwrap_transformer(model, network.reference))
-                return _write_stock(network, staged, out.parent)
+                return write_stock(network, staged, out.parent)
             except ValueError as error:
                 notes.append(f"the file is not for from_pretrained: {error}")
         elif is_transformer:
@@ -100,7 +100,7 @@ def _empty(folder: Path) -> None:
     folder.mkdir()
 
 
-def _with_random_reference(network: ExportableModel) -> ExportableModel:
+def with_random_reference(network: ExportableModel) -> ExportableModel:
     """Compare outputs for random inputs if the run has never called the whole model; if that fails, the weights."""
     with suppress(Exception):  # a forward pass may raise any error
         inputs = random_inputs(inner_transformers(network.model)[0])
@@ -109,7 +109,7 @@ def _with_random_reference(network: ExportableModel) -> ExportableModel:
     return network
 
 
-def _write_stock(network: ExportableModel, staged: Path, folder: Path) -> WrittenWeights:
+def write_stock(network: ExportableModel, staged: Path, folder: Path) -> WrittenWeights:
     """Write a model of transformers for its ``from_pretrained``. Raises ValueError if that would not load it."""
     if has_foreign_config(folder):
         raise ValueError(f"{folder / CONFIG_FILE} is no configuration of transformers, and is kept")

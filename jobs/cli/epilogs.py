@@ -513,6 +513,15 @@ torch 2.6, onnx is then refused. ShrinkNets' switches on such layers stay in pt2
 All BatchNorms stay in a custom model on dicts, streams or collated batches, with a custom task, or for multilabel or
 segmentation, and in models of transformers and peft, so that `load_state_dict` works.
 
+--format transformers --out FOLDER writes `llama` as `LlamaForCausalLM`, `gpt` as `GPT2LMHeadModel`, and a model of
+transformers as itself. It needs that package, and gives an error unless `from_pretrained` reproduces the outputs. The
+activations elu, selu and maxmin are refused, and so are blocks that pruning has left unequal. An earlier export in the
+folder is replaced, another model or `config.json` there is an error, and other files stay.
+
+`llama` and `gpt` get no tokenizer, special tokens or dropout. GPT-2 has no bias in its output layer, so that of `gpt`
+is folded into this layer and the last LayerNorm. That keeps the logits, but unties the layer from the embedding, and
+turns 16-bit weights into float32.
+
 For a model of transformers, --out FOLDER/model.safetensors also writes `config.json`, with the data's class names, if
 `from_pretrained` then gives the same outputs. A wrapper that only forwards to it is removed, and the adapters of peft
 are merged; --out FOLDER/adapter_model.safetensors writes them for peft instead. The tokenizer or processor that the

@@ -93,7 +93,7 @@ def _use_trained_code(context: typer.Context, run_dir: Path) -> None:
 def export(
     context: typer.Context,
     run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
-    out: Annotated[Path, typer.Option(help="The output file (overwritten).")],
+    out: Annotated[Path, typer.Option(help="The output file (overwritten), or the folder for transformers.")],
     kind: Annotated[
         ExportFormat | None,
         typer.Option("--format", help="Default: inferred from the extension.", case_sensitive=False),
@@ -103,7 +103,7 @@ def export(
         bool, typer.Option("--int8", help="Quantize the ONNX file, and compare it with the float one.")
     ] = False,
 ) -> None:
-    """Export a run's final model, pruned and with standard layers only, for torch, ONNX or safetensors."""
+    """Export a run's final model, pruned and with standard layers, for torch, ONNX, safetensors or transformers."""
     _use_trained_code(context, run_dir)
     typer.echo(export_command(run_dir, kind, out, size, int8=int8))
 

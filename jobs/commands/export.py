@@ -1,10 +1,11 @@
-"""``structlearn export``: write the final model of a run to one file."""
+"""``structlearn export``: write the final model of a run to one file, or to a folder for transformers."""
 
 from collections.abc import Iterator, Mapping
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.trained_run import (
     SPLIT_NAMES,
     check_run_and_packages,
@@ -12,13 +13,13 @@ from structlearn.jobs.commands.trained_run import (
     format_table,
 )
 
-ExportFormat = Literal["pt2", "onnx", "safetensors"]
+ExportFormat = Literal["pt2", "onnx", "safetensors", "transformers"]
 REQUIRED_PACKAGES: Final[dict[ExportFormat, tuple[str, ...]]] = {
     "pt2": (),
     "onnx": ("onnx", "onnxscript"),
     "safetensors": ("safetensors",),
 }
-"""Packages that each format needs besides torch."""
+"""Packages that each format of a single file needs besides torch."""
 LOSS_RISE: Final = 0.01
 """Relative rise of the loss from which a quantized file gets a warning."""
 
@@ -31,17 +32,19 @@ def export_command(
     Args:
         run_dir: the folder of a finished run.
         kind: the file format; None infers it from the extension of `out`.
-        out: the file to write.
+        out: the file or folder to write.
         size: one of the run's `pruning.sizes`; None: the last.
         int8: quantize the file, and describe it beside the float one.
 
     Raises:
-        ConfigError: `run_dir` is not a folder, `out` is one, or the format cannot be inferred.
+        ConfigError: `run_dir` is not a folder, `out` does not suit the format, or the format cannot be inferred.
         RunError: a package is missing, or the export fails.
     """
     kind = kind or _format_from_suffix(out)
     if int8 and kind != "onnx":
         raise ConfigError(f"--int8: got the format {kind}, but only ONNX files are quantized; give --out FILE.onnx")
+    if kind == "transformers":
+        return _export_transformers(run_dir, out, size)
     packages = (*REQUIRED_PACKAGES[kind], *["onnxruntime"] * int8)
     check_run_and_packages(run_dir, f"export --format {kind}{' --int8' * int8}", "export", *packages)
     if out.is_dir():
@@ -59,6 +62,19 @@ def export_command(
         lines.append(f"inputs: {done.inputs}")
     if timed := record_latency(run_dir, lambda: model, again=False, store=not model.is_earlier_size):
         lines.append(format_inference_time(timed))
+    return "\n".join(lines)
+
+
+def _export_transformers(run_dir: Path, out: Path, size: str | None) -> str:
+    command = "export --format transformers"
+    check_run_and_packages(run_dir, command, "export", "safetensors")
+    if find_spec("transformers") is None:
+        raise RunError(f"{command} checks its folder with transformers, not installed here; pip install transformers")
+    from structlearn.hpc.trained.export_model import export_folder
+
+    done = export_folder(run_dir, out, size)
+    lines = [f"structlearn: {text}" for text in done.notes]
+    lines.append(f"export: {out} (transformers, {done.parameters:,} parameters, {done.bytes:,} bytes)")
     return "\n".join(lines)
 
 
