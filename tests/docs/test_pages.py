@@ -5,7 +5,7 @@ The blocks of a page run in order, in one temporary folder:
 - A block whose first line is ``# NAME.py``, ``# NAME.yaml`` or ``# NAME.sh`` is saved as that file.
 - Other ``python`` blocks run in one session, and ``bash`` blocks in one shell. Every command must succeed.
 - ``yaml`` blocks are validated (``test_snippets.py``). ``text`` blocks are output, and ``math`` blocks formulas.
-- A block after ``<!-- needs: cluster -->`` or ``<!-- needs: gpu -->`` is not run. The site shows a note.
+- A block after ``<!-- needs: cluster -->`` is not run; likewise ``gpu`` and ``download``. The site shows a note.
 - A block after ``<!-- tested-by: PATH -->`` installs or calls ``make``, and the file PATH does that.
 
 A page ``NAME.md`` may have a fixture ``fixtures/NAME.py`` (in lowercase, with underscores), with any of these:
@@ -69,7 +69,7 @@ def test_the_page_runs(page: Path, tmp_path: Path, environment: dict[str, str]) 
 def test_each_block_is_run_or_marked(page: Path) -> None:
     for block in blocks(page):
         assert block.language in LANGUAGES, f"{block}: fence it as one of {LANGUAGES}"
-        assert block.needs in {None, "cluster", "gpu"}, f"{block}: a block can need a cluster or a gpu"
+        assert block.needs in {None, "cluster", "gpu", "download"}, f"{block}: it can need a cluster, gpu or download"
         if block.tested_by:
             assert (ROOT / block.tested_by).is_file(), f"{block}: there is no {block.tested_by}"
             commands = [part.strip() for part in re.split(r"&&|\n", re.sub(r"(?m)(^| )#.*", "", block.code))]

@@ -42,6 +42,7 @@ LANGUAGES = {".py": "python", ".yaml": "yaml", ".sh": "bash", ".toml": "toml", "
 """The files that are shown as a page."""
 NEEDS = {
     "cluster": "This needs a cluster, so the tests of this page do not run it.",
+    "download": "This needs a download, so the tests of this page do not run it.",
     "gpu": "This needs a GPU, so no test has run it.",
 }
 
