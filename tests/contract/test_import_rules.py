@@ -74,6 +74,18 @@ PLANTED = {
     "the old rules of auto build on schedule_free, which does not import them": [
         ("structlearn/schedule_free/matrix_steps.py", "import structlearn._compat.auto.single_stack"),
     ],
+    "only prepare and optimizer reach hpc through lazy names": [
+        ("structlearn/training/core.py", "from structlearn import RunError"),
+    ],
+    "the loop imports no algorithm of a method, and no particular exchange": [
+        ("hpc/loop/step.py", "import structlearn.hpc.exchange.local_sgd"),
+    ],
+    "commands and jobs ask the plan, and only the listed ones import a search": [
+        ("jobs/commands/retry.py", "import structlearn.jobs.sweep.search.halving.state"),
+    ],
+    "nothing imports pickle or an HTTP client": [
+        ("hpc/files/record.py", "import pickle"),
+    ],
     "no import cycles between folders or files": [
         ("hpc/config/sections/named_unions.py", "import structlearn.hpc.config.loading"),
         ("structlearn/alrao/switch_posterior.py", "import structlearn.alrao.model_wrapper"),
