@@ -1,7 +1,7 @@
 """Write the test files and pages that a change touches into a file, for ``pytest --also FILE`` and ``pytest @FILE``.
 
 A change touches the test files and pages that it edits, and the test files that mirror the source files that it edits.
-CONTRIBUTING.md says where a change begins.
+docs/testing.md says where a change begins.
 """
 
 import argparse

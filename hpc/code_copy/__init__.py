@@ -4,4 +4,24 @@ At a submission, `project_files.py` lists the project, `names.py` and `scan.py` 
 `snapshot.py` copies these files into the sweep's folder. In a job, `overlay/` makes Python read the copies under the
 files' own paths, and keeps a journal. `comparison.py` concludes from it what has run, and `run_code.py` stores that.
 `jobs/sweep/state/submitted_code.py` gives each run its snapshot.
+
+At an attempt's start and end, the project is also compared with the snapshot, by size and time first. The record and
+the warnings follow from that and from the journal.
+
+docs/rules/code-copy.md has the rules that a user sees. These are the reasons for the less obvious ones:
+
+- **A deleted file seems to exist**, and so does its folder. They return to the disk just before the run renames or
+  removes them, or writes into the folder. A folder without Python files returns as soon as the run asks for its status:
+  it may be one of outputs, and compiled code writes without any event.
+- **A shell script runs from its copied text, through the shell's option `-c`.** Given the original file, a shell would
+  read it piece by piece, and so see later edits. Under `-c`, only `$0` has the script's path, which therefore replaces
+  `BASH_SOURCE`.
+- **A script's own `PYTHONPATH` stays as it is**, although a Python without structlearn then loses the copy: scripts
+  also use that value as a folder.
+- **A change belongs to the run if one of its Pythons has written the file, and to the user if no other program of the
+  run was working.** The kernel does not say who it was. In any other case the run warns, and the words of the command
+  decide which version it gets. Without them, either `sed -i` in a wrapper would have no effect, or an edit made while
+  the wrapper prepares would train. structlearn's own helpers start within `unobserved`, and count as no programs.
+- **A run saves a newer file before it replaces that with what it has made of the copy.** Another sweep may have written
+  it, and only the runs of one sweep tell each other of their outputs, in `outputs.jsonl`.
 """

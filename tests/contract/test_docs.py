@@ -100,10 +100,11 @@ def test_pages_that_the_code_names_exist() -> None:
                 assert (ROOT / page).exists(), f"{name(file)} names {page}"
 
 
-def test_the_architecture_maps_every_folder_of_the_methods() -> None:
-    folders = {file.parent for file in (ROOT / "structlearn").glob("*/__init__.py")}
-    mapped = re.findall(r"(?m)^\|[^|\n]*\| `(\w+)/` \|", prose(ROOT / "ARCHITECTURE.md"))
-    assert sorted(mapped) == sorted(folder.name for folder in folders if not folder.is_symlink())
+def test_the_architecture_maps_every_folder_once() -> None:
+    packages = [file.parent for top in ("structlearn", "hpc", "jobs") for file in (ROOT / top).glob("*/__init__.py")]
+    cells = re.findall(r"(?m)\| (?:yes|no) \|(.*)\|$", prose(ROOT / "ARCHITECTURE.md"))
+    mapped = re.findall(r"`(\w+/\w+)/`", "".join(cells))
+    assert sorted(mapped) == sorted(name(folder) for folder in packages if not folder.is_symlink())
 
 
 # --- one version ---------------------------------------------------------------------------------------

@@ -71,6 +71,21 @@ MOVED = {
         "what-the-closure-does": "rules/optimizers.html#what-the-closure-does",
     },
     "guides/custom-exchange.html": {"beside-other-features": "rules/exchanges.html#beside-other-features"},
+    "ARCHITECTURE.html": {
+        "the-folders-of-structlearn": "ARCHITECTURE.html#map-by-feature",
+        "the-other-folders": "ARCHITECTURE.html#map-by-feature",
+        "a-sweep": "ARCHITECTURE.html#a-study",
+        "the-copy-of-the-code": "rules/code-copy.html",
+        "interfaces": "CONTRIBUTING.html#interfaces",
+        "decisions": "decisions.html",
+    },
+    "CONTRIBUTING.html": {
+        anchor: f"testing.html#{anchor}"
+        for anchor in (
+            *("which-tests-run-when", "the-gate", "how-long-it-takes"),
+            *("the-list-of-costly-cases", "the-steps", "continuous-integration"),
+        )
+    },
     "README.html": {"when-to-choose-something-else": "which-method.html#when-to-choose-something-else"},
     "tutorial.html": {
         "train-a-model": "tutorial.html#write-your-method",

@@ -35,7 +35,16 @@ NAVIGATION = {
         *(f"rules/{name}" for name in ("tuning", "paper", "sharing", "scripts")),
         *(f"rules/{name}" for name in ("optimizers", "exchanges", "code-copy", "disk-space")),
     ),
-    "Project": ("CHANGELOG", "upgrading", "compatibility", "ARCHITECTURE", "CONTRIBUTING", "assumptions"),
+    "Project": (
+        "CHANGELOG",
+        "upgrading",
+        "compatibility",
+        "ARCHITECTURE",
+        "decisions",
+        "CONTRIBUTING",
+        "testing",
+        "assumptions",
+    ),
 }
 """The sidebar. A page of ``docs/`` that is not in it fails the build."""
 LANGUAGES = {".py": "python", ".yaml": "yaml", ".sh": "bash", ".toml": "toml", ".cff": "yaml", "": "text"}

@@ -1,4 +1,28 @@
-"""The patches by which Python gets the copies. ARCHITECTURE.md says why each one is needed."""
+"""The patches by which Python gets the copies.
+
+Mount namespaces would need no patches, but many clusters forbid them. Each item says what would happen without it:
+
+- `sitecustomize` on `PYTHONPATH`, or through `structlearn.pth`: torchrun's ranks, spawned workers and a wrapper's
+  Pythons would have no overlay.
+- a path hook, once, if the script has changed: the interpreter would read its script itself.
+- `SourceFileLoader.get_code`: imports would take the original's `.pyc`, or replace it.
+- `open`, `os.open`: settings, tracebacks, `runpy` and TorchScript would read the original.
+- `io.open_code`: a script without a copy that `runpy` runs would be missing from the record.
+- `os.stat`, `lstat`, `fstat`, `access`, `readlink`, `listxattr`, `getxattr`: `tarfile` would pair the copy's bytes with
+  the original's size, and Hydra and imports would miss a renamed file.
+- `os.listdir`, `os.scandir`: a registry would import a half-written module, and miss a renamed one.
+- a finder, after all others: a module that is newer than the submission, and so hidden from listings, could not be
+  imported.
+- an audit hook: writes, child processes and reads past these patches would go unseen, and a run could not change what
+  only seems to exist.
+
+Each replacement also stands in `posix` or `_io`, and hashes and compares as its original. So it pickles to the same
+bytes, which the cache of `datasets` relies on.
+
+Data must cost no system call. A path is passed on at once unless its base name is known or has a suffix of code or
+settings. After 50 such paths with one suffix have led to no copy, a process also requires a known name of the folder.
+It then notes no more reads of that kind, so the run warns of every edited file of that kind that has no copy.
+"""
 
 from __future__ import annotations
 

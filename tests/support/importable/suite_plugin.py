@@ -1,4 +1,4 @@
-"""``pytest --suite NAME``, ``--share N`` and ``--also FILE``: which tests run. CONTRIBUTING.md describes the suites.
+"""``pytest --suite NAME``, ``--share N`` and ``--also FILE``: which tests run. docs/testing.md describes the suites.
 
 On a function, ``device`` and ``device_ci`` may name cases by their ids, in which ``*`` stands for any text::
 
