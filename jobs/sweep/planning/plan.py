@@ -1,7 +1,7 @@
 """The plan of a sweep: which runs are wanted, which wait for others, and which are obsolete.
 
-Every command and every job asks the plan which runs to train. A few commands also read a search directly, to describe or
-check a study. A contract in ``.importlinter`` lists them.
+Every command and every job asks the plan which runs to train. A few commands also read a search directly, to describe
+or check a study. A contract in ``.importlinter`` lists them.
 
 - A run is **wanted** if the submitted file lists it, or if the file's search has chosen it by the results on disk.
   Wanted runs without a job are in the backlog, or in the hands of the search, or they wait for ``retry``.

@@ -52,13 +52,13 @@ def train(folder: Path, **sections: Any) -> Path:
         np.random.default_rng(seed).binomial(10, 0.3, 1500).astype("<u2").tofile(folder / f"{split}.bin")
     data = {"name": "tokens", "root": str(folder / "train.bin"), "vocab_size": 11, "length": LENGTH, "batch_size": 2}
     # A high rate takes attention away from uniform, which would hide wrong positions.
-    options = {"steps": 4, "answer": "last", "optimizer": {"name": "adamw", "lr": 0.05}} | sections
-    options |= {"data": data, "run_dir": str(folder / "run"), "progress": "none"}
+    options = {"steps": 4, "answer": "last", "optimizer": {"name": "adam", "lr": 0.05}} | sections
+    options |= {"data": data, "run_dir": str(folder / "run")}
     threads = torch.get_num_threads()
     if isinstance(options["model"], nn.Module):
-        structlearn.train(**options)
+        structlearn.train(**options, progress="none")
     else:  # `structlearn.train` would start a process
-        assert run_rank(validate_config(options), StopRequest()) == 0
+        assert run_rank(validate_config(options), StopRequest(), progress="none") == 0
     torch.set_num_threads(threads)
     return folder / "run"
 
