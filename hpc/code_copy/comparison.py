@@ -15,7 +15,7 @@ from structlearn.hpc.code_copy.overlay.project import PROGRAM, RUN, SubmittedPro
 from structlearn.hpc.code_copy.snapshot import Snapshot
 
 UNKNOWN: Final = "unknown"
-"""In place of a checksum: the file has changed while another program may have been reading it."""
+"""In place of a checksum: the file has changed while another program may have been reading it, or has no hash."""
 
 
 def find_edits(project: SubmittedProject, snapshot: Snapshot) -> dict[str, str]:
@@ -79,6 +79,8 @@ class Comparison:
             self._add(name, self._submitted_checksum(name))
         for entry in journal.events("disk"):
             self._add_disk_read(entry)
+        for name in sorted(self._read_from_disk - self.files.keys()):  # data and secrets get no hash
+            self._add(name, UNKNOWN)
         self._add_unseen_reads()
 
     @property
@@ -182,12 +184,12 @@ class Comparison:
                 self._add(name, self._submitted_checksum(name))
         # torch's cpp_extension reads a source, and then lets the compiler read it.
         compiled = {name for name in self._copies_read if name.endswith(PROGRAM_SUFFIXES)}
-        for name in self._maybe_read & (unseen | compiled):
+        for name in self._maybe_read - (self._copies_read - compiled):
             is_certain = self._late is None or self._early.get(name) == self._late.get(name)
             checksum = self._checksum(name, edits[name]) if is_certain else UNKNOWN
             if checksum != MISSING:
                 self.files[name] = [checksum]
-        for name in self._maybe_read & lost_modules & self._copies_read:  # two Pythons have run two versions
+        for name in self._maybe_read & (self._copies_read - compiled):  # two programs may have read two versions
             self.files[name] = [UNKNOWN]
 
     def _given_files(self) -> set[str]:

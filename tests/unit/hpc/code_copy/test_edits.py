@@ -142,7 +142,7 @@ def test_saving_the_settings_beside_the_results_keeps_their_copy(project):
     wrapper = 'OUT=../results\nmkdir $OUT\ncp "$0" $OUT/run.sh\ncp "$1" $OUT/config.yaml\npython train.py "$1" 1\n'
     train = "import sys\nprint(open(sys.argv[1]).read(), sys.argv[2])"
     project.write({"run.sh": wrapper, "config.yaml": "1", "train.py": train})
-    expected = checksums("run.sh", "config.yaml", "train.py")
+    expected = checksums("run.sh", "train.py") | {"config.yaml": ["unknown"]}  # two programs read two versions
     project.submit("bash run.sh config.yaml")
     project.write({"config.yaml": "9", "run.sh": wrapper.replace('" 1', '" 9')})
     run = project.run()
@@ -586,7 +586,9 @@ def test_make_runs_the_submitted_python_and_names_an_edited_makefile(project):
     run = project.run()
     assert (run.printed, run.warnings) == ("1", "")
     project.write({"Makefile": "train:\n\t@python train.py 9\n"})
-    assert "Makefile" in project.run().warnings
+    edited = project.run()
+    assert "Makefile" in edited.warnings
+    assert edited.files == run.files | checksums("Makefile")
 
 
 def test_a_run_that_version_0_4_has_begun_is_concluded_from_its_journal(project):
