@@ -17,6 +17,7 @@ from structlearn.jobs.sweep.planning.run_queue import RunQueue
 from structlearn.jobs.sweep.state.attempts import is_cancelled, read_attempts
 from structlearn.jobs.sweep.state.disk_room import is_disk_full_error, report_full_disk
 from structlearn.jobs.sweep.state.job_names import split_job_name
+from structlearn.jobs.sweep.state.restarts import pass_over_if_purged
 from structlearn.jobs.sweep.state.run_states import RunStatus, SchedulerState, newest_jobs, read_run_states
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -119,6 +120,8 @@ class DebugBackend:
             for number, run_dirs in enumerate(jobs):
                 for run_dir, rung in RunQueue(run_dirs, "debug", f"debug-{number}", None)():
                     if is_cancelled(read_attempts(run_dir)):  # a new winner has replaced it
+                        continue
+                    if pass_over_if_purged(run_dir):
                         continue
                     run_resources = (
                         resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources

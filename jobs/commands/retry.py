@@ -86,6 +86,6 @@ def _check_folders(path: Path, folder: SweepFolder, states: Sequence[RunStatus])
     """Raise ConfigError if runs have lost their configurations, which only the sweep's file can give them."""
     if lacking := [state.id for state in states if not can_start(folder.run_dir(state.id))]:
         raise ConfigError(
-            f"{path}: no folder is left of {format_count(len(lacking), 'run')} ({', '.join(lacking[:3])}); submit "
-            f"the sweep's file again to recreate them"
+            f"{path}: no configuration is left of {format_count(len(lacking), 'run')} ({', '.join(lacking[:3])}); "
+            f"submit the sweep's file again to recreate them"
         )

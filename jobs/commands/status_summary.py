@@ -18,7 +18,8 @@ from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.clusters.run_watcher import Snapshot
 from structlearn.jobs.commands.status_table import STATE_COLORS, displayed_state, printable
-from structlearn.jobs.sweep.state.run_states import RunStatus, count_states
+from structlearn.jobs.sweep.state.restarts import can_start
+from structlearn.jobs.sweep.state.run_states import SUBMITTABLE_STATES, RunStatus, count_states
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 MAX_MESSAGES: Final = 10
@@ -120,13 +121,21 @@ def sweep_advice(path: Path, states: Sequence[RunStatus]) -> str:
     wanted = [state for state in wanted if not (state.given_up and state.kind == "failed")]
     found, name = count_states(wanted), shlex.quote(str(path))
     lines = []
+    purged = [state.id for state in wanted if _needs_submission(path, state)]
+    if purged:  # it comes first, because `retry` refuses such runs
+        lines.append(f"structlearn submit FILE   restores the lost configuration of {_list_names(purged)}")
     if "failed" in found:
         lines.append(f"structlearn retry --failed {name}   restarts the failed runs")
-    if {"stopped", "lost", "new"} & found.keys():
+    if {"stopped", "lost", "new"} & found.keys() and not purged:
         lines.append(f"structlearn retry {name}   resumes the stopped, lost and new runs")
     if any(state.failed and state.stage != "tuning" for state in wanted):
         lines.append(_FAILED_TO_LEARN_HINT)
     return "".join(f"{line}\n" for line in lines)
+
+
+def _needs_submission(path: Path, state: RunStatus) -> bool:
+    """Return whether a run has yet to start, and has lost what only the sweep's file can give it."""
+    return state.kind in {*SUBMITTABLE_STATES, "pending", "failed"} and not can_start(path / state.id)
 
 
 def single_run_advice(run_dir: Path, state: RunStatus) -> str:

@@ -58,6 +58,7 @@ from structlearn.jobs.sweep.state.disk_room import (
 )
 from structlearn.jobs.sweep.state.log_tail import read_last_line
 from structlearn.jobs.sweep.state.provenance import code_version
+from structlearn.jobs.sweep.state.restarts import pass_over_if_purged
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 DONE: Final = 0
@@ -177,6 +178,8 @@ class JobController:
             if not wait_for_unlock(run_dir, UNLOCK_TIMEOUT_S, lambda: stop.requested):
                 break  # another process trains there, or a file server still waits for a node that is lost
             reserve_room(SweepFolder(run_dir.parent))
+            if pass_over_if_purged(run_dir):
+                return DONE
             attempt = self._start_attempt(run_dir, rung, stop)
             if attempt is None:
                 continue

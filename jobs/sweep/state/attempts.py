@@ -26,6 +26,7 @@ CANCELLED: Final = "cancelled"
 """Mark in the attempt log: the user has cancelled the run, so its job must not be requeued."""
 WITH_SWEEP: Final = "the whole sweep was cancelled"
 AS_OBSOLETE: Final = "the sweep no longer needs it"
+WITHOUT_CONFIG: Final = "its configuration was gone when its job came to it"
 """The reasons of a cancellation that is no verdict on the run. Without a reason, the user has named the run."""
 _DEBUG_JOB_NAME: Final = re.compile(r"debug-\d+")
 """Matches the job names of ``--cluster debug``, which never restarts a failed run."""

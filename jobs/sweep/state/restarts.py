@@ -15,17 +15,19 @@ from structlearn.hpc.run_folder import (
     set_damaged_record_aside,
     write_final_status,
 )
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.state.attempts import (
     AS_OBSOLETE,
     CANCELLED,
+    WITHOUT_CONFIG,
     allow_restart,
     append_mark,
     needs_manual_retry,
     read_attempts,
 )
-from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import RUNS_FILE, SweepFolder
 
 OUTDATED_DIR: Final = "outdated"
 """The folder in `sweep/` for the results of the runs that have started over."""
@@ -77,6 +79,16 @@ def stop_obsolete_runs(folder: SweepFolder, runs: Iterable[str]) -> None:
         is_unfinished = run_dir.is_dir() and read_status(run_dir).get("state") != "done"
         if is_unfinished and not needs_manual_retry(read_attempts(run_dir)):
             append_mark(run_dir, CANCELLED, AS_OBSOLETE)
+
+
+def pass_over_if_purged(run_dir: Path) -> bool:
+    """Take a run from its job if it has lost what starts it, and return whether it has. `submit` restarts it."""
+    if can_start(run_dir) or not (SweepFolder(run_dir.parent).metadata / RUNS_FILE).exists():
+        return False
+    if run_dir.is_dir():
+        append_mark(run_dir, CANCELLED, WITHOUT_CONFIG)
+    print_notice(f"{run_dir} has lost its configuration, and is passed over; submit the sweep's file again")
+    return True
 
 
 def can_start(run_dir: Path) -> bool:

@@ -184,7 +184,7 @@ def test_runs_go_on_where_the_sweep_was_submitted(two, tmp_path, monkeypatch) ->
 
 def test_a_run_whose_folder_is_gone_is_told(two, capsys) -> None:
     shutil.rmtree(two.run_dir("ac"))
-    with pytest.raises(ConfigError, match=r"no folder is left of 1 run \(ac\); submit the sweep's file again"):
+    with pytest.raises(ConfigError, match=r"no configuration is left of 1 run \(ac\); submit the sweep's file again"):
         retry_runs(two.path, "debug", failed=False)
     assert read_attempts(two.run_dir("ab")) == []
     assert cancel_sweep(two.path, []) == 0
