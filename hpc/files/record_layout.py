@@ -154,7 +154,8 @@ ATTRIBUTES: Final = {
     "shared_beginning": Field(
         str,
         "Only if the run has resumed from the checkpoint of a shorter one. JSON: that one's folder name as `run`, the "
-        "`step`, and the `costs` until then, by the names of their columns. The columns include these costs.",
+        "`step`, and the `costs` until then, by the names of their columns. The columns include these costs. "
+        "`other_evaluations` says whether the run alone would have been evaluated at other steps.",
     ),
     "exchange_choice": Field(
         str,

@@ -10,8 +10,12 @@ from structlearn.hpc.code_copy.run_code import RunCode, submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.config.identity import hash_identity, run_identity
 from structlearn.hpc.config.input_paths import load_input_checksums
+from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.shared_beginning import (
+    OTHER_EVALUATIONS,
     find_length_dependence,
+    gives_same_result,
+    has_own_evaluations,
     identity_without_length,
     last_shared_step,
     list_beginnings,
@@ -23,6 +27,7 @@ from structlearn.hpc.methods.code_change_probe import probes_differ
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.training_state import LAZY_PARTS
+from structlearn.methods.optimizer_method import find_optimizer_method
 
 
 def find_beginning_key(components: Components) -> str:
@@ -30,6 +35,8 @@ def find_beginning_key(components: Components) -> str:
     config, key = components.given_config, ""
     run_dir = Path(config.run_dir)
     is_shared = requested_shorter_runs(run_dir) is not None and not any(find_length_dependence(config))
+    if isinstance(config.optimizer, CustomOptimizer) and find_optimizer_method(components.training.methods):
+        is_shared = False  # it is told the length
     if is_shared and components.comm.rank == 0:
         facts = {
             "identity": identity_without_length(config, run_identity(config)),
@@ -50,7 +57,7 @@ def resume_shorter_run(engine: Engine, notify: Callable[[str], None]) -> bool:
     own_view = _list_usable_checkpoints(engine) if comm.rank == 0 else []
     for folder in map(Path, comm.all_gather(own_view, "hear which shorter runs there are")[0]):
         loaded = components.checkpoints.load_from_other_run(folder, LAZY_PARTS)
-        is_usable = loaded is not None and not probes_differ(loaded.shared.get("probe"), components.probe)
+        is_usable = loaded is not None and _can_continue(components, loaded)
         if all(comm.all_gather(is_usable, "check the checkpoint of a shorter run")):
             assert loaded is not None
             _restore_beginning(engine, loaded, folder.parent.parent.name)
@@ -59,6 +66,16 @@ def resume_shorter_run(engine: Engine, notify: Callable[[str], None]) -> bool:
     if requested_shorter_runs(Path(components.config.run_dir)):
         notify("no shorter run has an intact checkpoint of the same beginning, so this run trains all its steps")
     return False
+
+
+def _can_continue(components: Components, loaded: LoadedCheckpoint) -> bool:
+    if probes_differ(loaded.shared.get("probe"), components.probe):
+        return False
+    return gives_same_result(components.config, components.length, loaded.step, _read_epochs(loaded))
+
+
+def _read_epochs(loaded: LoadedCheckpoint) -> dict[str, list[float]]:
+    return {name: column.tolist() for name, column in loaded.shared["record"]["epochs"].items()}
 
 
 def _list_usable_checkpoints(engine: Engine) -> list[str]:
@@ -95,6 +112,7 @@ def _has_same_code(run_dir: Path, shorter: Path) -> bool:
 def _restore_beginning(engine: Engine, loaded: LoadedCheckpoint, shorter: str) -> None:
     """Restore a shorter run's checkpoint as if this run had written it, and record what that has cost."""
     state, progress = engine.state, loaded.shared["place"]
+    are_own = has_own_evaluations(engine.components.config, state.length, loaded.step, _read_epochs(loaded))
     state.length.realign(progress["epoch"], progress["step"])
     of_this_run = {
         "place": progress | {"ended_by": ""},
@@ -105,4 +123,9 @@ def _restore_beginning(engine: Engine, loaded: LoadedCheckpoint, shorter: str) -
     state.record["ranks"].clear()  # the scores of a finished run's single ranks
     state.last_saved = None
     costs = {"seconds": progress["seconds"], **loaded.shared["costs"]}
-    state.record.shared_beginning = {"run": shorter, "step": progress["step"], "costs": costs}
+    state.record.shared_beginning = {
+        "run": shorter,
+        "step": progress["step"],
+        "costs": costs,
+        OTHER_EVALUATIONS: not are_own,
+    }

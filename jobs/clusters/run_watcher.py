@@ -17,6 +17,7 @@ from structlearn.jobs.clusters.backends import query_pending_reasons, query_sche
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.planning.plan import Plan
 from structlearn.jobs.sweep.state.attempts import read_attempts
+from structlearn.jobs.sweep.state.backlog import Backlog
 from structlearn.jobs.sweep.state.run_states import (
     RunStatus,
     SchedulerState,
@@ -189,11 +190,14 @@ class SweepWatcher:
         return Snapshot(states, ended, self._plan, bool(self._unreachable), live)
 
     def pending_reasons(self, snapshot: Snapshot) -> dict[str, str]:
-        """Return why pending runs are waiting. The reasons may be `REASONS_EVERY_S` old."""
+        """Return why pending runs are waiting. The scheduler's reasons may be `REASONS_EVERY_S` old."""
         pending = {state.id for state in snapshot.states if state.kind == "pending"}
         if pending and time.monotonic() >= self._reasons_at + REASONS_EVERY_S:
             self._reasons, self._reasons_at = query_pending_reasons(self._folder, snapshot.states), time.monotonic()
-        return {run: reason for run, reason in self._reasons.items() if run in pending}
+        reasons = dict(self._reasons)
+        for run, shorter in Backlog.read(self._folder).after.items():
+            reasons[run] = f"waits for the shorter run {shorter}, whose beginning it shares"
+        return {run: reason for run, reason in reasons.items() if run in pending}
 
     def _query_interval(self) -> float:
         """Return the seconds between two queries. When all runs seem to have ended, they start short and double."""

@@ -98,7 +98,10 @@ def _hold_longer_runs(folder: SweepFolder, runs: Sequence[str]) -> Collection[st
     backlog.discard(candidates.keys() - waiting.keys())
     backlog.save()
     if waiting:
-        print_notice(f"waiting for a shorter run with the same beginning: {format_count(len(waiting), 'run')}")
+        print_notice(
+            f"waiting for a shorter run with the same beginning: {format_count(len(waiting), 'run')}; with "
+            f"sweep.share_beginnings: false, none would wait"
+        )
     return waiting
 
 

@@ -6,8 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from structlearn.hpc.config.rehearsal_log import LaunchCosts, read_launch_costs
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.lr_schedule import WsdSchedule
-from structlearn.hpc.config.shared_beginning import find_length_dependence
+from structlearn.hpc.config.shared_beginning import find_length_dependence, last_shared_step
 from structlearn.hpc.files.model_files import DiskUsage, list_model_files, measure_paths
 from structlearn.hpc.files.record_layout import TABLES
 from structlearn.hpc.run_folder import RECORD_FILE, REHEARSAL_LOG, complete_checkpoints
@@ -54,7 +53,9 @@ def typical_trials(keys: int) -> int:
     return max(1, keys * (8 + keys))
 
 
-def estimate_run_size(run_dir: Path, config: Config, launches: Sequence[LaunchCosts]) -> RunSize:
+def estimate_run_size(
+    run_dir: Path, config: Config, launches: Sequence[LaunchCosts], *, shares: bool = True
+) -> RunSize:
     """Scale the folder of a finished short run to a run of full length with this `config`."""
     checkpoints, counted = sorted(complete_checkpoints(run_dir)), set[int]()
     newest = measure_paths(checkpoints[-1:], counted)
@@ -81,7 +82,8 @@ def estimate_run_size(run_dir: Path, config: Config, launches: Sequence[LaunchCo
     if config.checkpoint.is_timed:
         timed = training_seconds(config, launches) // config.checkpoint.min_interval_s
         written = min(config.total_epochs, written + int(timed))
-    if isinstance(config.schedule, WsdSchedule) and not any(find_length_dependence(config)):
+    steps = count_steps(config, launches)
+    if shares and last_shared_step(config, steps) < steps and not any(find_length_dependence(config)):
         written, keep = written + 1, keep + 1  # its beginning
     return RunSize(
         training=rest + growth + shared + record + largest * min(written, keep + 1),  # the oldest one goes afterwards
@@ -119,6 +121,7 @@ class DiskForecast:
     ) -> None:
         self._groups = _list_groups(source, sweep, cells)
         self._keeps_models = (source.file.sweep.tuning or Tuning()).keep_models
+        shares = source.file.sweep.share_beginnings
         self._sizes, self._resources = dict[str, RunSize](), dict[str, Resources]()
         for kind in kinds:
             run_dir, by_length = scratch.run_dir(kind.short_run.id), dict[object, RunSize]()
@@ -127,7 +130,7 @@ class DiskForecast:
                 config = with_measured_steps(run, launches)
                 length = config.total_epochs, config.steps, config.checkpoint
                 if length not in by_length:
-                    by_length[length] = estimate_run_size(run_dir, config, launches)
+                    by_length[length] = estimate_run_size(run_dir, config, launches, shares=shares)
                 self._sizes[run.id], self._resources[run.id] = by_length[length], run.resources
         # The sweep's lists and its jobs' logs grow with the number of runs; the copy of the code does not.
         lists = measure_paths([scratch.metadata / RUNS_FILE, scratch.metadata / SUBMISSIONS_FILE])

@@ -27,6 +27,7 @@ def test_the_longer_run_ends_with_the_bits_and_costs_of_a_run_alone(tmp_path, en
             "optimizer": {"name": optimizer},
             "schedule": {"name": "constant" if optimizer == "auto" else "wsd"},
             "exchange": EXCHANGES[exchange],
+            "answer": "last",
             "resources": {"ranks": 2},
             "sweep": {"grid": {"steps": lengths}},
         }

@@ -20,6 +20,7 @@ SWEEP = {
     "model": {"name": "unhurried:build"},
     "optimizer": {"name": "adamw", "lr": 0.01},
     "schedule": {"name": "wsd", "warmup_steps": 2},
+    "answer": "last",
     "checkpoint": {"every_steps": 10},
     "sweep": {"grid": {"steps": [10, 200, 220]}},
     "resources": {"timeout_min": 10, "signal_s": 20, "partition": "low"},

@@ -11,7 +11,7 @@ from structlearn.jobs.sweep.file.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.file.random_search import longest_draw
 from structlearn.jobs.sweep.file.variant_search import VariantSearch
 from structlearn.jobs.sweep.file.variants import VARIANT_KEY, comparable_key
-from structlearn.methods.options import Count, Natural, PathText, Text, section
+from structlearn.methods.options import Count, Flag, Natural, PathText, Text, section
 
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
 MAX_RUNS: Final = 100_000
@@ -166,6 +166,9 @@ class Sweep:
     """Asynchronous successive halving (Li et al. 2020), which stops poor runs early; null: all train to their end."""
     tuning: Tuning | None = None
     """The trials of the variants with `tune`; null: the defaults."""
+    share_beginnings: Flag = True
+    """Let runs that differ only in their length [train their common beginning once](../formats.md#shared-beginnings).
+    That saves compute, but they then train one after the other. It is no part of a run's identity."""
     published: PathText | None = None
     """A [CSV file with published scores](../formats.md#published-values), which tables show beside the sweep's own.
     Like other paths, it is relative to the working directory."""

@@ -28,7 +28,12 @@ from structlearn.hpc.config.run_length import tokens_per_step, with_known_steps
 from structlearn.hpc.config.sections.lr_schedule import PlateauSchedule
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, MetricConfig
 from structlearn.hpc.config.sections.pruning import has_phases
-from structlearn.hpc.config.shared_beginning import find_length_dependence, given_length, identity_without_length
+from structlearn.hpc.config.shared_beginning import (
+    evaluation_interval,
+    find_length_dependence,
+    given_length,
+    identity_without_length,
+)
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.run_folder import has_finished, has_results
@@ -174,8 +179,10 @@ def describe_training(config: Config, identity: Mapping[str, Any], ranks: int) -
     training = Training(hash_run(of_weights, ranks), rule, _find_steering(config), metrics, recorded=metrics)
     if any(find_length_dependence(config)):
         return training
-    beginning = hash_run(identity_without_length(config, identity), ranks)
-    return training._replace(beginning=beginning, length=given_length(config)[1])
+    shared = identity_without_length(config, identity)
+    if config.answer == "best" and config.length_key != "epochs":  # it would select among another run's evaluations
+        shared["interval"] = evaluation_interval(config, ranks)
+    return training._replace(beginning=hash_run(shared, ranks), length=given_length(config)[1])
 
 
 def _find_steering(config: Config) -> dict[str, str]:

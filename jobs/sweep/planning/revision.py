@@ -15,6 +15,7 @@ from structlearn.jobs.sweep.file.run_kind import Run, variant_name
 from structlearn.jobs.sweep.file.training_runs import SweepRun
 from structlearn.jobs.sweep.planning.outdated_runs import CodeReview
 from structlearn.jobs.sweep.planning.proposal import Proposal
+from structlearn.jobs.sweep.planning.shared_beginnings import SharedBeginnings
 from structlearn.jobs.sweep.search.proposed import Draft
 from structlearn.jobs.sweep.state.attempts import allow_restart
 from structlearn.jobs.sweep.state.backlog import Backlog
@@ -109,6 +110,8 @@ class Revision:
         """Return the states of the runs that still wait for a shorter one with a job. They count as queued for that."""
         draft, folder = self._draft, self._file.folder
         after = {} if folder.is_halted else Backlog.read(folder).after
+        beginnings = SharedBeginnings(folder, draft.listed)  # the file may no longer let them share
+        after = {run: shorter for run, shorter in after.items() if shorter in beginnings.shorter_runs(run)}
 
         def find_job(run: str) -> str:
             state = draft.states.get(run)

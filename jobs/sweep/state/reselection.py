@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
+from structlearn._compat.inherited_evaluations import has_uneven_evaluations
 from structlearn._compat.unmarked_records import read_marks
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.arguments.selected_epoch import Rule, select_rows, training_rule
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.shared_beginning import OTHER_EVALUATIONS
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.live_scores import finite_or_none, live_scores
@@ -29,7 +31,7 @@ Status = dict[str, Any]
 
 
 class MissingScoreError(ValueError):
-    """A record lacks the values or the direction of a monitor."""
+    """A record lacks the evaluations that a rule selects among, or the direction of its monitor."""
 
 
 def select_again(run_dir: Path, status: Status, rule: Rule) -> tuple[RecordContents, RecordContents, Status]:
@@ -38,6 +40,8 @@ def select_again(run_dir: Path, status: Status, rule: Rule) -> tuple[RecordConte
     if "logged" in record.attributes:
         return record, *_select_for_script(record, status, rule)
     config = yaml_io.parse_yaml(record.attributes["config"], str(run_dir))
+    if rule.answer == "best" and has_other_evaluations(run_dir):  # it has begun just as the file changed
+        raise MissingScoreError("it has evaluations of a shorter run in place of its own, and must train again")
     now, attributes = config_with_rule(config, rule), dict(record.attributes)
     if now != config:
         attributes["config"] = yaml_io.dump_yaml(now)
@@ -99,6 +103,18 @@ def read_record(path: Path) -> RecordContents:
                 group, _, column = name.partition("/")
                 groups[group][column] = file[name][()]
     return RecordContents(attributes, groups)
+
+
+def has_other_evaluations(run_dir: Path, *, judges_old_records: bool = False) -> bool:
+    """Return whether a run has rows of a shorter one that it would not have had alone. Raises as `read_record` does.
+
+    A record of version 0.5.0 does not say that. With `judges_old_records`, its rows decide.
+    """
+    with open_unlocked(run_dir / RECORD_FILE) as file:
+        beginning = json.loads(file.attrs.get("shared_beginning", "{}"))
+        if beginning and OTHER_EVALUATIONS not in beginning and judges_old_records:
+            return has_uneven_evaluations(file["epochs/step"][()].tolist(), file["epochs/valid_loss"][()].tolist())
+    return bool(beginning.get(OTHER_EVALUATIONS))
 
 
 def have_same_selection(first: RecordContents, second: RecordContents) -> bool:

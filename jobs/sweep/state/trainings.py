@@ -67,7 +67,10 @@ class Trainings:
         request = run.id, variant_name(run), run.training.rule
         if request not in self._found:
             self._found[request] = self._choose_folder(run, source)
-        return run.in_folder(self._found[request], self._taken[self._found[request]])
+        training = self._taken[self._found[request]]
+        if not source.file.sweep.share_beginnings:
+            training = training._replace(beginning="", length=0)
+        return run.in_folder(self._found[request], training)
 
     def _choose_folder(self, run: Run, source: SweepSource) -> str:
         candidates, obstacle = self._by_key[run.training.key], ""
@@ -156,12 +159,34 @@ class Trainings:
             has_dropped_metric = any(metric not in training.metrics for metric in training.recorded)
             if has_dropped_metric and needs_manual_retry(read_attempts(run_dir)):
                 return "they have failed with other metrics"
+        return self._find_obstacle_to_rule(identifier, run, training, source)
+
+    def _find_obstacle_to_rule(self, identifier: str, run: SweepRun, training: Training, source: SweepSource) -> str:
+        stored, run_dir = self._stored[identifier], self._folder.run_dir(identifier)
+        if training.rule.answer == "best" and self._lacks_own_evaluations(identifier, run):
+            return "answer: best would select among evaluations that they have taken over from shorter runs"
         if not _have_same_monitor(stored, training) or selection_rule.read_request(run_dir):
             origins = {search.starts_from for search in source.searches.values() if search.starts_from}
             needs_model = bool(run.variant and run.variant.stage != "tuning" and run.variant.name in origins)
             with suppress(*selection_rule.FILE_ERRORS):  # applying the rule reports a damaged folder
                 return _check_result(run_dir, run, training.rule, needs_model=needs_model)
         return ""
+
+    def _lacks_own_evaluations(self, identifier: str, run: SweepRun) -> bool:
+        """Return whether a folder that has had `answer: last` may have a shorter run's evaluations at other steps."""
+        stored, run_dir = self._stored[identifier], self._folder.run_dir(identifier)
+        changes_now = stored.rule.answer == "last"
+        if not (changes_now or selection_rule.read_request(run_dir)):
+            return False
+        from structlearn.jobs.sweep.state import reselection  # loads numpy
+
+        with suppress(*selection_rule.FILE_ERRORS):
+            return reselection.has_other_evaluations(run_dir, judges_old_records=changes_now)
+        # It has lost its record, or has yet to write it.
+        if not (changes_now and stored.beginning) or run.config.length_key == "epochs":
+            return False
+        lengths = (other.length for other in self._stored.values() if other.beginning == stored.beginning)
+        return bool(has_results(run_dir) or process_state(run_dir)) and min(lengths) < stored.length
 
     def _take(self, identifier: str, training: Training) -> None:
         self._taken[identifier] = training

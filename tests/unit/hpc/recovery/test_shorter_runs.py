@@ -17,6 +17,7 @@ from structlearn.hpc.loop.step import TrainingStep
 from structlearn.hpc.run_folder import complete_checkpoints
 from structlearn.jobs.commands.clean import clean_sweep
 from structlearn.jobs.commands.submit import submit_sweep
+from structlearn.jobs.sweep.state.reselection import read_record
 from tests.support.identical import trained_state
 
 ADAMW = {"optimizer": {"name": "adamw", "lr": 0.01}, "schedule": {"name": "wsd", "warmup_steps": 2}}
@@ -63,6 +64,7 @@ def submit(folder, lengths, keys, key="steps"):
         "run_dir": str(folder),
         "data": {"name": "tokens", "root": "train.bin", "length": 4, "batch_size": 2},
         "model": {"name": "gpt", "embedding": 8, "heads": 1, "layers": 1, "dropout": 0.1},
+        "answer": "last",
         "sweep": {"grid": {key: lengths}},
     }
     folder.with_suffix(".yaml").write_text(json.dumps(values | keys))
@@ -114,7 +116,7 @@ def test_four_lengths_take_the_steps_of_the_longest_and_three_decays(tmp_path, s
 @pytest.mark.parametrize(
     ("keys", "key", "lengths", "step"),
     [
-        ({"optimizer": {"name": "auto"}}, "steps", [75, 150], 75),
+        ({"optimizer": {"name": "auto"}}, "steps", [75, 150], 74),
         ({"optimizer": {"name": "sgd"}, "ema": {}, "answer": "last"}, "epochs", [1, 2], 25),
         (ADAMW | {"evaluation": {"every_steps": 7}, "accumulate": 2}, "steps", [15, 30], 12),
         (ADAMW | {"model": {"name": "lstm", "hidden": 8, "embedding": 4}}, "steps", [33, 47], 26),
@@ -188,3 +190,32 @@ def test_custom_code_shares_a_beginning_only_if_that_gives_the_same_weights(tmp_
     longer = submit(tmp_path / "runs", [10, 20], keys)[20]
     assert shared_step(longer) == step
     assert_as_if_alone(longer, 20, keys)
+
+
+@pytest.mark.parametrize(("every_steps", "repeated"), [(None, 20), (2, 0)])
+@pytest.mark.parametrize("version", ["present", "0.5.0"])
+def test_a_change_to_the_best_answer_repeats_only_a_run_with_other_evaluations(
+    tmp_path, steps_taken, every_steps, repeated, version
+):
+    keys = ADAMW | {"evaluation": {"every_steps": every_steps}}
+    longer = submit(tmp_path / "runs", [5, 20], keys)[20]
+    if version == "0.5.0":
+        record = read_record(longer / "record.h5")
+        beginning = json.loads(record.attributes["shared_beginning"])
+        del beginning["other_evaluations"]
+        record.attributes["shared_beginning"] = json.dumps(beginning)
+        record.write(longer / "record.h5")
+    steps_taken.clear()
+    for _ in range(2):
+        submit(tmp_path / "runs", [5, 20], keys | {"answer": "best"})
+    assert len(steps_taken) == repeated
+    records = load(tmp_path / "runs")
+    (shown,) = records.runs["run"][records.runs["averaged"] & (records.runs["steps"] == 20)]
+    assert list(records.epochs["step"][records.epochs["run"] == shown]) == list(range(2, 21, 2))
+
+
+def test_an_optimizer_method_of_the_user_trains_all_its_steps(tmp_path, steps_taken):
+    code = "from structlearn.methods import schedule_free\n\nclass Mine(schedule_free):\n    pass\n"
+    (tmp_path / "shorter_runs_network.py").write_text(code)
+    submit(tmp_path / "runs", [2, 4], {"optimizer": {"name": "shorter_runs_network:Mine", "lr": 0.01}})
+    assert len(steps_taken) == 2 + 4

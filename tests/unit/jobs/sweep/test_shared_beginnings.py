@@ -6,12 +6,14 @@ import shutil
 import pytest
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.shared_beginning import SHORTER_RUNS_VARIABLE
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.shared_beginning import SHORTER_RUNS_VARIABLE, find_length_dependence
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.file.run_labels import make_labels
 from structlearn.jobs.sweep.planning.shared_beginnings import name_shorter_runs
+from structlearn.methods.method import Method
 from tests.support.study_lab import Lab
 
 
@@ -39,6 +41,7 @@ class LengthLab(Lab):
 
     def send_lengths(self, lengths, *, sweep=None, dry_run=False, only=(), **keys):
         values = {"run_dir": str(self.folder.path), "data": {"batch_size": 10}, "optimizer": {"name": "sgd", "lr": 0.1}}
+        values["evaluation"] = {"every_steps": 5}
         values |= {"schedule": {"name": "wsd"}, "sweep": {"grid": {"steps": lengths}} | (sweep or {})} | keys
         self.file.write_text(json.dumps(values))
         assert submit_sweep(self.file, (), "slurm", dry_run=dry_run, as_json=False, only=only) == 0
@@ -222,3 +225,51 @@ def test_labels_write_tokens_alike_and_exactly():
 def test_a_dry_run_says_what_is_saved_or_what_prevents_it(lab, capsys, schedule, expected):
     lab.send_lengths([100, 200, 400, 800], schedule=schedule, dry_run=True)
     assert expected in capsys.readouterr().out
+
+
+def test_a_dry_run_says_how_much_longer_the_study_takes(lab, capsys):
+    lab.send_lengths([40, 60, 80, 100], dry_run=True)
+    assert f"{(100 + 8 + 12 + 16) / 100:.2f} times as long" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("lengths", "answer", "jobs"), [([100, 200], "best", 2), ([100, 200], "last", 1), ([100, 20000, 40000], "best", 2)]
+)
+def test_the_best_epoch_is_never_selected_among_evaluations_at_another_interval(lab, capsys, lengths, answer, jobs):
+    lab.send_lengths(lengths, evaluation={}, answer=answer, dry_run=True)
+    assert "evaluation.every_steps" in capsys.readouterr().out
+    lab.send_lengths(lengths, evaluation={}, answer=answer)
+    assert len(lab.jobs) == jobs
+
+
+def test_a_method_that_declares_nothing_does_not_share():
+    class New(Method):
+        pass
+
+    config = validate_config({"regularizers": [{"name": "shade"}]})
+    assert not any(find_length_dependence(config))
+    object.__setattr__(config, "regularizers", (New(),))
+    assert list(find_length_dependence(config)) == ["regularizers.0.name: New"]
+
+
+def test_status_names_the_run_that_a_pending_one_waits_for(lab, capsys):
+    lab.send_lengths([10, 20, 40])
+    reasons = {run["id"]: run["waits"] for run in lab.status(capsys, as_json=True)["runs"]}
+    for shorter, longer in ((10, 20), (20, 40)):
+        assert lab.run_of(shorter) in reasons[lab.run_of(longer)]
+        assert reasons[lab.run_of(longer)] in lab.status(capsys)
+
+
+@pytest.mark.parametrize("is_tuned", [False, True])
+def test_switching_sharing_off_gives_the_waiting_runs_jobs_and_keeps_their_ids(lab, is_tuned):
+    sweep = {"seeds": 1}
+    if is_tuned:
+        sweep |= {"variants": {"SGD": {"tune": {"optimizer.lr": [0.01, 0.1]}}}, "tuning": {"proxy": {"steps": 5}}}
+    lab.send_lengths([10, 20, 40], sweep=sweep)
+    while not lab.folder.waiting_file.exists():
+        lab.step()
+    runs, jobs = set(lab.folder.runs()), len(lab.jobs)
+    lab.send_lengths([10, 20, 40], sweep=sweep | {"share_beginnings": False})
+    assert (set(lab.folder.runs()), len(lab.jobs)) == (runs, jobs + 2)
+    assert lab.finish() == {"done": len(runs)}
+    assert not any(done for _, done in lab.order())
