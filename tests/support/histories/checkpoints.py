@@ -11,12 +11,16 @@ TENSORS_FILE = "shared.h5"
 
 
 class Checkpoint(NamedTuple):
-    """A training after an epoch. `take` and `start` are those of its `Training`."""
+    """A training after an epoch. `take` and `start` are those of its `Training`.
+
+    Only a run of a grid of lengths has a `curve`.
+    """
 
     epoch: int
     take: int
     start: int
     weights: int
+    curve: dict | None = None
 
 
 def checkpoint_path(run_dir, epoch):
@@ -31,7 +35,7 @@ def has_manifest(run_dir):
     return any((run_dir / CHECKPOINTS_DIR).glob(f"step-*/{MANIFEST_FILE}"))
 
 
-def save_checkpoint(run_dir, checkpoint):
+def save_checkpoint(run_dir, checkpoint, marks=None):
     """Write a checkpoint, with the manifest last. Those of later epochs are from an earlier attempt, and go."""
     path, content = checkpoint_path(run_dir, checkpoint.epoch), json.dumps(checkpoint)
     for other in path.parent.glob("step-*"):
@@ -40,7 +44,7 @@ def save_checkpoint(run_dir, checkpoint):
     path.mkdir(parents=True)
     (path / TENSORS_FILE).write_text(content)
     tensors = {"answer/weight": {"crc32": checkpoint.weights}}
-    manifest = {"files": {TENSORS_FILE: {"size": len(content), "tensors": tensors}}}
+    manifest = {"files": {TENSORS_FILE: {"size": len(content), "tensors": tensors}}} | (marks or {})
     checksum = zlib.crc32(json.dumps(manifest, sort_keys=True).encode())
     (path / MANIFEST_FILE).write_text(json.dumps({"manifest": manifest, "crc32": checksum}))
 

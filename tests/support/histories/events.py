@@ -13,10 +13,22 @@ from unittest import mock
 from tests.support.histories.courses import undisturbed_course
 from tests.support.histories.losses import clean, fill_disk, purge, purge_by_age, purge_files, purge_sweep_file
 from tests.support.histories.review import review
-from tests.support.histories.study import DIVERGING, FOLDER, MAX_SEEDS, METRICS, VALUES, Rule, StudyFile, Variant
+from tests.support.histories.study import (
+    DIVERGING,
+    FOLDER,
+    LENGTH_GRIDS,
+    MAX_SEEDS,
+    METRICS,
+    VALUES,
+    Rule,
+    StudyFile,
+    Variant,
+)
 from tests.support.histories.world import LOCK_TOKENS
 
 MAX_EVENTS = 15
+FIRST_WITH_LENGTHS = 100_000
+"""From this seed on, each sequence is a study of configured runs with a grid of lengths."""
 _PROXIES = ("fixed", "point")
 _NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
@@ -25,7 +37,7 @@ def first_file(seed):
     """Return a sequence's first file. One in five has halving or TPE, and half of the others are configured."""
     draw = random.Random(f"file {seed}")
     resources = {"parallel": draw.choice([1, 2, 8, 8]), "pack": draw.choice([1, 1, 1, 2])}
-    if seed % 5 == 4:
+    if seed % 5 == 4 and seed < FIRST_WITH_LENGTHS:
         return StudyFile(draw.choice(["halving", "tpe", "tpe+halving"]), **resources)
     variants = [
         _new_variant(draw, "A", "a", is_tuned=True),
@@ -33,7 +45,10 @@ def first_file(seed):
     ]
     seeds = {"seeds": draw.choice([1, 2, 2]), "trial_seeds": draw.choice([1, 1, 1, 1, 2])}
     file = StudyFile(variants=tuple(variants), keep_models=draw.random() < 0.6, **seeds, **resources)
-    if seed % 2 == 0:
+    if seed >= FIRST_WITH_LENGTHS:
+        points = _draw_lengths(draw, draw.choice(LENGTH_GRIDS))
+        file = replace(file, is_configured=True, rule=draw.choice(file.rules), points=points, seeds=1)
+    elif seed % 2 == 0:
         rule = Rule(draw.choice(["valid_loss", "valid_acc"]), steers=draw.random() < 0.25)
         file = replace(file, is_configured=True, rule=rule, metrics=draw.choice([(), (), *zip(METRICS)]))
     if _has_models(seed):
@@ -46,6 +61,10 @@ def first_file(seed):
     return replace(file, variants=(first, second), proxy=draw.choice(["", "", *_PROXIES]))
 
 
+def _draw_lengths(draw, grid):
+    return tuple(sorted(draw.sample(grid.steps, draw.choice([1, 2, 2, 2, 3]))))
+
+
 def _has_links(seed):
     """Return whether a sequence may have climbs, `extends`, a proxy and `--only`."""
     return seed % 5 in {1, 2, 3}
@@ -53,12 +72,12 @@ def _has_links(seed):
 
 def _has_models(seed):
     """Return whether a sequence may have `model.weights`. Its rule and its metrics then stay."""
-    return seed % 5 != 4 and seed % 6 in {2, 4}
+    return seed % 5 != 4 and seed % 6 in {2, 4} and seed < FIRST_WITH_LENGTHS
 
 
 def is_repeatable(seed):
     """Return whether a sequence's runs give the same scores and weights when they train again."""
-    return seed % 7 < 2
+    return seed % 7 < 2 or seed >= FIRST_WITH_LENGTHS
 
 
 def draw_events(seed):
@@ -71,7 +90,7 @@ def draw_events(seed):
     edits = _SEARCH
     if file.search == "tune":
         kind = _MODELS if _has_models(seed) else _CONFIGURED if file.is_configured else _SCRIPT
-        edits = _TUNING | kind | (_LINKS if _has_links(seed) else {})
+        edits = _TUNING | kind | (_LINKS if _has_links(seed) else {}) | (_LENGTHS if file.lengths else {})
     length, chosen = draw.randint(3, MAX_EVENTS), draw.choice([[], [], [], [end_runs], [end_runs], [drain]])
     while len(chosen) < length:
         if chosen[-1:] in ([change_rule], [change_metrics]) and draw.random() < 0.4:
@@ -280,7 +299,14 @@ def change_metrics(world, draw):
     _edit(world, metrics=tuple(sorted({*world.project.file.metrics} ^ {draw.choice(METRICS)})))
 
 
+def toggle_sharing(world, _draw):
+    _edit(world, share_beginnings=not world.project.file.share_beginnings)
+
+
 def change_grid(world, draw):
+    if world.project.file.lengths:
+        _edit(world, points=_draw_lengths(draw, world.project.file.lengths))
+        return
     _edit(world, points=draw.choice([each for each in ((1,), (2,), (1, 2)) if each != world.project.file.points]))
 
 
@@ -455,6 +481,7 @@ _TUNING = {
 }  # fmt: skip
 _SCRIPT = {change_rule: 3, fix_code: 1, fix_code_outdated: 2}
 _CONFIGURED = {change_metrics: 9, change_rule: 9}
+_LENGTHS = {change_grid: 16, change_rule: 16, change_metrics: 3, toggle_sharing: 5}
 _MODELS = {add_successor: 5, change_source: 2}
 _LINKS = {
     toggle_climb: 4, add_extension: 3, change_parent: 2, change_proxy: 3, submit_only: 5, rename_variant: 4,
@@ -471,6 +498,7 @@ _EVENTS = (
     *_SEARCH,
     *_LOSSES,
     *_MODELS,
+    *_LENGTHS,
     add_seed,
     end_most_runs,
 )

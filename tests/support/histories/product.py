@@ -22,9 +22,10 @@ from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.sweep.climb import Score, make_axis, plan_climb
 from structlearn.jobs.sweep.state import attempts
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
-from tests.support.histories.study import CONFIGURED_KEYS, METRICS, Rule, Setting, from_configured
+from tests.support.histories.study import CONFIGURED_KEYS, GRID_OF_LENGTH, METRICS, Rule, Setting, from_configured
 
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+_KEYS = (*CONFIGURED_KEYS.values(), "steps")
 _PHASES = ("data", "forward", "backward", "optimizer", "exchange", "evaluate", "checkpoint")
 _EXCHANGE = {"rank": 0, "sent": 0, "received": 0, "skipped": 0, "bytes_sent": 0, "mass": 1.0, "seconds_blocked": 0.0}
 
@@ -41,7 +42,9 @@ class Order(NamedTuple):
     source: str = ""
 
     def fits(self, rule):
-        """Return whether the run can give a result under a rule."""
+        """Return whether the run is sure to give a result under a rule."""
+        if self.setting.point in GRID_OF_LENGTH and (self.rule.answer, rule.answer) == ("last", "best"):
+            return False
         return not self.rule or (self.rule.steered_by == rule.steered_by and not self.lacks(rule.monitor))
 
     def lacks(self, monitor):
@@ -66,7 +69,7 @@ def _parse_order(text):
     config = yaml.load(text, _LOADER)
     if "command" in config:
         return None
-    values = {key: functools.reduce(dict.get, key.split("."), config) for key in CONFIGURED_KEYS.values()}
+    values = {key: functools.reduce(dict.get, key.split("."), config) for key in _KEYS}
     monitor = (config.get("monitor") or {"name": "valid_accuracy"})["name"].replace("accuracy", "acc")
     rule = Rule(monitor, config["answer"], steers=bool(config.get("early_stopping")))
     metrics = tuple(metric["name"] for metric in config.get("metrics") or ())
@@ -206,7 +209,7 @@ def read_table(folder, *, as_paper=True):
 def read_settings(records):
     """Return the setting of each run, by its id."""
     is_script = "config.method" in records.runs
-    keys = Setting._fields if is_script else CONFIGURED_KEYS.values()
+    keys = Setting._fields if is_script else _KEYS
     settings = {}
     for run in _rows_of(records.runs, ["run", "seed", *(f"config.{key}" for key in keys)]):
         values = {key: run.get(f"config.{key}", run.get(key)) for key in keys}

@@ -16,6 +16,7 @@ class Training(NamedTuple):
 
     `start` stands for the weights from which it has started. On a GPU, each repeat has another `take`.
     A script `is_mixed` if it has found a checkpoint of other code, so that it counts as resumed from that.
+    A run `has_other_evaluations` if its shared beginning has rows at other steps than its own.
     """
 
     run: str
@@ -25,6 +26,7 @@ class Training(NamedTuple):
     take: int = 0
     start: int = 0
     is_mixed: bool = False
+    has_other_evaluations: bool = False
 
     @property
     def setting(self):
@@ -95,4 +97,6 @@ def _find_excuse_of_rule(project, earlier, training):
     rules = [training.order.rule, *(file.rule for file in project.files_in_force)]
     if any(earlier.order.lacks(rule.monitor) and not training.order.lacks(rule.monitor) for rule in rules):
         return "the record lacks the monitor"
+    if earlier.has_other_evaluations != training.has_other_evaluations and any(rule.answer == "best" for rule in rules):
+        return "the record lacks the evaluations among which the best is selected"
     return ""

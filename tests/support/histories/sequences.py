@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
 from tests.support.histories.advice import follow_advice
@@ -65,10 +66,12 @@ def _compare_with_fresh_folder(world, draw):
     rows, project = check_study(world), world.project
     if set(kinds_of_faults(world)) - {REPEAT}:
         return
-    world.transcript.append("--- a fresh folder")
+    world.transcript.append("--- a fresh folder, without shared beginnings")
     world.cluster.limit, world.originals = None, []
     takes = {run: take for row in rows.values() for run, take in row.get("takes", {}).items()}
-    world.begin_project("fresh", project.file, version=project.version, first_takes=takes)
+    world.begin_project(
+        "fresh", replace(project.file, share_beginnings=False), version=project.version, first_takes=takes
+    )
     world.drain(draw)
     check_dropped_models(world)
     for key, fresh in check_study(world, as_paper=False).items():

@@ -32,6 +32,24 @@ _SCORES = ("valid_loss", "valid_acc", "test_loss", "valid_f1", "test_f1", "valid
 _DUMPER = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 
 
+class Lengths(NamedTuple):
+    """A grid of `steps`, which are then a study's points. No two grids have a length in common."""
+
+    steps: tuple[int, ...]
+    every_steps: int | None
+    schedule: str
+
+
+LENGTH_GRIDS = (
+    Lengths((20, 40, 70), None, "wsd"),
+    Lengths((25, 45, 80), None, "constant"),
+    Lengths((30, 55, 90), 10, "wsd"),
+    Lengths((15, 60, 85), 10, "constant"),
+)
+GRID_OF_LENGTH = {steps: grid for grid in LENGTH_GRIDS for steps in grid.steps}
+_BEST_STEP = 15
+
+
 class Setting(NamedTuple):
     """The arguments of the script: a variant's method, the tuned value, a fixed one, the grid's point, the seed."""
 
@@ -52,6 +70,8 @@ def to_configured(values):
     for name, value in values.items():
         if name == "method":
             converted[CONFIGURED_KEYS[name]] = (ord(value) - ord("a") + 1) / 100
+        elif name == "point" and value in GRID_OF_LENGTH:
+            converted["steps"] = value
         elif name in {"fixed", "point"}:
             converted[CONFIGURED_KEYS[name]] = value / 100
         else:
@@ -69,6 +89,8 @@ def from_configured(values):
             converted[names[key]] = round(100 * value)
         else:
             converted[names.get(key, key)] = value
+    if (steps := converted.pop("steps", None)) in GRID_OF_LENGTH:
+        converted["point"] = int(steps)
     return converted
 
 
@@ -155,6 +177,12 @@ class StudyFile:
     is_configured: bool = False
     metrics: tuple[str, ...] = ()
     keep_models: bool = True
+    share_beginnings: bool = True
+
+    @property
+    def lengths(self):
+        """The grid from which its points are; None if they are no lengths."""
+        return GRID_OF_LENGTH.get(self.points[0])
 
     @property
     def rules(self):
@@ -168,6 +196,8 @@ class StudyFile:
 
     @property
     def proxy_values(self):
+        if self.lengths and self.proxy == "point":
+            return {"point": self.lengths.steps[0]}
         return {self.proxy: 3} if self.proxy else {}
 
     def lineage(self, name):
@@ -207,6 +237,10 @@ class StudyFile:
         resources = {"mpi": "none", "timeout_min": 10_000, "parallel": self.parallel, "pack": self.pack}
         values = {"run_dir": FOLDER, "epochs": EPOCHS, "resources": resources}
         values |= self._configured_values() if self.is_configured else self._script_values()
+        if self.lengths:
+            del values["epochs"]
+            values["schedule"] = {"name": self.lengths.schedule}
+            values["evaluation"] = {"every_steps": self.lengths.every_steps}
         if self.search == "tune":
             values["sweep"] = self._tuning_section()
         else:
@@ -240,6 +274,8 @@ class StudyFile:
         points = [self.spell({"point": point}) for point in self.points]
         grid = {key: [point[key] for point in points] for key in points[0]}
         section = {"seeds": self.seeds, "grid": grid, "variants": variants}
+        if not self.share_beginnings:
+            section["share_beginnings"] = False
         if any(variant.is_tuned for variant in self.variants):
             section["tuning"] = {"seeds": self.trial_seeds}
             if not self.keep_models:
@@ -283,4 +319,28 @@ def selected_epoch(setting, version, rule):
 
 def result(setting, version, rule):
     """Return the scores of that epoch."""
+    if setting.point in GRID_OF_LENGTH:
+        curve = [scores_at_step(setting, step) for step in evaluated_steps(setting.point)]
+        return curve[select_position([values[rule.monitor] for values in curve], rule)]
     return scores(setting, version, selected_epoch(setting, version, rule), rule.steered_by)
+
+
+def select_position(monitored, rule):
+    """Return the position of the value that a rule selects."""
+    if rule.answer == "last" or math.isnan(monitored[-1]):
+        return len(monitored) - 1
+    return monitored.index(min(monitored) if rule.monitor == "valid_loss" else max(monitored))
+
+
+def evaluated_steps(length):
+    """Return the steps at which a run of a grid of lengths is evaluated if it trains alone."""
+    interval = GRID_OF_LENGTH[length].every_steps or math.ceil(length / 10)
+    return [*range(interval, length, interval), length]
+
+
+def scores_at_step(setting, step):
+    """Return scores that are best early, as those of a model that overfits. All lengths agree until their decay."""
+    is_decaying = GRID_OF_LENGTH[setting.point].schedule == "wsd" and step > 0.8 * setting.point
+    noise = scores(setting if is_decaying else setting._replace(point=0), 1, step)
+    error = abs(step - _BEST_STEP) / 200
+    return {name: value / 4 + (error if name.endswith("loss") else 0.7 - error) for name, value in noise.items()}

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import json
 import math
 import os
 import time
@@ -28,12 +29,21 @@ from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, append_entries
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import PAUSED, Outcome, failure
 from structlearn.jobs.scripts.supervisor import Layout, Supervisor
+from tests.support.histories.beginnings import plan_curve
 from tests.support.histories.checkpoints import Checkpoint, has_manifest, load_checkpoint, save_checkpoint
 from tests.support.histories.cluster import KilledError, set_environment
 from tests.support.histories.disk import NO_SPACE
 from tests.support.histories.product import is_cancelled, read_order, read_record_attributes, read_source, write_record
 from tests.support.histories.repeats import Training
-from tests.support.histories.study import EPOCHS, SCRIPT, scores, selected_epoch
+from tests.support.histories.study import (
+    EPOCHS,
+    GRID_OF_LENGTH,
+    SCRIPT,
+    evaluated_steps,
+    scores,
+    scores_at_step,
+    select_position,
+)
 
 FILLS_DISK = "finds the disk full after its run"
 """A job's fate."""
@@ -67,6 +77,7 @@ class FabricatedRun:
     def __init__(self, world, run_dir, _began, _line, env):
         self._world, self._run_dir, self._env = world, run_dir, env
         self._job, self._stop, self.stop_sent = world.cluster.current, None, False
+        self._curve = None
         (run_dir / LOGS_DIR).mkdir(exist_ok=True)
 
     def wait(self, stop, *_):
@@ -150,6 +161,14 @@ class FabricatedRun:
             write_final_status(run_dir, "failed", "no checkpoint can be loaded", 2)
             return 2
         training = Training(run_dir.name, order, 1, EPOCHS, start=start)
+        if order.setting.point in GRID_OF_LENGTH:
+            self._curve = plan_curve(run_dir, _make_rows(training), resumed)
+            if self._curve.taken:
+                attributes["shared_beginning"] = json.dumps(self._curve.taken)
+                self._world.happened.add("a shared beginning")
+            if [row["step"] for row in self._curve.rows] != evaluated_steps(order.setting.point):
+                training = training._replace(has_other_evaluations=True)
+                self._world.happened.add("a shared beginning with other evaluations")
         if resumed and resumed.epoch == EPOCHS:  # it only restores its record
             training = training._replace(take=resumed.take)
             if self._world.disk.is_full_at(run_dir):
@@ -160,7 +179,8 @@ class FabricatedRun:
             training = self._world.project_of(run_dir).choose_take(training)
             if code := self._train_and_report(training, heartbeat):
                 return code
-        _write_result(run_dir, training, attributes, heartbeat)
+        rows = self._curve.rows if self._curve else _make_rows(training)
+        _write_result(run_dir, rows, order.rule, attributes, heartbeat)
         return 0
 
     def _train_and_report(self, training, heartbeat):
@@ -215,7 +235,9 @@ class FabricatedRun:
     def _save(self, training):
         if self._world.disk.is_full_at(self._run_dir):
             raise OSError(errno.ENOSPC, NO_SPACE)
-        save_checkpoint(self._run_dir, Checkpoint(training.epoch, training.take, training.start, training.weights))
+        curve = self._curve and self._curve._asdict()
+        checkpoint = Checkpoint(training.epoch, training.take, training.start, training.weights, curve)
+        save_checkpoint(self._run_dir, checkpoint, curve["marks"] if curve and training.is_complete else None)
         self._world.project_of(self._run_dir).saved[training.run] = training
 
     def _note_result(self, training):
@@ -232,10 +254,9 @@ class FabricatedRun:
         return int((copy or directory / SCRIPT).read_text().split()[-1])
 
 
-def _write_result(run_dir, training, attributes, heartbeat):
+def _write_result(run_dir, rows, rule, attributes, heartbeat):
     """Write the record and the status of a configured run, with the metrics and the rule that it began with."""
-    rows = [_make_row(training, epoch) for epoch in range(1, EPOCHS + 1)]
-    epoch = selected_epoch(training.setting, training.edition, training.order.rule)
+    epoch = 1 + select_position([row[rule.monitor.replace("acc", "accuracy")] for row in rows], rule)
     failed = "diverged" if math.isnan(rows[-1]["valid_loss"]) else ""
     ending = {"ended_by": failed or "epochs", "failed": failed, "answer_epoch": epoch}
     write_record(run_dir, attributes | ending | {"state": "done"}, rows)
@@ -243,18 +264,27 @@ def _write_result(run_dir, training, attributes, heartbeat):
     for name, value in rows[epoch - 1].items():
         if name.startswith(("valid_", "test_")):
             status[name] = None if failed else value
-    optional = ending | {"answer_epoch": epoch if epoch < EPOCHS else 0, "monitor": attributes.get("monitor")}
+    optional = ending | {"answer_epoch": epoch if epoch < len(rows) else 0, "monitor": attributes.get("monitor")}
     status |= {name: value for name, value in optional.items() if value}
     heartbeat.write_status("done", heartbeat=time.time(), **status)
 
 
-def _make_row(training, epoch):
-    order = training.order
-    values = scores(order.setting, training.edition, epoch, order.rule.steered_by)
+def _make_rows(training):
+    """Return the rows of a run that trains alone."""
+    order, setting = training.order, training.setting
+    if setting.point in GRID_OF_LENGTH:
+        by_step = {step: scores_at_step(setting, step) for step in evaluated_steps(setting.point)}
+    else:
+        epochs = range(1, EPOCHS + 1)
+        by_step = {10 * epoch: scores(setting, training.edition, epoch, order.rule.steered_by) for epoch in epochs}
+    return [_make_row(order, epoch, step, by_step[step]) for epoch, step in enumerate(by_step, 1)]
+
+
+def _make_row(order, epoch, step, values):
     names = ["valid_loss", "test_loss", *(f"{part}_{name}" for name in order.metrics for part in ("valid", "test"))]
     return {
         "epoch": epoch,
-        "step": 10 * epoch,
+        "step": step,
         "seconds": float(epoch),
         "parameters": 100,
         "lr": 0.1,
