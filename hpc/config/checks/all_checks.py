@@ -108,6 +108,7 @@ def _option_problems(config: Config, local_ranks: int | None, world_size: int) -
         *training_checks.record_problems(config, world_size),
         *penalty_problems(config),
         *method_checks.pruner_problems(config),
+        *method_checks.single_sample_problems(config),
         *regularizer_problems(config),
         *logger_problems(config.loggers),
     ]

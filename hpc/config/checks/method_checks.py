@@ -126,9 +126,10 @@ def pruner_problems(config: Config) -> Iterator[str]:
     if isinstance(model, CustomModel) or not isinstance(pruning, UnitRemoval):
         return
     subject = f"pruning.name: {pruning.name}"
+    takes_sequences = isinstance(model, Lstm | TransformerModel)  # `scaling` cannot give these a BatchNorm
     if _is_linear(config):
         yield f"{subject} removes hidden units, and model.widths: [] has none; give a width, or leave pruning out"
-    elif pruning.penalizes_scales and not _may_have_batch_norm(config):
+    elif pruning.penalizes_scales and (takes_sequences or not _may_have_batch_norm(config)):
         yield (
             f"{subject} is on the scales of BatchNorms, and this {model.name} has none; take another method, or a "
             f"network with BatchNorm, such as model: {{name: mlp, batch_norm: true}}"
@@ -142,6 +143,20 @@ def pruner_problems(config: Config) -> Iterator[str]:
             yield f"pruning.units: got {', '.join(pruning.units)}, of which this {model.name} has none; add channels"
     if isinstance(pruning, methods.budget) and pruning.distill and config.data.carries_state:
         yield f"pruning.distill: true {_TEACHER_WITHOUT_STATE}"
+
+
+def single_sample_problems(config: Config) -> Iterator[str]:
+    """Check that the BatchNorms of a new MLP get several samples. For other models, a rank finds that out."""
+    model = config.model
+    if config.data.batch_size > 1 or not isinstance(model, Mlp) or not model.widths or model.weights or model.freeze:
+        return
+    norm = effective_norm(model)
+    if norm == "batch" or (norm == "none" and _may_have_batch_norm(config)):
+        whose = "of this mlp" if norm == "batch" else f"that pruning.name: {config.pruning.name} adds"
+        yield (
+            f"data.batch_size: 1 sample in a batch leaves no variance for the BatchNorms {whose}; set data.batch_size "
+            f"to 2 or more"
+        )
 
 
 def _is_linear(config: Config) -> bool:

@@ -11,6 +11,7 @@ REGRESSION = "data: {name: 'json:loads', task: regression}"
 CUSTOM_TASK = "task: {name: 'json:loads'}"
 LINEAR = "model: {name: mlp, widths: []}"
 LSTM = "model: {name: lstm}, data: {name: text, root: text.txt, batch_size: 2}"
+SINGLE_SAMPLES = "data: {name: digits, batch_size: 1}"
 DISTILL = "distill, teacher: 'json:loads'"
 BUDGET = "pruning: {name: budget, flops: 0.5, %s}"
 REGULARIZER = "regularizers: [{name: %s}]"
@@ -38,6 +39,10 @@ CONFLICTS = [
     (PRODIGY, PRUNING, "scalp", "scala", "optimizer.name"),
     (f"{PRODIGY}, {PRUNING % 'scala'}", SPARSITY, "random", "random, remove_units: false", "optimizer.name"),
     ("model: {name: mlp}", PRUNING, "bn_lasso", "bn_lasso, scaling: uniform", "pruning.name"),
+    (LSTM, PRUNING, "bn_lasso, scaling: uniform", "scalp", "pruning.name"),
+    (PRUNING % "bn_lasso, scaling: uniform", "model: {name: %s}", "vit", "cnn", "pruning.name"),
+    (SINGLE_SAMPLES, "model: {name: mlp, norm: %s}", "batch", "layer", "data.batch_size"),
+    (SINGLE_SAMPLES, PRUNING, "scalp", "scalp, batch_norm: false", "data.batch_size"),
     ("model: {name: cnn}", BUDGET, "units: [heads]", "units: [heads, channels]", "pruning.units"),
     (BUDGET % "units: [width]", "model: {name: mlp, norm: %s}", "batch", "layer", "pruning.units"),
     ("epochs: 2", BUDGET, "sizes: [0.3]", "sizes: [100K, 0.7]", "pruning"),
