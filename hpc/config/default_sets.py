@@ -72,7 +72,8 @@ class Corrected:
 
 COUNTS_COMPILED_ROWS: Final = Corrected("`auto` chooses the same rates with and without `compute.compile`.")
 ACCUMULATES_AS_ONE_BATCH: Final = Corrected(
-    "Under `accumulate`, `data.carry` and the merging of pruned units take the samples of one large batch."
+    "Under `accumulate`, `data.carry`, Mixup, CutMix and the merging of pruned units take the samples of one large "
+    "batch."
 )
 
 
@@ -161,6 +162,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
     14: (
         COUNTS_COMPILED_ROWS,
         ACCUMULATES_AS_ONE_BATCH,
+        Derived("lr_scale_for_wide_scalp"),
     ),
 }
 """What each set changed from the one before."""

@@ -65,6 +65,18 @@ VARIATIONAL_LR_MAX: Final = 0.01
 PRUNING_PERCENT: Final = 70
 """Percentage of the epochs after which pruning ends. The published patience is longer than most runs, which would
 otherwise end with the penalty still on."""
+SCALP_WIDTH: Final = 128
+"""The width of an MLP whose pace under `scalp` and `auto` a wider one gets.
+
+`auto` moves a weight by at most about its rate in a step, whatever the penalty's strength, and that rate falls with the
+initial width. So without a factor, a wider model takes longer to lose its unused units
+(``experiments/methods/scalp_pace``).
+
+Rejected: a threshold of 0.01, which settles still sooner, but soon cuts the last hidden layer to under 200 units
+whatever the task, and which remaining units exceeded only twofold; and a smaller start or a higher rate for the output
+layer alone, which left the first layer up to three times as wide, and cost a point of accuracy on a table."""
+MAX_SCALP_LR_SCALE: Final = 4.0
+"""The highest factor on `auto`'s rates for that. Higher ones were not measured."""
 SCALE_FREE_LOSSES: Final = frozenset(
     {"torch.nn:MSELoss", "torch.nn:L1Loss", "torch.nn.functional:mse_loss", "torch.nn.functional:l1_loss"}
 )
@@ -269,6 +281,20 @@ def judge_language_models_by_loss(config: Config, _given: Collection[str]) -> Ma
     """Select a language model by its validation loss (`monitor`), and not by the accuracy of its likeliest token."""
     applies = config.monitor is None and config.data.validation > 0 and is_language_model(config)
     return {"monitor": Monitor(name="valid_loss")} if applies else {}
+
+
+@_rule
+def lr_scale_for_wide_scalp(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Under `scalp` without a `target`, raise `auto`'s `lr_scale` to an `mlp`'s width divided by 128, up to 4."""
+    pruning, model = config.pruning, config.model
+    if not (isinstance(pruning, methods.scalp) and pruning.target is None and isinstance(model, Mlp)):
+        return {}
+    optimizer = auto_where_allowed(config, given).get("optimizer", config.optimizer)
+    if not isinstance(optimizer, Auto) or "optimizer.rule" in given or not init_std_has_effect(config):
+        return {}
+    # `auto` judges by the smaller side of its matrices. The last of the widths may be that of the output layer.
+    width = sorted(model.widths)[-2] if len(model.widths) > 1 else 0
+    return {"optimizer.lr_scale": min(width / SCALP_WIDTH, MAX_SCALP_LR_SCALE)} if width > SCALP_WIDTH else {}
 
 
 def is_language_model(config: Config) -> bool:

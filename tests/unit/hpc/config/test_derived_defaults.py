@@ -47,6 +47,32 @@ def test_scaled_weights_start_small_in_new_runs_without_a_given_rate(
 
 
 @pytest.mark.parametrize(
+    ("widths", "values", "expected"),
+    [
+        ([384, 384], {}, 3),
+        ([384, 384, 10], {"optimizer": {"name": "auto"}}, 3),
+        ([2048, 2048], {}, 4),
+        ([64, 64], {}, 1),
+        ([1024, 64], {}, 1),
+        ([384], {}, 1),
+        ([384, 384], {"defaults_version": 13}, 1),
+        ([384, 384], {"optimizer": {"name": "auto", "lr_scale": 1}}, 1),
+        ([384, 384], {"optimizer": {"name": "auto", "rule": 3}}, 1),
+        ([384, 384], {"pruning": {"name": "scalp", "target": {"flops": 0.5}}}, 1),
+        ([384, 384], {"pruning": {"name": "scalp", "batch_norm": False}}, 1),
+        ([384, 384], {"pruning": {"name": "scala"}}, 1),
+        ([384, 384], {"optimizer": {"lr": 1}}, None),
+        ([384, 384], {"ema": {}}, None),
+    ],
+)
+def test_a_wide_mlp_that_learns_its_width_gets_higher_rates_from_auto(
+    widths: list[int], values: dict[str, object], expected: float | None
+) -> None:
+    config = resolve_config({"model": {"name": "mlp", "widths": widths}, "pruning": {"name": "scalp"}} | values)
+    assert getattr(config.optimizer, "lr_scale", None) == expected
+
+
+@pytest.mark.parametrize(
     ("values", "optimizer", "init_std"),
     [
         ({}, "auto", 0.1),
