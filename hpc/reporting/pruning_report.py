@@ -43,6 +43,10 @@ class PruningReport:
         """
         return []
 
+    def epoch_warnings(self) -> list[str]:
+        """Return warnings from the epoch that has ended, which hold however the run continues."""
+        return []
+
     def final_warnings(self, ended_by: str) -> list[str]:
         """Return warnings about the model with which the run has ended."""
         return []
@@ -98,7 +102,7 @@ class _EpochReport(_UnitReport):
     def epoch_messages(self, ended_by: str) -> list[str]:
         """Report the end of a phase and, once, that nothing will be cut, or that layers would lose their last unit."""
         cuts, messages = self._cuts, []
-        if cuts.warning:
+        if cuts.warning and not cuts.is_unsettled:
             messages.append(cuts.warning)
         elif cuts.floor and not self._has_warned_of_last_unit:
             self._has_warned_of_last_unit = True
@@ -109,6 +113,10 @@ class _EpochReport(_UnitReport):
         if self._pruner.phase not in {"done", cuts.phase} and not self._ends_before_fine_tuning(ended_by):
             messages.append(f"pruning is over, with {self._units:,} of {self._all_units:,} units: fine-tuning begins")
         return messages
+
+    def epoch_warnings(self) -> list[str]:
+        """Warn if pruning has ended before the widths have settled."""
+        return [self._cuts.warning] if self._cuts.is_unsettled else []
 
     def final_warnings(self, ended_by: str) -> list[str]:
         """Warn if the model is as large as it began, or was not fine-tuned."""

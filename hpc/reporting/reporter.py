@@ -109,12 +109,18 @@ class Reporter:
         if progress.seconds >= 1:
             line += f"  {format_duration(progress.seconds)} elapsed"
         self.display.epoch(line, progress.epoch, progress.step)
+        self._show_epoch_messages()
+        self.write_heartbeat("training")
+
+    def _show_epoch_messages(self) -> None:
+        progress = self.state.progress
         for text in (*self._early_end_messages(), *self.pruning.epoch_messages(progress.ended_by)):
             self.display.message(text)
+        for text in self.pruning.epoch_warnings():
+            self.warn(text, "run")
         if progress.ended_by:
             for text in self.pruning.final_warnings(progress.ended_by):
                 self.warn(text, "attempt")
-        self.write_heartbeat("training")
 
     def _shown_metrics(self, score: Score) -> list[str]:
         """Return the metrics that a line has room for, with the monitor first."""

@@ -26,6 +26,7 @@ In `shared.h5`:
 | `schedule`, `patience` | state of the learning rate schedule, and of early stopping |
 | `regularizers` | state of the regularizers |
 | `pruning` | `plan`: the remaining units of each changed set, by their first indices; `pruner`: the method's state |
+| `pruning/earlier_scores` | in the last third of ScaLP's pruning: the units' `scores` after an earlier `epoch` |
 | `pruning/sparsity` | `masks/LAYER` in the original shapes, `levels`, and a ticket's initial `values/NAME` |
 
 To resume, a run builds the full model, cuts it by `plan`, and then loads the weights.

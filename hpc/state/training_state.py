@@ -14,7 +14,7 @@ from structlearn.torch_utils.state_tree import materialize
 from structlearn.training.core import TrainingCore
 
 SHARED_PARTS: Final = ("regularizers", "auto_strength")
-PRUNING_PARTS: Final = ("head", "plan", "pruner", "steps_per_epoch", "levels", "sparsity")
+PRUNING_PARTS: Final = ("head", "plan", "pruner", "earlier_scores", "steps_per_epoch", "levels", "sparsity")
 """These are shared too, under the key ``pruning``."""
 LAZY_PARTS: Final = ("network/parameters", "answer", "shards")
 """A resume reads these one tensor at a time."""

@@ -125,7 +125,8 @@ class UnitPruning(UnitRemoval):
     (as for a unit whose incoming weights are 0)."""
     until_epoch: Annotated[Count | None, IfNull(reason="no epoch ends the pruning")] = None
     """Last epoch of pruning, if `patience` has not ended it earlier; fine-tuning follows. null: only `patience` ends
-    it. A run of three epochs or more that sets neither key prunes for 70 % of its initial `epochs`.
+    it. A run of three epochs or more that sets neither key prunes for 70 % of its initial `epochs`. `scalp` warns
+    if this key ends its pruning before the widths have settled.
     """
     target: Annotated[SizeTarget | None, OFF] = None
     """A size to reach, such as ``{parameters: 0.1}``. About 40 times until `target.until_step`, negligible units are

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any
 from structlearn.pruning.cut_decision import Decision, decide_cut
 from structlearn.pruning.cut_forecast import CutForecast
 from structlearn.pruning.pruner import StrengthPruner
+from structlearn.pruning.scalp import ScaLP
+from structlearn.pruning.width_forecast import WidthForecast
 from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
 from structlearn.training.cuts.base import Cuts
 
@@ -34,6 +36,7 @@ class EpochCuts(Cuts):
 
     Attributes:
         floor: The number of layers that have kept a unit in the last epoch only because it was their last one.
+        is_unsettled: Whether `warning` says that pruning has ended too early. Unlike a forecast, that holds for good.
     """
 
     has_stopping_rule = True
@@ -48,6 +51,10 @@ class EpochCuts(Cuts):
     ) -> None:
         self.pruner, self.method, self._samples = pruner, method, samples
         self.phase, self.floor = pruner.phase, 0
+        self.is_unsettled = False
+        self._widths = None
+        if isinstance(pruner, ScaLP) and method.until_epoch and pruner.strength and pruner.threshold:
+            self._widths = WidthForecast(pruner, method.until_epoch, method.every_epochs)
         self._forecast = None
         if isinstance(pruner, StrengthPruner):
             self._forecast = CutForecast(pruner, method.until_epoch, steps, every=method.every_epochs)
@@ -58,6 +65,8 @@ class EpochCuts(Cuts):
         if self._forecast is not None:
             self._forecast.until = min(epochs, self.method.until_epoch or epochs)
             self._forecast.steps, self._forecast.prefix = None, f"{self.method.key}."
+        if self._widths is not None:
+            self._widths.prefix = f"{self.method.key}."
 
     def set_steps(self, steps: int) -> None:
         """Let the forecast look as far as this step."""
@@ -72,12 +81,14 @@ class EpochCuts(Cuts):
 
     def at_epoch_end(self, epoch: int, replicas: Replicas, inputs: TrainingInputs) -> Decision | None:
         """Return rank 0's cut of the consensus model, so that biases absorb its outputs and not a single rank's."""
-        self.phase, self.floor, self.warning = self.pruner.phase, 0, ""
+        self.phase, self.floor, self.warning, self.is_unsettled = self.pruner.phase, 0, "", False
         if self.phase != "pruning" or epoch % self.method.every_epochs:
             return None
         with replicas.consensus():
             proposal = self._propose(epoch, inputs) if replicas.is_first else None
-        decision, self.floor = replicas.to("hear what is cut").broadcast_value(proposal)
+        decision, self.floor, earlier_scores = replicas.to("hear what is cut").broadcast_value(proposal)
+        if self._widths is not None:  # so that all ranks save the same state
+            self._widths.earlier = earlier_scores
         return Decision.from_dict(decision)
 
     def _propose(self, epoch: int, inputs: TrainingInputs) -> list[Any]:
@@ -89,8 +100,10 @@ class EpochCuts(Cuts):
 
         if self._forecast is not None:
             self.warning = self._forecast.observe(epoch)
+        if self._widths is not None and (unsettled := self._widths.observe(epoch)):
+            self.warning, self.is_unsettled = unsettled, True
         decision, floor = decide_cut(self.pruner, self._samples() if self.method.absorb else None, run_model)
-        return [decision.as_dict(), floor]
+        return [decision.as_dict(), floor, None if self._widths is None else self._widths.earlier]
 
     def observe_score(self, epoch: int, score: float) -> None:
         """Give the score to the pruner's stopping rule."""
@@ -109,10 +122,15 @@ class EpochCuts(Cuts):
         self.pruner.reopen()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the pruner's state."""
-        return {"pruner": self.pruner.state_dict()}
+        """Return the pruner's state, and the scores that will tell whether the widths have settled."""
+        state: dict[str, Any] = {"pruner": self.pruner.state_dict()}
+        if self._widths is not None and self._widths.earlier is not None:
+            state["earlier_scores"] = self._widths.earlier
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load the pruner's state, if it is given."""
+        """Load the pruner's state and the earlier scores, if they are given."""
         if "pruner" in state:
             self.pruner.load_state_dict(state["pruner"])
+        if self._widths is not None and "earlier_scores" in state:
+            self._widths.earlier = state["earlier_scores"]

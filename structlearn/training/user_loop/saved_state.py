@@ -60,7 +60,7 @@ class SavedState:
             "has_stepped": loop.loads.has_stepped,
         }
         optional = {
-            **{name: parts.get(name) for name in ("sparsity", "regularizers", "auto_strength")},
+            **{name: parts.get(name) for name in ("sparsity", "regularizers", "auto_strength", "earlier_scores")},
             "units": core.unit_removal and list(core.unit_removal.units),
             "attention": methods_with_attention(core.methods),
             "sizes": loop.sizes and loop.sizes.state_dict(),

@@ -18,6 +18,7 @@ from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
+from structlearn.hpc.run_warnings import read_warnings_and_notes
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 
@@ -287,6 +288,22 @@ def test_without_fine_tuning_a_stopped_run_ends_as_a_whole_one(tmp_path):
         engine.components.callbacks.after_step = after_step
         state = engine.run(SilentDisplay())
     assert_same(whole.state.checkpoint_state(whole.components)[0], engine.state.checkpoint_state(engine.components)[0])
+
+
+def test_a_run_keeps_the_warning_that_its_widths_have_not_settled_across_resumes(tmp_path):
+    pruning = {"name": "scalp", "strength": 0.05, "until_epoch": 2}
+    sections = {"pruning": pruning, "optimizer": ROOM, "data": {"name": "digits", "train_size": 320}}
+    for last_step, expected in ((15, 0), (25, 1), (99, 1)):  # an epoch has ten steps
+        stop = StopRequest()
+        engine = engine_of(tmp_path / "run", stop, **sections)
+
+        def after_step(step, stop=stop, last_step=last_step):
+            stop.requested = step >= last_step
+
+        engine.components.callbacks.after_step = after_step
+        engine.run(SilentDisplay())
+        warnings, _ = read_warnings_and_notes(tmp_path / "run")
+        assert sum("pruning.until_epoch: 6" in warning for warning in warnings) == expected
 
 
 SHORT = {**STILL, "pruning": {**STILL["pruning"], "patience": 3}}
