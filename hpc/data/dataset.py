@@ -17,10 +17,10 @@ from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, map_rows, row
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows
 from structlearn.hpc.data.standardization import TargetScaler, loss_targets
 from structlearn.hpc.data.stratified_sampling import Indices, Split
+from structlearn.methods.facts import Task as Task  # noqa: PLC0414 - imported from here
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, split_batch
 
-Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
 PartName = Literal["train", "valid", "test"]
 InputType = Literal["float32", "int64"]
 

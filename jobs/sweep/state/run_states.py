@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, get_args
 
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.run_folder import process_state, read_status, watch_locks
@@ -54,7 +54,7 @@ A run is also `lost` if it must train again because a model that runs start from
 Four flags of `RunStatus` say that the sweep can end without a run: see `RunStatus.is_needed`. `cancelled` is a flag
 too, and no state. Searches ask no scheduler, and so have their own states, in ``jobs/sweep/trial_ranking.py``.
 """
-STATE_KINDS: Final[tuple[StateKind, ...]] = ("new", "pending", "running", "stopped", "lost", "failed", "paused", "done")
+STATE_KINDS: Final[tuple[StateKind, ...]] = get_args(StateKind)
 SUBMITTABLE_STATES: Final = frozenset({"new", "stopped", "lost"})
 """States of the runs that are submitted; a run that failed waits for ``structlearn retry --failed``."""
 HEARTBEAT_TIMEOUT_S: Final = 120.0
