@@ -98,6 +98,7 @@ class ImageSamples(LazySamples):
         self.source, self.indices, self.config, self._seed = source, indices, config, seed
         self._classes = source.listing.labels[indices].astype(np.int64)
         self._mixing = BatchMixer(config.augment, len(source.listing.classes))
+        self.mixes_with_predecessor = self._mixing.soft
         self._buffers = BufferPool(config.prefetch + 2)  # for the batches ahead, the one in work, and the next
         self._scaled: tuple[BatchFormat, LookupNormalizer] | None = None
 

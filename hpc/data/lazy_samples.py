@@ -159,6 +159,9 @@ class Samples(ABC):
 class LazySamples(Samples):
     """Samples that threads read when a batch needs them."""
 
+    mixes_with_predecessor: bool = False
+    """Whether training mixes each sample with the one before it in its batch, and the first with the last."""
+
     @property
     def reader(self) -> ReaderThreads | None:
         """The threads in which all parts must be read, a batch in each; None: the loader starts its own."""

@@ -27,8 +27,8 @@ class ImageAugment:
     erase: Fraction = 0.0
     """Probability that a random rectangle of an image is erased."""
     mixup: NonNegative = 0.0
-    """Mix each image and its label with another of the rank's batch. The weight is drawn from the beta distribution
-    with this parameter; 0: never."""
+    """Mix each image and its label with another of the rank's batch, or with `accumulate` of its step. The weight is
+    drawn from the beta distribution with this parameter; 0: never."""
     cutmix: NonNegative = 0.0
     """Paste a rectangle of another image of the batch into each image, and mix the labels by area. The parameter is as
     for `mixup`. If both are set, one is chosen at random for each image; 0: never."""

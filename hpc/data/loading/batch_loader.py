@@ -77,8 +77,9 @@ class BatchLoader(ABC):
     def with_accumulation(self, batches: int, interleaved: int = 1) -> Self:
         """Return a loader of the same samples that yields several batches per step, for gradient accumulation.
 
-        A step covers the same samples as it would with one batch of the combined size. For a text with carried
-        state, that needs `interleaved` to equal `batches`: a batch continues the one that came so many before it.
+        A step covers the same samples as it would with one batch of the combined size. Where samples depend on
+        their neighbors, that needs `interleaved` to equal `batches`. A batch of a text with carried state then
+        continues the one that came so many before it, and an image is mixed with its partner in the combined batch.
         """
         other = copy.copy(self)
         other._accumulation_steps, other._interleaved = batches, interleaved  # noqa: SLF001 - one of this class

@@ -19,7 +19,7 @@ import torch
 
 from structlearn.hpc.data.dataset import DataSet, PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples
-from structlearn.hpc.data.loading.batch_loader import BatchLoader
+from structlearn.hpc.data.loading.batch_loader import BatchLoader, rank_batches
 from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead, start_reading
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.stratified_sampling import Indices
@@ -83,7 +83,15 @@ class PrefetchingLoader(BatchLoader):
 
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Return the epoch's training batches from step ``start`` on."""
-        return self._read_batches(self._parts["train"], self._sample_order(epoch, start), epoch)
+        train, order = self._parts["train"], self._sample_order(epoch, start)
+        if self._interleaved == 1 or not train.mixes_with_predecessor:
+            return self._read_batches(train, order, epoch)
+        # Each batch is a part of a large one. Its first sample's partner is in another part, and is read once more.
+        size = self._batch_size * self._interleaved
+        large = rank_batches(self._samples, size, seed=self._seed, epoch=epoch, rank=0, world_size=1)
+        partners = self._own_batches(np.roll(large, 1, axis=1).reshape(-1), start)[:, :1]
+        batches = self._read_batches(train, np.hstack([partners, order]), epoch)
+        return ((inputs[1:], targets[1:]) for inputs, targets in batches)
 
     def evaluation_batches(
         self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
