@@ -139,9 +139,9 @@ class Config:
     that starts from a sparse one trains all weights of the remaining units."""
     accumulate: Count = 1
     """Gradient accumulation: the number of mini-batches per rank whose gradients are averaged for one step. This acts
-    like a batch that many times as large, in the memory of one, and ranks exchange once per step. Only BatchNorm,
-    regularizers that measure a batch, and a custom loss that is no mean or sum over samples see the individual batches.
-    All steps that are counted or configured are optimizer steps.
+    like a batch that many times as large, in the memory of one, and ranks exchange once per step. BatchNorm and
+    [a few other things](../../concepts/run.md#keys-that-only-save-time-or-memory) see the individual batches. All steps
+    that are counted or configured are optimizer steps.
     """
     ema: Annotated[Ema | None, OFF] = None
     """null: no average."""

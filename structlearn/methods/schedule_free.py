@@ -86,9 +86,10 @@ class auto(ScheduleFreeMethod):
 
     **Direction.** A weight matrix takes Adam's step, without momentum, in the eigenbasis of its gradients (SOAP, Vyas
     et al. 2024), in blocks of up to 160. Both axes are rotated if the first step multiplies the average weight by at
-    least 16 rows (samples, tokens or pixels, of all accumulated batches and ranks). A compiled model, or parameters
-    without their model, count as 1,024 rows a rank, and the first step says so. Embeddings, vectors and trained layers
-    keep Adam's direction. The gradient is clipped at twice its highest recent norm.
+    least 16 rows (samples, tokens or pixels, of all accumulated batches and ranks). A model that you compile yourself,
+    or parameters without their model, count as 1,024 rows a rank, and the first step says so. Under a run's
+    `compute.compile` the rows are counted. Embeddings, vectors and trained layers keep Adam's direction. The gradient
+    is clipped at twice its highest recent norm.
 
     **Layers.** Each layer counts as trained or as new. It is trained if a weight matrix has a stronger direction than
     random draws have, and new if its values look like an initialization. Other layers follow a neighbor. The first step
@@ -103,7 +104,7 @@ class auto(ScheduleFreeMethod):
       its kernel's size, but at least the n of the model's typical matrix or convolution. Pruning does not change n.
     - Other parameters, such as biases and stacks of matrices, get that rate for n = d.
     - The batch factor b is sqrt(rows / d), or with layer normalization sqrt(rows / (12 d)), but at most 1. It is 1
-      if the rows cannot be counted, as in a compiled model.
+      if the rows cannot be counted, as in a model that you compile yourself.
     - The rates warm up over 50 steps, or with layer normalization 50 + d / 2. The first step says so if the training is
       known to be shorter.
 
@@ -114,8 +115,8 @@ class auto(ScheduleFreeMethod):
       get at most 0.5 / n.
     - Trained layers get 0.003 w (with BatchNorms: 0.012 w), but no more than the lower of 0.2 / sqrt(d) and 0.015.
     - If one new linear layer holds the only trainable matrix, as in a linear probe, it gets 0.2 / sqrt(1 + s). Here s
-      is the mean squared norm of its inputs in the first step, but at most their number. A compiled model does not
-      show these inputs, and gets the rate of other new layers.
+      is the mean squared norm of its inputs in the first step, but at most their number. A model that you compile
+      yourself does not show these inputs, and gets the rate of other new layers.
     - Against an opponent, a new model with layer normalization and d above 400 needs 8 (d - 400) rows in a step. With
       fewer, its rate is multiplied by the root of their share, but at least by 0.2.
     - The rates warm up over 200 rate / w steps, at least 10. Fine-tuning and linear probes take 10.
@@ -180,7 +181,8 @@ class auto(ScheduleFreeMethod):
     """Whether the model trains against another one, as in a GAN. null: in your own loop, this is detected."""
     lr_scale: Positive = 1.0
     """A factor on all the learning rates that `auto` chooses. For a model that trains from scratch, try 0.5 before
-    2, and expect little. Try 0.3 if `auto` reports a divergence. For fine-tuning, try both directions."""
+    2, and expect little. Try 0.3 if `auto` reports a divergence. For fine-tuning, try both directions. In a run
+    that prunes a wide `mlp` by `scalp` without a `target`, the default is its width divided by 128, up to 4."""
     averaged_ranks: Annotated[Count | None, IfNull(reason="the rates have no factor for other ranks")] = None
     """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The
     factor for the ranks is then its root, however slowly they mix; 1 turns it off. null: it follows the exchange."""
