@@ -211,8 +211,10 @@ def distinct_trainings(runs: pd.DataFrame) -> pd.DataFrame:
 
 def positions_by_value(column: pd.Series[str]) -> dict[str, np.ndarray]:
     """Return the row positions of each value of a column, in order of first occurrence."""
-    found = column.groupby(column.to_numpy(), sort=False).indices
-    return {value: np.asarray(found[value]) for value in column.unique()}
+    codes, values = column.factorize()  # a million rows by step make no Python strings this way
+    order = np.argsort(codes, kind="stable")
+    starts = np.searchsorted(codes[order], np.arange(len(values) + 1))
+    return {value: order[starts[code] : starts[code + 1]] for code, value in enumerate(values)}
 
 
 def is_averaged(runs: pd.DataFrame) -> pd.Series[bool]:

@@ -410,8 +410,8 @@ def _build_frame(found: dict[str, RunRecord], group: str, dtypes: dict[str, str]
     """Concatenate one record group over all runs, with a column that names each row's run."""
     parts: dict[str, Columns] = {name: run.groups[group] for name, run in found.items() if group in run.groups}
     lengths = [len(next(iter(columns.values()))) for columns in parts.values()]
-    names = np.repeat(np.array(list(parts), dtype=object), lengths)
-    columns = {"run": pd.Series(names, dtype="str" if len(names) else "object")}
+    names = pd.Series(list(parts), dtype="str" if any(lengths) else "object")
+    columns = {"run": names.repeat(lengths).reset_index(drop=True)}
     for column, dtype in dtypes.items():
         arrays = [
             part[column] if column in part else np.full(rows, np.nan)

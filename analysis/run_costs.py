@@ -113,7 +113,7 @@ def _interpolate_by_step(records: CostRecords, cost: str) -> pd.Series[float]:
     """Return a cost for the rows of `Records.steps` of each run that has it only at the ends of its epochs."""
     steps, values = records.steps, np.full(len(records.steps), np.nan)
     # A change of the ranks renumbers the steps.
-    skipped = {*steps.loc[_recorded(steps, cost).notna(), "run"], *records.resized["run"]}
+    skipped = {*steps.loc[_recorded(steps, cost).notna(), "run"].unique(), *records.resized["run"]}
     ends = records.epochs[["run", "step"]].assign(cost=spent(records, "epochs", cost)).dropna()
     rows_of = steps.groupby("run").indices
     for run, known in ends[ends["run"].isin(rows_of.keys() - skipped)].groupby("run"):
@@ -142,7 +142,8 @@ def find_estimates(records: CostRecords, runs: pd.DataFrame, cost: str, table: T
             is_estimated |= np.array([cost in text.splitlines() for text in runs[FIRST_TRAINING_ESTIMATES]], bool)
     masks = {METHODS.get(cost, ""): is_estimated}
     if table == "steps" and cost != "steps":
-        masks[_INTERPOLATED] = runs["run"].isin(records.steps.loc[_interpolate_by_step(records, cost) > 0, "run"])
+        interpolated = records.steps.loc[_interpolate_by_step(records, cost) > 0, "run"]
+        masks[_INTERPOLATED] = runs["run"].isin(interpolated.unique())
     found = [Estimate(cost, method, runs.loc[mask, "run"].tolist()) for method, mask in masks.items() if mask.any()]
     if cost == "compute":
         found += find_estimates(records, runs[is_estimated], "samples")
