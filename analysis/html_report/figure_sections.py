@@ -34,17 +34,19 @@ from structlearn.analysis.paper.notes import Place, texts_for
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
-from structlearn.analysis.plots.learning_curves import cost_curves, learning_curves, measured, step_curves
+from structlearn.analysis.plots.learning_curves import cost_curves, learning_curves, measured, step_columns, step_curves
 from structlearn.analysis.plots.mean_curves import curve_notes
 from structlearn.analysis.plots.smoothness_bands import MAX_BANDS, smoothness_figure
 from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, level_table
+from structlearn.analysis.plots.spikes import describe_spikes
 from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.records.column_table import COLUMNS, model_sizes
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.records.run_axis import common_axis
 from structlearn.analysis.report_options import OptionError, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import PAGE_WIDTH
-from structlearn.analysis.what_ran import describe_loss, has_token_budget, is_script
+from structlearn.analysis.what_ran import describe_loss, is_script
 from structlearn.arguments.figure_table import FIGURE_NAMES, OUTPUTS, find_output
 
 if TYPE_CHECKING:
@@ -63,6 +65,7 @@ if TYPE_CHECKING:
 
 _MAX_FIGURES_PER_KIND: Final = 8  # figures of one kind; further data sets and devices have only their tables
 _MAX_METRIC_PANELS: Final = 12  # in the learning curves, unless --panel chooses
+_STEP_PANELS: Final = ("loss", "gradient_norm")
 
 
 @dataclass(frozen=True)
@@ -158,6 +161,7 @@ def build_sections(
     options = study.options
     records = study.records
     known = [*measured(records.epochs, records.runs), *measured(records.steps, records.runs)]
+    known += step_columns(_recorded_steps(records, records.runs)) if options.panel else []
     for panel in options.panel:
         if panel not in known:
             raise unknown_value_error(
@@ -376,46 +380,78 @@ def _draw_curves(study: ReportData, task: ComparableRuns, *, with_first_training
     """Yield the curves by epoch, and those that scripts have logged by step."""
     asked, surplus = study.options.panel, metric_columns(task.runs)[_MAX_METRIC_PANELS:]
     surplus += series_columns(task.runs)[_MAX_METRIC_PANELS:]
-    tables: list[tuple[str, str, Table, Callable[..., Figure]]] = [("", "epoch", "epochs", learning_curves)]
-    tables += [(" by step", "logged step", "steps", step_curves)] if logged_modes(task.runs) else []
-    for suffix, unit, table, plot in tables:
+    tables: dict[Table, str] = {"epochs": "learning curves"}
+    if logged_modes(task.runs):
+        tables["steps"] = "learning curves by step"
+    for table, subject in tables.items():
         rows = _rows_of_task(getattr(study.records, table), task)
         known = measured(rows, task.runs)
-        if panels := [name for name in asked or known if name in known and (asked or name not in surplus)]:
-            title, ranked = f"{task.name}: learning curves{suffix}", list(task.ranked.index)
-            if with_first_training:
-                title += f", {WITH_FIRST_TRAINING}"
-            names = _labels_in_color_order(study, task)
-            points = rows if unit == "epoch" else rows.rename(columns={"step": "epoch"})
-            draw, runs, notes = partial(plot, rows, task.runs), task.runs, list[str]()
-            if cost := study.options.x or _default_cost(task.runs, study.records.epochs):
-                costs = spent(study.records, table, cost)
-                points, notes = against_cost(runs, rows, costs, cost, with_first_training=with_first_training)
-                if points.empty:
-                    yield Section(title, " ".join(notes))
-                    continue
-                runs = runs[runs["run"].isin(points["run"])]
-                draw = partial(cost_curves, points, runs, axis=COLUMNS[cost].axis, cost=cost)
-            draw = partial(draw, names=names, panels=panels, ranked=ranked, title=title, width=study.width)
-            notes += curve_notes(points, runs, panels)
-            uses = dict.fromkeys(runs["run"], table)
-            claim = claim_curves(study.comparison, task.label, task.chosen_by, cost or table.removesuffix("s"), uses)
-            notes.append(study.name_doubts(claim))
-            if not asked and len(panels) < len(known):
-                notes.append(f"--panel also draws {', '.join(name for name in known if name not in panels)}.")
-            yield Section(title, " ".join(filter(None, [curves_caption(task.runs, unit), *notes])), draw)
+        panels = [name for name in asked or known if name in known and (asked or name not in surplus)]
+        if panels:
+            section = _curve_section(study, task, table, rows, panels, subject, with_first_training=with_first_training)
+            yield section if asked else _name_other_panels(section, known, panels)
 
 
-def _default_cost(runs: pd.DataFrame, epochs: pd.DataFrame) -> str:
-    """Return the unit of the runs' length if their epochs are only evaluations, and may lie at different steps."""
-    if has_token_budget(runs):
-        return "tokens"
-    has_steps = grouping.has_any_key(runs, ["config.steps"]) & ~is_script(runs)
-    if not has_steps.all():
-        return ""
-    # Equally long runs differ too, if only some have taken over the evaluations of a shorter one.
-    points = epochs.loc[epochs["run"].isin(runs["run"]), ["epoch", "step"]].drop_duplicates()
-    return "steps" if grouping.differs(runs["config.steps"]) or points["epoch"].duplicated().any() else ""
+def step_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the loss and the gradient norm of the runs with `record.every_steps`, or the columns of `--panel`."""
+    rows = _recorded_steps(study.records, task.runs)
+    known, asked = step_columns(rows), study.options.panel
+    panels = [name for name in asked or _STEP_PANELS if name in known]
+    if panels:
+        section = _curve_section(study, task, "steps", rows, panels, "step by step")
+        yield (
+            section if asked else _name_other_panels(section, [n for n in known if n not in {"step", "tokens"}], panels)
+        )
+
+
+def _recorded_steps(records: Records, runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the rows of `Records.steps` of some runs, without those of scripts."""
+    return records.steps[records.steps["run"].isin(runs.loc[~is_script(runs), "run"])]
+
+
+def _name_other_panels(section: Section, known: list[str], panels: list[str]) -> Section:
+    others = [name for name in known if name not in panels]
+    if not others or section.draw is None:
+        return section
+    return replace(section, caption=f"{section.caption} --panel also draws {', '.join(others)}.")
+
+
+def _curve_section(
+    study: ReportData,
+    task: ComparableRuns,
+    table: Table,
+    rows: pd.DataFrame,
+    panels: list[str],
+    subject: str,
+    *,
+    with_first_training: bool = False,
+) -> Section:
+    """Return the curves of a task's `rows` of a table, against `--x` or the runs' axis."""
+    title, runs, notes = f"{task.name}: {subject}", task.runs, list[str]()
+    if with_first_training:
+        title += f", {WITH_FIRST_TRAINING}"
+    axis = common_axis(study.records.sources, runs)
+    cost = study.options.x or ("" if axis == "epochs" else axis)
+    draw: Callable[..., Figure]
+    if cost:
+        costs = spent(study.records, table, cost)
+        points, notes = against_cost(runs, rows, costs, cost, with_first_training=with_first_training)
+        if points.empty:
+            return Section(title, " ".join(notes))
+        runs = runs[runs["run"].isin(points["run"].unique())]
+        draw = partial(cost_curves, points, runs, axis=COLUMNS[cost].axis, cost=cost)
+    elif table == "steps":
+        points, draw = rows.assign(epoch=rows["step"]), partial(step_curves, rows, runs)
+    else:
+        points, draw = rows, partial(learning_curves, rows, runs)
+    names, ranked = _labels_in_color_order(study, task), list(task.ranked.index)
+    draw = partial(draw, names=names, panels=panels, ranked=ranked, title=title, width=study.width)
+    notes += [*describe_spikes(points, panels), *curve_notes(points, runs, panels)]
+    uses = dict.fromkeys(runs["run"], table)
+    claim = claim_curves(study.comparison, task.label, task.chosen_by, cost or table.removesuffix("s"), uses)
+    unit = "logged step" if table == "steps" else "epoch" if axis == "epochs" else "evaluation"
+    sentences = [curves_caption(task.runs, unit), *notes, study.name_doubts(claim)]
+    return Section(title, " ".join(filter(None, sentences)), draw)
 
 
 def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLabels:

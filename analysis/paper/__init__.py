@@ -107,8 +107,8 @@ def figure(
     Args:
         source: What `load` takes, or its result.
         out: A `.pdf` file for the figure. A `.tex` file beside it includes it, with a caption.
-        curve: The score to draw, such as `train_loss`; by default the one that ranks the settings. `DATA=NAME`
-            is that of one data set; separate several by commas.
+        curve: The score to draw, such as `train_loss`, or a column of `Records.steps`, such as `gradient_norm`; by
+            default the score that ranks the settings. `DATA=NAME` is that of one data set; separate several by commas.
         width: In centimeters; by default 8.5, a column of a two-column page.
         zoom: Draws only this last share of the training, such as 0.3.
         **selection: As for `table`. `x` puts a cost on the horizontal axis: `steps`, `samples`, `tokens`,
@@ -132,7 +132,7 @@ def curves(source: Source, *, curve: str = "", zoom: float | None = None, **sele
     """Return the points that `figure` draws with the same arguments, for a figure of your own.
 
     The columns are `setting`, `panel`, `epoch` or `step` or the name given as `x`, `mean`, `std` and `seeds`.
-    Accuracies are fractions.
+    Accuracies are fractions. It has all points of a long line, which `figure` smooths.
     """
     comparison = load_comparison(source, **selection)
     frame, notes = curve_frame(comparison, curve, zoom)

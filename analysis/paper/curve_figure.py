@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
+import numpy as np
 import pandas as pd
 from matplotlib.ticker import LogLocator, MaxNLocator
 
 from structlearn.analysis.compare.training_costs import against_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
 from structlearn.analysis.formatting import describe_spread
-from structlearn.analysis.grouping import LENGTH_COLUMNS, has_any_key
+from structlearn.analysis.metric_columns import series_columns
 from structlearn.analysis.paper.claims import claim_curves, describe_doubts
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import WIDE_INCHES, capitalize_first
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, essential, texts_for
 from structlearn.analysis.plots import drawing
-from structlearn.analysis.plots.learning_curves import measured
+from structlearn.analysis.plots.learning_curves import measured, step_columns
 from structlearn.analysis.plots.mean_curves import (
     MAX_DISTINCT_STYLES,
     LegendStyles,
@@ -28,11 +30,14 @@ from structlearn.analysis.plots.mean_curves import (
 )
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import format_spent_axis
+from structlearn.analysis.plots.spikes import describe_spikes, with_peaks
 from structlearn.analysis.records.column_table import COLUMNS, axis_costs
+from structlearn.analysis.records.record_schema import STEP_COLUMNS
+from structlearn.analysis.records.run_axis import common_axis
 from structlearn.analysis.report_options import OptionError, read_options, split_words, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import figure_style
-from structlearn.analysis.what_ran import describe_loss, has_token_budget
+from structlearn.analysis.what_ran import describe_loss
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -95,15 +100,15 @@ class _Panel:
             return self.label
         return f"{self.label}, {WITH_FIRST_TRAINING}" if self.label else WITH_FIRST_TRAINING
 
-    @property
+    @cached_property
     def drawn_rows(self) -> list[str]:
         """The rows with values. Only some methods have a series of their own."""
-        with_values = self.points.loc[self.points[self.score].notna(), "run"]
+        with_values = self.points.loc[self.points[self.score].notna(), "run"].unique()
         return list(self.runs.loc[self.runs["run"].isin(with_values), "group"])
 
-    @property
+    @cached_property
     def is_logarithmic(self) -> bool:
-        return drawing.needs_log_scale(self.points[[self.score]])
+        return drawing.needs_log_scale(with_peaks(self.points, [self.score]))
 
 
 def figure_inches(width_cm: float | None, *, wide: bool = False) -> float:
@@ -149,6 +154,8 @@ def build_figure(comparison: Comparison, score: str, width_cm: float | None, zoo
     sentences = [Note.legend(f"{title}: {describe_spread(comparison.seeds)}.")]
     if comparison.seeds.max() > 1 and any(panel.is_logarithmic for panel in panels):
         sentences.append(Note.legend("On a logarithmic axis, bands span the seeds instead."))
+    explanations = [text for panel in panels for text in describe_spikes(panel.points, [panel.score])]
+    sentences += map(Note.legend, dict.fromkeys(explanations))
     if any(panel.score in drawing.LOSS_TITLES for panel in panels):
         sentences.append(Note.fact(describe_loss(group_by_cell(comparison.finished))))
     if any(panel.with_first_training for panel in panels):
@@ -177,7 +184,8 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
     """Return a panel for each column that has the score, and notes on what the curves leave out."""
     panels, notes, known = [], [], list[str]()
     # Runs with a budget of tokens may have other batch sizes, and so their steps are not alike.
-    cost, lacks_cost = comparison.options.x or ("tokens" if has_token_budget(comparison.finished) else ""), False
+    axis = common_axis(comparison.loaded.sources, comparison.finished)
+    cost, lacks_cost = comparison.options.x or ("tokens" if axis == "tokens" else ""), False
     asked = _assign_curves(comparison, score)
     for label, task in comparison.tasks.items():
         runs = comparison.finished[comparison.finished[COLUMN] == label]
@@ -203,13 +211,13 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
             if points[panel.score].isna().all():
                 lacks_cost = True
                 continue
-            has_cost = runs["run"].isin(points["run"])
+            has_cost = runs["run"].isin(points["run"].unique())
             panels.append(_Panel(label, panel.runs[has_cost], points, panel.score, cost, panel.table, is_total))
             notes += _describe_curves(points, named[has_cost], panel.score)
     if lacks_cost and not panels:
         raise OptionError(f"--x {cost}: nothing to draw; it needs {COLUMNS[cost].needs}")
     if score and not panels:
-        raise unknown_value_error("--curve", score, known or ["none, as the runs have no curves"])
+        raise _unknown_curve_error(score, known)
     if not panels:
         raise NoCurveError("there is no figure, because no finished run has logged values with an epoch or a step")
     claims = [
@@ -217,6 +225,13 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
         for panel in panels
     ]
     return panels, list(dict.fromkeys([*notes, *describe_doubts(comparison, claims)]))
+
+
+def _unknown_curve_error(score: str, known: list[str]) -> OptionError:
+    if score in ("loss", *STEP_COLUMNS) and known and "step" not in known:
+        allowed = ", ".join(dict.fromkeys(known))
+        return OptionError(f"--curve: got {score!r}, which runs have only with record.every_steps; allowed: {allowed}")
+    return unknown_value_error("--curve", score, known or ["none, as the runs have no curves"])
 
 
 def _assign_curves(comparison: Comparison, given: str) -> dict[str, list[str]]:
@@ -247,25 +262,31 @@ def _zoom_to_end(panel: _Panel, share: float | None) -> _Panel:
 
 def _describe_curves(points: pd.DataFrame, runs: pd.DataFrame, score: str) -> list[Note]:
     """Return the `curve_notes`. A caption names the runs that are left out, and the appendix how seeds are averaged."""
-    averaging = curve_notes(points, runs[runs["run"].isin(points.loc[points[score].notna(), "run"])], [score])
-    return [
-        Note(text, Place.APPENDIX | Place.TERMINAL) if text in averaging else Note.caveat(text)
-        for text in curve_notes(points, runs, [score])
-    ]
+    has_values = runs["run"].isin(points.loc[points[score].notna(), "run"].unique())
+    texts = curve_notes(points, runs, [score])
+    averaging = texts if has_values.all() else curve_notes(points, runs[has_values], [score])
+    return [Note(text, Place.APPENDIX | Place.TERMINAL) if text in averaging else Note.caveat(text) for text in texts]
 
 
 def _candidate_panels(comparison: Comparison, label: str, runs: pd.DataFrame) -> dict[str, _Panel]:
-    """Return a panel for each score that these runs have a curve of."""
-    epochs, steps = comparison.records.epochs, comparison.records.steps
-    tables: dict[Table, tuple[str, pd.DataFrame]]
-    tables = {"epochs": ("epoch", epochs), "steps": ("step", steps.assign(epoch=steps["step"]))}
-    if has_any_key(runs, LENGTH_COLUMNS).any() and "config.command" not in runs:
-        tables["epochs"] = ("step", epochs.assign(epoch=epochs["step"]))  # their epochs are only evaluations
-    panels: dict[str, _Panel] = {}
-    for table, (unit, rows) in tables.items():
-        points = rows[rows["run"].isin(runs["run"])]
-        for score in measured(points, runs):
-            panels.setdefault(score, _Panel(label, runs, points, score, unit, table))
+    """Return a panel for each name that `--curve` takes for these runs.
+
+    A method's series is drawn by step, unless that would leave out runs. What a script has logged both ways is drawn
+    by epoch, since these may be different values. `steps/NAME` is then the one by step.
+    """
+    records = comparison.records
+    epochs, steps = (rows[rows["run"].isin(runs["run"])] for rows in (records.epochs, records.steps))
+    unit = "epoch"
+    if common_axis(comparison.loaded.sources, runs) != "epochs":  # their epochs are only evaluations
+        unit, epochs = "step", epochs.assign(epoch=epochs["step"])
+    panels = {score: _Panel(label, runs, epochs, score, unit, "epochs") for score in measured(epochs, runs)}
+    points, series = steps.assign(epoch=steps["step"]), series_columns(runs)
+    for score in dict.fromkeys([*measured(steps, runs), *step_columns(steps)]):
+        panel = _Panel(label, runs, points, score, "step", "steps")
+        if score not in panels or (score in series and panel.drawn_rows == panels[score].drawn_rows):
+            panels[score] = panel
+        else:
+            panels.setdefault(f"steps/{score}", panel)
     return panels
 
 
@@ -273,7 +294,7 @@ def _draw_panel(axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None
     for row, _, curves in curves_by_setting(panel.points, panel.runs, panel.score, log=panel.is_logarithmic):
         for curve in curves:
             drawing.draw_curve(axes, panel.score, curve, styles[row], row, thin=False, band=True)
-            spacing = max(1, len(curve.epoch) // _MARKERS_PER_LINE)
+            spacing = max(1, np.size(axes.lines[-1].get_xdata()) // _MARKERS_PER_LINE)
             axes.lines[-1].set_markevery((list(styles).index(row) * spacing // len(styles), spacing))  # staggered
     drawing.format_epoch_axes(axes, panel.points, [panel.score])
     axes.set_xlabel(panel.unit)

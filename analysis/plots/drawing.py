@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -13,6 +14,7 @@ from matplotlib.colors import ListedColormap
 from matplotlib.lines import Line2D
 from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocator, NullFormatter
 
+from structlearn.analysis.plots.spikes import span_extremes, span_means, with_peaks
 from structlearn.analysis.records.record_schema import STRENGTH_COLUMNS
 
 if TYPE_CHECKING:
@@ -28,9 +30,14 @@ if TYPE_CHECKING:
 LOSS_TITLES = {"train_loss": "training loss", "valid_loss": "validation loss", "test_loss": "test loss"}
 ACCURACY_TITLES = {"valid_accuracy": "validation accuracy (%)", "test_accuracy": "test accuracy (%)"}
 _TASK_LOSS_TITLES = {"valid_task_loss": "validation MSE", "test_task_loss": "test MSE"}  # select models in regressions
-METRIC_TITLES = {**LOSS_TITLES, **_TASK_LOSS_TITLES, **ACCURACY_TITLES, **STRENGTH_COLUMNS, "parameters": "parameters"}
+STEP_TITLES = {"loss_max": "largest loss", "gradient_norm": "gradient norm", "lr": "learning rate"}
+METRIC_TITLES = LOSS_TITLES | _TASK_LOSS_TITLES | ACCURACY_TITLES | STRENGTH_COLUMNS | STEP_TITLES
+METRIC_TITLES["parameters"] = "parameters"
+EXPLODING = ("loss", "loss_max", "gradient_norm")
+"""How the names of values end that may grow by orders of magnitude."""
 _SPELLINGS = {"rmse": "RMSE", "r2": "R²"}
 _LOG_SCALE_RATIO = 15  # a loss that spans more than this factor is shown on a logarithmic scale
+_MAX_OVERFLOW_MARKS = 20
 CHARS_PER_INCH = 16
 """Approximate number of characters per inch of text."""
 LINE_HEIGHT = 0.125
@@ -58,6 +65,8 @@ def grow_figure(figure: Figure, inches: float) -> None:
 def draw_curve(axes: Axes, metric: str, curve: Curve, own: LineStyle, label: str, *, thin: bool, band: bool) -> None:
     """Draw one curve, with its band if it is a mean. A failed run ends in a cross, a paused run in a ring."""
     scale = 100.0 if metric in ACCURACY_TITLES else 1.0
+    _draw_spikes(axes, curve, own.colour, scale)
+    curve = _smoothed(curve)
     last = len(curve.epoch) - 1
     axes.plot(
         curve.epoch,
@@ -82,10 +91,34 @@ def draw_curve(axes: Axes, metric: str, curve: Curve, own: LineStyle, label: str
         axes.plot(*end, color=own.colour, label="_", zorder=4, **cross)
 
 
+def _smoothed(curve: Curve) -> Curve:
+    if not curve.is_long:
+        return curve
+    epoch, middle, low, high = map(span_means, (curve.epoch, curve.middle, curve.low, curve.high))
+    return replace(curve, epoch=epoch, middle=middle, low=low, high=high)
+
+
+def _draw_spikes(axes: Axes, curve: Curve, color: str, scale: float) -> None:
+    """Draw a curve's extremes in a solid line, since a dash could miss a spike, and mark where it is not finite."""
+    if curve.extremes is not None:
+        positions, values = curve.epoch, curve.extremes[1]
+        if curve.is_long:
+            positions, values = span_extremes(curve.epoch, *curve.extremes)
+        axes.plot(positions, scale * values, color=color, linewidth=0.5, alpha=0.45, label="_", zorder=2)
+    if curve.overflows is not None and len(curve.overflows):
+        spacing = max(curve.epoch.max(), curve.overflows.max()) / _MAX_OVERFLOW_MARKS
+        marked = curve.overflows[np.unique(curve.overflows // spacing, return_index=True)[1]]
+        sign: dict[str, Any] = {"marker": r"$\infty$", "markersize": 7, "markeredgewidth": 0.3, "linestyle": "none"}
+        top = axes.get_xaxis_transform()
+        axes.plot(marked, np.ones(len(marked)), color=color, transform=top, clip_on=False, label="_", **sign)
+
+
 def draw_curve_collection(axes: Axes, metric: str, lines: Sequence[tuple[Curve, LineStyle]]) -> None:
     """Draw many thin curves like `draw_curve`, but as a single collection, which is rasterized in a PDF."""
     scale = 100.0 if metric in ACCURACY_TITLES else 1.0
-    paths = [np.column_stack([curve.epoch, scale * curve.middle]) for curve, _ in lines]
+    for curve, curve_style in lines:
+        _draw_spikes(axes, curve, curve_style.colour, scale)
+    paths = [np.column_stack([curve.epoch, scale * curve.middle]) for curve in (_smoothed(line) for line, _ in lines)]
     colours, dashes = [curve_style.colour for _, curve_style in lines], [curve_style.dash for _, curve_style in lines]
     axes.add_collection(LineCollection(paths, colors=colours, linestyles=dashes, linewidths=0.7, rasterized=True))
     points = [index for index, path in enumerate(paths) if len(path) == 1]
@@ -100,8 +133,8 @@ def draw_curve_collection(axes: Axes, metric: str, lines: Sequence[tuple[Curve, 
 
 
 def needs_log_scale(scores: pd.DataFrame) -> bool:
-    """Return whether columns that share a y axis are positive losses with a wide range."""
-    values, is_loss = _finite_values(scores), str(scores.columns[0]).endswith(("loss", "perplexity"))
+    """Return whether columns that share a y axis are positive losses or norms with a wide range."""
+    values, is_loss = _finite_values(scores), str(scores.columns[0]).endswith((*EXPLODING, "perplexity"))
     return bool(is_loss and values.size and values.min() > 0 and values.max() / values.min() > _LOG_SCALE_RATIO)
 
 
@@ -119,8 +152,9 @@ def format_epoch_axes(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> N
     )
     # From the first epoch to the last, with a little room; a single epoch stands in the middle.
     axes.set_xlim(1 - 0.04 * last if last > 1 else 0, last + 0.04 * last if last > 1 else 2)
-    if needs_log_scale(epochs[metrics]):
-        values = _finite_values(epochs[metrics])
+    shown = with_peaks(epochs, metrics)
+    if needs_log_scale(shown):
+        values = _finite_values(shown)
         axes.set_yscale("log")
         axes.yaxis.set_major_locator(
             LogLocator(subs=(1, 3) if values.max() < 1000 * values.min() else (1,), numticks=7)

@@ -18,7 +18,9 @@ from structlearn.analysis.grouping import (
 from structlearn.analysis.metric_columns import logged_modes, series_columns
 from structlearn.analysis.plots.drawing import (
     ACCURACY_TITLES,
+    EXPLODING,
     LOSS_TITLES,
+    STEP_TITLES,
     draw_curve,
     draw_curve_collection,
     draw_legend,
@@ -30,6 +32,7 @@ from structlearn.analysis.plots.drawing import (
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, assign_styles, curves_by_setting, setting_curves
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure, placeholder_figure
 from structlearn.analysis.plots.pareto import format_spent_axis
+from structlearn.analysis.plots.spikes import peak_column, with_peaks
 from structlearn.analysis.plots.time_profile import BARS, folds, time_profile
 from structlearn.analysis.records.record_schema import OPTIONAL_COLUMNS, STRENGTH_COLUMNS
 from structlearn.analysis.style import PAGE_WIDTH, LineStyle, figure_style, line_style
@@ -70,13 +73,21 @@ def measured(epochs: pd.DataFrame, runs: pd.DataFrame | None = None) -> list[str
     series = [] if runs is None else series_columns(runs)
     names = dict.fromkeys(map(str, (*LOSS_TITLES, *ACCURACY_TITLES, *further, *STRENGTH_COLUMNS, *series, *logged)))
     scores = [name for name in names if name in epochs and np.isfinite(epochs[name]).any()]
-    sizes = epochs.reindex(columns=["run", "parameters"]).groupby("run")["parameters"]
+    if "parameters" not in epochs:
+        return scores
+    sizes = epochs.groupby("run")["parameters"]
     return [*scores, "parameters"] if (sizes.min() < sizes.max()).any() else scores
 
 
+def step_columns(steps: pd.DataFrame) -> list[str]:
+    """Return the columns of some rows of `Records.steps` that have values, the loss first."""
+    names = dict.fromkeys(["loss", *steps.columns.drop(["run", "step"]), "step"])
+    return [name for name in names if np.isfinite(steps[name]).any()]
+
+
 def step_curves(steps: pd.DataFrame, runs: pd.DataFrame, **options: Any) -> Figure:
-    """Plot what scripts have logged by step. It takes `Records.steps`, and the options of `learning_curves`."""
-    figure = learning_curves(steps.rename(columns={"step": "epoch"}), runs, rung_axis=False, **options)
+    """Plot values by step. It takes `Records.steps`, and the options of `learning_curves`."""
+    figure = learning_curves(steps.assign(epoch=steps["step"]), runs, rung_axis=False, **options)
     for axes in figure.axes:
         if axes.get_xlabel() == "epoch":
             axes.xaxis.label.set_text("step")
@@ -125,7 +136,7 @@ def learning_curves(
     if len(finals) < len(runs):
         epochs = epochs[epochs["run"].isin(finals["run"])]
     runs = finals
-    drawn = group_runs(runs[runs["run"].isin(epochs["run"])])
+    drawn = group_runs(runs[runs["run"].isin(epochs["run"].unique())])
     metrics = list(panels or measured(epochs, runs))
     with figure_style():
         if not metrics:
@@ -176,9 +187,8 @@ def _group_metrics_by_kind(metrics: list[str]) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     for metric in metrics:
         title = metric_title(metric)
-        found.setdefault(
-            title if title == metric or metric in STRENGTH_COLUMNS else title.split(" ", 1)[-1], []
-        ).append(metric)
+        has_own_panel = title == metric or metric in STRENGTH_COLUMNS or metric in STEP_TITLES
+        found.setdefault(title if has_own_panel else title.split(" ", 1)[-1], []).append(metric)
     return found
 
 
@@ -214,9 +224,12 @@ def _shared_scales(names: list[str], epochs: pd.DataFrame, runs: pd.DataFrame) -
     for metrics in [*_group_metrics_by_kind([name for name in names if name != "train_loss"]).values(), ["train_loss"]]:
         if metrics[0] not in names:
             continue
-        values = epochs[metrics].where(np.isfinite(epochs[metrics]))
-        ceiling = 10 * values[sound].max(axis=1).groupby(epochs["run"]).max().median()
-        explodes = metrics[0].endswith("loss") and values.min().min() > 0 and values.max().max() > ceiling
+        values = with_peaks(epochs, metrics)
+        values = values.where(np.isfinite(values))
+        largest = values[sound].max(axis=1).groupby(epochs["run"]).max()
+        # By step, the height of a spike is what a reader looks for, so only failed runs leave the panel.
+        ceiling = 10 * (largest.max() if peak_column(epochs, metrics[0]) else largest.median())
+        explodes = metrics[0].endswith(EXPLODING) and values.min().min() > 0 and values.max().max() > ceiling
         scales.append(_SharedScale(metrics, values.where(values <= ceiling) if explodes else values, explodes))
     return scales
 
@@ -268,7 +281,7 @@ def _draw_metric_panel(
             draw_curve(axes, metric, curve, curve_style, label, thin=thin, band=not crowded)
     if best:
         for artist in (*axes.lines, *axes.collections):
-            artist.set_alpha(0.12 if bundled else 0.45)
+            artist.set_alpha((artist.get_alpha() or 1.0) * (0.12 if bundled else 0.45))
     for curve, _, label, _ in drawn:
         if label in best:
             draw_curve(axes, metric, curve, best[label], "_", thin=False, band=False)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -22,6 +22,7 @@ from structlearn.analysis.grouping import (
     value_text,
 )
 from structlearn.analysis.metric_columns import series_columns
+from structlearn.analysis.plots.spikes import MAX_POINTS, peak_column
 from structlearn.analysis.records.record_schema import STRENGTH_COLUMNS, VARIANT
 from structlearn.analysis.seed_statistics import mean_and_std
 from structlearn.analysis.style import GREY, LineStyle, line_style, variant_style
@@ -53,6 +54,12 @@ class Curve:
     """Whether a run has no value of its own at some of the points."""
     shortened: bool = False
     """Whether a run has values before or after the points."""
+    is_long: bool = False
+    """Whether a run has too many points to draw each."""
+    extremes: tuple[np.ndarray, np.ndarray] | None = None
+    """The lowest and the highest value of any run at each point, if a figure shows them. See ``spikes.py``."""
+    overflows: np.ndarray | None = None
+    """The positions of a loss or a norm by step that is not finite."""
 
 
 @dataclass(frozen=True)
@@ -105,18 +112,45 @@ def curves_by_setting(
     then differ from the tables; and clipping, which would show a limit that no run has.
     """
     epoch, values = epochs["epoch"].to_numpy(), epochs[metric].to_numpy(dtype="float64")
-    finite_rows = {run: rows[np.isfinite(values[rows])] for run, rows in positions_by_value(epochs["run"]).items()}
-    rows = [finite_rows.get(run, np.zeros(0, dtype="int64")) for run in runs["run"].tolist()]
+    column = peak_column(epochs, metric)
+    peaks = epochs[column].to_numpy(dtype="float64") if column else None
+    rows_by_run = positions_by_value(epochs["run"])
+    all_rows = [rows_by_run.get(run, np.zeros(0, dtype="int64")) for run in runs["run"].tolist()]
+    rows = [own[np.isfinite(values[own])] for own in all_rows]
     completed, failed, is_paused = (which(runs).to_numpy() for which in (is_averaged, has_failed, is_paused_at_rung))
     for group, members in positions_by_value(runs["group"]).items():
-        mean = _mean_curve(epoch, values, [rows[run] for run in members if completed[run] and len(rows[run])], log)
-        lines = [mean] if mean else []
+        averaged = [run for run in members if completed[run] and len(rows[run])]
+        mean = _mean_curve(epoch, values, [rows[run] for run in averaged], log)
+        lines = [(mean, averaged)] if mean else []
         for run in members[~completed[members]] if mean else members:
-            run_values = values[rows[run]]
-            lines.append(
-                Curve(epoch[rows[run]], run_values, run_values, run_values, 1, bool(failed[run]), bool(is_paused[run]))
-            )
-        yield group, len(members), [line for line in lines if len(line.epoch)]
+            own = values[rows[run]]
+            if len(own):
+                lines.append(
+                    (Curve(epoch[rows[run]], own, own, own, 1, bool(failed[run]), bool(is_paused[run])), [run])
+                )
+        curves = [_add_spikes(line, epoch, values, peaks, [all_rows[run] for run in its]) for line, its in lines]
+        yield group, len(members), curves
+
+
+def _add_spikes(
+    curve: Curve, epoch: np.ndarray, values: np.ndarray, peaks: np.ndarray | None, runs: Sequence[np.ndarray]
+) -> Curve:
+    """Return a curve with the extremes of its runs, given by their row indices, if it is long or has `peaks`."""
+    finite_rows = [rows[np.isfinite(values[rows])] for rows in runs]
+    is_long = max(map(len, finite_rows)) > MAX_POINTS
+    if peaks is None and not is_long:
+        return curve
+    lowest = highest = curve.middle
+    for rows in finite_rows:
+        low = high = values[rows]
+        if peaks is not None:
+            high = np.where(np.isfinite(peaks[rows]), np.maximum(low, peaks[rows]), low)
+        if not np.array_equal(epoch[rows], curve.epoch):
+            order = np.argsort(epoch[rows], kind="stable")
+            low, high = (np.interp(curve.epoch, epoch[rows][order], bound[order]) for bound in (low, high))
+        lowest, highest = np.minimum(lowest, low), np.maximum(highest, high)
+    overflows = None if peaks is None else np.concatenate([epoch[rows[np.isinf(peaks[rows])]] for rows in runs])
+    return replace(curve, is_long=is_long, extremes=(lowest, highest), overflows=overflows)
 
 
 def curve_notes(epochs: pd.DataFrame, runs: pd.DataFrame, metrics: Sequence[str]) -> list[str]:

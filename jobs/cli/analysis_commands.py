@@ -102,7 +102,7 @@ def report(
     baseline: Annotated[_Strings, _repeatable_option("KEY=VALUE", "Compare with the best matching setting.")] = None,
     figure: Annotated[_Strings, _repeatable_option("NAME", f"Draw only these: {_FIGURES}.")] = None,
     panel: Annotated[
-        _Strings, _repeatable_option("NAME", f"Panels of the learning curves: {_PANELS}; or such as valid_f1.")
+        _Strings, _repeatable_option("NAME", f"Panels of the learning curves: {_PANELS}; or such as valid_f1 or lr.")
     ] = None,
     export: Annotated[
         _Strings, _repeatable_option("FORMAT", "Also write the runs for tensorboard or wandb, or as csv.")
@@ -151,7 +151,12 @@ def paper(
     columns: _Columns = None,
     score: _Score = None,
     curve: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The figure's score; default: the one that ranks settings.")
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="The figure's score, or a value by step such as loss or gradient_norm; default: the score that ranks "
+            "settings.",
+        ),
     ] = None,
     x: _Cost = None,
     reach: _Reach = None,

@@ -350,6 +350,11 @@ Nothing is bold if a score's direction is unknown, or if the runs minimize diffe
 Scores: in `--score` and `--curve`, `DATA=NAME` is for one data set, as in `mnist=test_accuracy,text=test_perplexity`.
 DATA is its name, its label or its file's name. The other data sets get the scores without DATA, or else their default.
 
+Curves by step: `--curve` takes each column of the record's /steps, which `record.every_steps` or a script fills. If a
+script has logged NAME by epoch too, `steps/NAME` is the one by step. A faint line behind `loss` and `gradient_norm` has
+the largest value of any step and seed. A line of more than 2,000 points is smoothed, and its faint line keeps the
+extremes.
+
 Captions keep to 60 words, and name the doubts that favor a leader, such as unequal tuning. `appendix.tex` is a
 section with the rest: fixed values, searches, winners, seeds, hardware, versions, compute, omissions and assumptions.
 Advice and the runs' warnings and notes go to standard error. Keys, conditions and the ranking are those of `report`.
@@ -401,6 +406,7 @@ ABLATE: Final = unwrap("""
 This is algorithm 2 of Wolinski 2020. One hidden layer at a time keeps only the units whose rates lie in an interval.
 The interval shrinks by a factor of two in each step, from the end that costs less validation accuracy. The other units
 get one of three fillings: zeros, noise, or their initial weights. Nothing is retrained, and the run is not changed.
+Unless `optimizer.clip_units` is null, the rates are upper limits.
 
 With the default rates, each layer takes up to 120 evaluations, on a GPU if there is one. The model must be a built-in
 classifier, trained from scratch and without pruning. Its initial weights are drawn again from the run's seed, so use

@@ -93,6 +93,8 @@ OUTPUTS: Final[dict[Command, tuple[Output, ...]]] = {
         Output("sparsity", "figure", "sparsity_sections", "the score against the weights kept",
                "sparse runs that are done, with different numbers of weights"),
         Output("learning_curves", "figure", "curve_sections", "the scores during training", "a finished epoch"),
+        Output("step_curves", "figure", "step_sections", "the loss and the gradient norm by step, with their spikes",
+               "a run with record.every_steps"),
         Output("layer_widths", "figure", "width_sections", "the units of each layer, for the 12 best settings",
                "a run whose widths change from one epoch to another"),
         Output("smoothness", "figure", "smoothness_sections", "the loss along the gradient, for the first 4 settings",
@@ -108,7 +110,7 @@ OUTPUTS: Final[dict[Command, tuple[Output, ...]]] = {
 FIGURE_NAMES: Final = tuple(output.name for output in OUTPUTS["report"] if output.kind == "figure")
 """What `report --figure` takes."""
 PANEL_NAMES: Final = ("train_loss", "valid_loss", "test_loss", "valid_accuracy", "test_accuracy", "parameters")
-"""What `report --panel` takes, beside the names of metrics and logged values."""
+"""What `report --panel` takes, beside the names of metrics, logged values and the columns of /steps."""
 
 
 def find_output(command: Command, name: str) -> Output:

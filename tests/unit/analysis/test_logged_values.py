@@ -67,6 +67,13 @@ def test_logged_names_are_columns_and_the_report_ranks_by_the_monitor(tmp_path, 
     assert pd.read_csv(tmp_path / "out" / "rungs.csv").groupby("epoch").size().to_dict() == {1: 24, 3: 4, 9: 2}
 
 
+def test_a_value_that_is_logged_by_epoch_and_by_step_has_both_curves(tmp_path):
+    rows = [{"step": 1, "loss": 3.0, "lr": 0.1}, {"step": 2, "loss": 2.0, "lr": 0.2}, {"epoch": 1, "loss": 2.5}]
+    script_run(tmp_path / "run", {}, rows)
+    curves = [paper.curves(tmp_path, curve=name)["mean"].tolist() for name in ("loss", "steps/loss", "lr")]
+    assert curves == [[2.5], [3.0, 2.0], [0.1, 0.2]]
+
+
 def test_a_script_keeps_the_names_of_our_costs_for_its_values_and_keys(tmp_path, caplog):
     for size in (1, 2):
         rows = [

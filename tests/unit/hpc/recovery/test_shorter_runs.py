@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from structlearn.analysis import load
-from structlearn.analysis.html_report.figure_sections import _default_cost
 from structlearn.analysis.paper.appendix.resources import _find_shared_costs
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.shared_beginning import list_beginnings
@@ -163,14 +162,6 @@ def test_a_beginning_that_cannot_be_used_only_costs_time(tmp_path, loss, step):
     longer = submit(tmp_path / "runs", [5, 10, 20], ADAMW)[20]
     assert shared_step(longer) == step
     assert_as_if_alone(longer, 20, ADAMW)
-
-
-def test_a_report_draws_equally_long_runs_by_step_if_only_some_have_shared_their_beginning(tmp_path):
-    submit(tmp_path / "runs", [5, 20], ADAMW)
-    submit(tmp_path / "runs", [20], ADAMW | {"seed": 1})
-    records = load(tmp_path / "runs")
-    longer = records.runs[records.runs["config.steps"] == 20]
-    assert [_default_cost(runs, records.epochs) for runs in (longer, longer[:1])] == ["steps", ""]
 
 
 def test_clean_keeps_a_beginning_for_which_a_run_waits(tmp_path):
