@@ -29,6 +29,7 @@ model: {name: llama}
 optimizer: {name: adamw, lr: 0.002, betas: [0.9, 0.95], weight_decay: 0.1, decay: weights, clip_norm: 1}
 schedule: {name: wsd, warmup_steps: 500}
 evaluation: {samples: 10240, batch_size: 32}   # the first 10,485,760 tokens, as in those projects
+record: {every_steps: 1}   # for `paper --curve loss` and `--curve gradient_norm`
 answer: last
 compute: {precision: bfloat16, compile: true}
 resources: {gpus_per_rank: 1, cpus_per_rank: 4, mem_gb: 32, timeout_min: 240}
