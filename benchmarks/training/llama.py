@@ -9,8 +9,8 @@ constant rate, with clipping, uncompiled and in float32. Evaluation, record and 
 
 The sides take turns within a round. Times are CPU times, and those of the engine include the threads that read ahead.
 
-The last column compares two engines, of which one has `record.every_steps: 1`. They take turns by short epochs, whose
-times include making the rows of the record.
+The last two columns compare two engines, of which one has `record.every_steps: 1`. They take turns by short epochs,
+whose times include making the rows of the record. Without clipping, only that engine computes the gradient's norm.
 """
 
 import os
@@ -71,9 +71,10 @@ def write_shards(folder: Path, vocabulary: int) -> list[Path]:
     return shards
 
 
-def build_engine(size: Size, folder: Path, epochs: int, every_steps: int | None = None) -> Engine:
-    """Return the engine of a run whose epochs are rounds."""
-    steps = TURNS * size.steps_per_turn
+def build_engine(
+    size: Size, folder: Path, epochs: int, steps: int, every_steps: int | None = None, clip: float | None = CLIP_NORM
+) -> Engine:
+    """Return the engine of a run whose epochs have `steps` steps."""
     data = {"root": str(folder), "length": size.length, "vocab_size": size.vocabulary, "batch_size": size.batch}
     config = resolve_config(
         {
@@ -82,7 +83,7 @@ def build_engine(size: Size, folder: Path, epochs: int, every_steps: int | None 
             "evaluation": {"every_steps": steps},
             "data": {"name": "tokens", **data},
             "model": {"name": "llama", "embedding": size.embedding, "layers": size.layers, "heads": size.heads},
-            "optimizer": {"name": "adamw", "lr": LR, "weight_decay": WEIGHT_DECAY, "clip_norm": CLIP_NORM},
+            "optimizer": {"name": "adamw", "lr": LR, "weight_decay": WEIGHT_DECAY, "clip_norm": clip},
             "record": {"every_steps": every_steps},
             "schedule": {"name": "constant"},
         }
@@ -147,16 +148,18 @@ def measure_round(engine: Engine, loops: list[Callable[[], float]], size: Size) 
     return [1e3 * each / (TURNS * size.steps_per_turn) for each in (total - sum(seconds), *seconds)]
 
 
-def measure_recording(size: Size, folder: Path, rounds: int) -> str:
+def measure_recording(size: Size, folder: Path, rounds: int, clip: float | None) -> str:
     """Return the ratio of the CPU times with and without a row of the record for each step."""
-    engines = [build_engine(size, folder, (rounds + 1) * TURNS, every_steps) for every_steps in (1, None)]
+    per_round = 2 * TURNS
+    turns = (rounds + 1) * per_round
+    engines = [build_engine(size, folder, turns, size.steps_per_turn, every_steps, clip) for every_steps in (1, None)]
     seconds = [[0.0] * (rounds + 1) for _ in engines]
-    for turn in range((rounds + 1) * TURNS):
+    for turn in range(turns):
         for side in (0, 1) if turn % 2 else (1, 0):
             engine, began = engines[side], time.process_time()
             engine._train_epoch()  # noqa: SLF001 - what is measured
             engine.reporter.record_losses()
-            seconds[side][turn // TURNS] += time.process_time() - began
+            seconds[side][turn // per_round] += time.process_time() - began
             engine.state.progress.epoch += 1
     return format_ratio(seconds[0][1:], seconds[1][1:])  # the first round warms up
 
@@ -164,7 +167,7 @@ def measure_recording(size: Size, folder: Path, rounds: int) -> str:
 def measure_size(size: Size, folder: Path, rounds: int) -> str:
     """Return the table's row for a size."""
     shards = write_shards(folder, size.vocabulary)
-    engine = build_engine(size, folder, rounds + 1)
+    engine = build_engine(size, folder, rounds + 1, TURNS * size.steps_per_turn)
     models = deepcopy(engine.components.model), transformers_llama(size)
     (parameters,) = {sum(each.numel() for each in model.parameters()) for model in models}
     loops = [plain_loop(model, size, shards) for model in models]
@@ -175,7 +178,7 @@ def measure_size(size: Size, folder: Path, rounds: int) -> str:
     ):
         measure_round(engine, loops, size)  # warm up
         ours, plain, theirs = zip(*(measure_round(engine, loops, size) for _ in range(rounds)), strict=True)
-    recording = measure_recording(size, folder, rounds)
+    recording = " | ".join(measure_recording(size, folder, rounds, clip) for clip in (CLIP_NORM, None))
     cells = [f"{parameters:,}", f"{size.batch} x {size.length}", *map(format_median, (ours, plain, theirs))]
     return f"| {' | '.join(cells)} | {format_ratio(ours, plain)} | {format_ratio(plain, theirs)} | {recording} |"
 
@@ -186,9 +189,9 @@ def main() -> None:
     lines = [
         (
             "| parameters | batch | engine, ms | plain, ms | transformers, ms | engine / plain | plain / transformers "
-            "| every_steps: 1 / engine |"
+            "| every_steps: 1 / engine | the same without clipping |"
         ),
-        "|---|---|---|---|---|---|---|---|",
+        "|---|---|---|---|---|---|---|---|---|",
     ]
     for size in SIZES:
         with tempfile.TemporaryDirectory() as folder:
