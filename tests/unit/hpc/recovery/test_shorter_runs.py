@@ -129,6 +129,15 @@ def test_a_length_that_is_added_later_ends_with_the_same_bits(tmp_path, keys, ke
     assert_as_if_alone(longer, lengths[1], keys, key)
 
 
+def test_a_shared_beginning_that_ends_within_a_row_keeps_the_series_by_step(tmp_path):
+    keys = ADAMW | {"evaluation": {"every_steps": 7}, "record": {"every_steps": 3}}
+    longer = submit(tmp_path / "runs", [15, 30], keys)[30]
+    assert shared_step(longer) == 12
+    shared, alone = (load(run).steps for run in (longer, submit(tmp_path / "alone", [30], keys)[30]))
+    assert shared["gradient_norm"].count() == 13
+    assert shared.equals(alone)
+
+
 @pytest.mark.parametrize("after", [3, 8, 11], ids=["before the decay", "at the decay", "in the longer run"])
 def test_a_preemption_changes_nothing(tmp_path, monkeypatch, steps_taken, after):
     optimizer_step = TrainingStep._optimizer_step
