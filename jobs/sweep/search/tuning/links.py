@@ -108,12 +108,13 @@ class LinkFinder:
         """Return what a cell takes from others; None while one has no winner. Raises ConfigError.
 
         It sets the cell's `waits_for`. The models of these runs cannot be used yet. A cell that `has_runs` already
-        keeps following the earlier winner of one that is undecided again.
+        keeps following the earlier winner of one that is undecided again. Any other waits, even if that winner would
+        reach it through further cells.
         """
         links, cell.waits_for = Links(), []
         if cell.extends:
             parent = self._find_cell(cell, cell.extends, study.cells)
-            if not parent.can_lend(earlier_winner=has_runs):
+            if not _can_borrow(parent, study, has_runs=has_runs):
                 return None
             for key in self._source.searches[cell.variant].inherited:
                 if parent.chosen_values.get(key) is not None:
@@ -125,7 +126,7 @@ class LinkFinder:
             setting, by_seed = setting_of(next(iter(runs.values()))), {seed: run.id for seed, run in runs.items()}
         else:
             origin = self._find_cell(cell, cell.starts_from, study.cells)
-            if not origin.can_lend(earlier_winner=has_runs):
+            if not _can_borrow(origin, study, has_runs=has_runs):
                 return None
             setting, by_seed = origin.setting, origin.final_by_seed
         for seed, run in by_seed.items():
@@ -200,6 +201,10 @@ def setting_of(run: Run) -> str:
     """Return a hash of a run's values without its seed. It stays if the file's metrics change."""
     identity = run_identity(run.recording_config) if isinstance(run, SweepRun) else run.identity()
     return hash_identity(identity | {"seed": None, "ranks": run.resources.ranks})
+
+
+def _can_borrow(lender: Cell, study: Study, *, has_runs: bool) -> bool:
+    return lender.can_lend(earlier_winner=has_runs) and (has_runs or not study.builds_on_undecided(lender))
 
 
 def _point_of(combination: Combination) -> dict[str, Any]:

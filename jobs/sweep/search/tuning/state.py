@@ -79,6 +79,10 @@ class Study:
         """Return the cells that build on a cell."""
         return [other for other in self.cells if other.builds_on(cell)]
 
+    def builds_on_undecided(self, cell: Cell) -> bool:
+        """Return whether a cell builds on an undecided one, directly or through others."""
+        return any(not other.decided or self.builds_on_undecided(other) for other in filter(cell.builds_on, self.cells))
+
     @property
     def rows(self) -> set[tuple[str, str]]:
         """Each run of a cell, with the name of that cell's variant."""

@@ -42,8 +42,11 @@ def decide_cells(study: Study, cells: Sequence[Cell], backlog: Backlog) -> None:
         except (RunError, OSError) as error:  # a full disk, say
             vars(cell).update(vars(before), decided=False)
             cell.error = error.problems[0] if isinstance(error, ConfigError) else str(error)
-        if (cell.decided, cell.final) != (before.decided, before.final):
-            due.extend(other for other in study.dependents(cell) if not any(other is queued for queued in due))
+        following = study.dependents(cell)
+        if (cell.decided, cell.final) == (before.decided, before.final):
+            # Its earlier winner may just have been confirmed, for which a new cell further down has waited.
+            following = [other for other in following if cell.decided and (other.decided or not other.runs)]
+        due.extend(other for other in following if not any(other is queued for queued in due))
     rows, listed = study.rows, creator.trainings.listed
     names = {name for run in listed.values() for name in run.names}  # only `submit` renames
     touched: set[str] = set()

@@ -135,6 +135,19 @@ def test_an_extension_gets_no_new_runs_from_a_winner_that_is_in_doubt():
         assert not finished(world, method="b", is_trial=False)
 
 
+@pytest.mark.parametrize("added", [4, 5], ids=["new winner", "same winner"])
+def test_a_new_extension_waits_for_a_winner_in_doubt_that_would_reach_it_through_others(added):
+    chain = [Variant(name, name.lower(), (4,), is_tuned=False, extends=parent) for parent, name in ("AB", "BC", "CD")]
+    with scenario(
+        StudyFile(variants=(replace(LIST, values=(2, 1)), *chain[:2]), parallel=8), with_fresh_folder=False
+    ) as world:
+        end_all(world)
+        edit(world, variants=(replace(LIST, values=(2, 1, added)), *chain))
+        assert not [order for order in world.project.orders.values() if order.setting.method == "d"]
+        end_all(world)
+        assert len(finished(world, method="d")) == world.project.file.seeds
+
+
 def test_a_plain_sweep_that_has_lost_its_list_shows_one_of_two_equal_trainings():
     first = replace(TUNED, variants=(DENSE,), metrics=("recall",))
     with scenario(first, with_fresh_folder=False) as world:
