@@ -28,7 +28,10 @@ accumulate: 16   # 524,288 tokens a step
 model: {name: llama}
 optimizer: {name: adamw, lr: 0.002, betas: [0.9, 0.95], weight_decay: 0.1, decay: weights, clip_norm: 1}
 schedule: {name: wsd, warmup_steps: 500}
-evaluation: {samples: 10240, batch_size: 32}   # the first 10,485,760 tokens, as in those projects
+evaluation:
+  samples: 10240     # the first 10,485,760 tokens, as in those projects
+  batch_size: 32
+  every_steps: 500   # equal for all lengths, so that a shared beginning changes no curve
 record: {every_steps: 1}   # for `paper --curve loss` and `--curve gradient_norm`
 answer: last
 compute: {precision: bfloat16, compile: true}
