@@ -1,6 +1,6 @@
 """A step of `llama` on token shards: the engine beside a plain PyTorch loop, and beside transformers' class.
 
-    python -m benchmarks.training.llama [--rounds 9]
+    python -m benchmarks.training.llama [--rounds 9] [--recording]
 
 The engine runs a configuration as `structlearn train` does, with all defaults and its progress lines. The shards hold
 random ids, and are too large to be kept in memory. The plain loop maps them, and draws its windows as nanoGPT does. It
@@ -9,15 +9,17 @@ constant rate, with clipping, uncompiled and in float32. Evaluation, record and 
 
 The sides take turns within a round. Times are CPU times, and those of the engine include the threads that read ahead.
 
-The last two columns compare two engines, of which one has `record.every_steps: 1`. They take turns by short epochs,
-whose times include making the rows of the record. Without clipping, only that engine computes the gradient's norm.
+`--recording` compares two engines, of which one has `record.every_steps: 1`. They take turns by short epochs, whose
+times include making the rows of the record. Without clipping, only that engine computes the gradient's norm. On a busy
+machine, the ratio's noise exceeds this cost, so the last column times the calls that recording adds. It omits what they
+do to the caches.
 """
 
 import os
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from copy import deepcopy
 from pathlib import Path
 from typing import NamedTuple
@@ -29,21 +31,32 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from benchmarks.measure import format_median, format_ratio, make_parser, pin_to_one_core, publish_table
+from benchmarks.measure import format_median, format_ratio, make_parser, pin_to_one_core, publish_section
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data.reading.lazy_rows import MAX_HELD_BYTES
 from structlearn.hpc.engine import Engine
+from structlearn.hpc.loop.gradient_norm import GradientNorm
 from structlearn.hpc.reporting.progress_display import open_display
+from structlearn.hpc.reporting.step_rows import StepRows
 from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.state.step_series import StepSeries
 from structlearn.models.llama import NORM_EPS, default_hidden
 
 SHARDS = 4
 LR, WEIGHT_DECAY, CLIP_NORM = 1e-3, 0.1, 1.0
 TURNS = 4
 """Turns of each side in a round."""
+RECORDING = (
+    (GradientNorm, "_measure"),
+    (StepSeries, "add"),
+    (StepRows, "note_rate"),
+    (StepRows, "after_step"),
+    (StepRows, "record"),
+)
+"""The methods that only a run with `record.every_steps` calls."""
 
 
 class Size(NamedTuple):
@@ -149,19 +162,37 @@ def measure_round(engine: Engine, loops: list[Callable[[], float]], size: Size) 
 
 
 def measure_recording(size: Size, folder: Path, rounds: int, clip: float | None) -> str:
-    """Return the ratio of the CPU times with and without a row of the record for each step."""
-    per_round = 2 * TURNS
-    turns = (rounds + 1) * per_round
-    engines = [build_engine(size, folder, turns, size.steps_per_turn, every_steps, clip) for every_steps in (1, None)]
-    seconds = [[0.0] * (rounds + 1) for _ in engines]
-    for turn in range(turns):
-        for side in (0, 1) if turn % 2 else (1, 0):
-            engine, began = engines[side], time.process_time()
-            engine._train_epoch()  # noqa: SLF001 - what is measured
-            engine.reporter.record_losses()
-            seconds[side][turn // per_round] += time.process_time() - began
-            engine.state.progress.epoch += 1
-    return format_ratio(seconds[0][1:], seconds[1][1:])  # the first round warms up
+    """Return the row of a size in the table of `record.every_steps: 1`."""
+    own_seconds = 0.0
+
+    def timed(function: Callable[..., None]) -> Callable[..., None]:
+        def call(*arguments: object, **options: object) -> None:
+            nonlocal own_seconds
+            began = time.thread_time()
+            function(*arguments, **options)
+            own_seconds += time.thread_time() - began
+
+        return call
+
+    turns = rounds * TURNS + 1
+    seconds, shares = ([0.0] * turns, [0.0] * turns), []
+    with ExitStack() as patches:
+        for owner, name in RECORDING:
+            patches.enter_context(patch.object(owner, name, timed(getattr(owner, name))))
+        engines = [build_engine(size, folder, turns, size.steps_per_turn, every, clip) for every in (1, None)]
+        for turn in range(turns):
+            own_seconds = 0.0
+            for side in (0, 1) if turn % 2 else (1, 0):
+                engine, began = engines[side], time.process_time()
+                engine._train_epoch()  # noqa: SLF001 - what is measured
+                engine.reporter.record_losses()
+                seconds[side][turn] = time.process_time() - began
+                engine.state.progress.epoch += 1
+            shares.append(100 * own_seconds / (seconds[0][turn] - own_seconds))
+    recording, plain = seconds[0][1:], seconds[1][1:]  # the first turn warms up
+    step_ms = format_median([1e3 * each / size.steps_per_turn for each in plain])
+    cells = [str(size.embedding), "yes" if clip else "no", step_ms, format_ratio(recording, plain)]
+    return f"| {' | '.join(cells)} | {format_median(shares[1:])} |"
 
 
 def measure_size(size: Size, folder: Path, rounds: int) -> str:
@@ -178,25 +209,32 @@ def measure_size(size: Size, folder: Path, rounds: int) -> str:
     ):
         measure_round(engine, loops, size)  # warm up
         ours, plain, theirs = zip(*(measure_round(engine, loops, size) for _ in range(rounds)), strict=True)
-    recording = " | ".join(measure_recording(size, folder, rounds, clip) for clip in (CLIP_NORM, None))
     cells = [f"{parameters:,}", f"{size.batch} x {size.length}", *map(format_median, (ours, plain, theirs))]
-    return f"| {' | '.join(cells)} | {format_ratio(ours, plain)} | {format_ratio(plain, theirs)} | {recording} |"
+    return f"| {' | '.join(cells)} | {format_ratio(ours, plain)} | {format_ratio(plain, theirs)} |"
 
 
 def main() -> None:
-    rounds = make_parser(__doc__, 9).parse_args().rounds
+    parser = make_parser(__doc__, 9)
+    parser.add_argument("--recording", action="store_true", help="measure record.every_steps: 1")
+    options = parser.parse_args()
+    rounds = options.rounds
     pin_to_one_core()
-    lines = [
-        (
-            "| parameters | batch | engine, ms | plain, ms | transformers, ms | engine / plain | plain / transformers "
-            "| every_steps: 1 / engine | the same without clipping |"
-        ),
-        "|---|---|---|---|---|---|---|---|---|",
-    ]
+    lines = []
     for size in SIZES:
         with tempfile.TemporaryDirectory() as folder:
-            lines.append(measure_size(size, Path(folder), rounds))
-    publish_table("llama", f"CPU time of a step of llama on token shards: median [quartiles] of {rounds} rounds", lines)
+            if options.recording:
+                write_shards(Path(folder), size.vocabulary)
+                lines += [measure_recording(size, Path(folder), rounds, clip) for clip in (CLIP_NORM, None)]
+            else:
+                lines.append(measure_size(size, Path(folder), rounds))
+    if options.recording:
+        title = f"CPU time of record.every_steps: 1: median [quartiles] of {rounds * TURNS} turns"
+        head = "| embedding | clipping | step without, ms | with / without | recording's own calls, % of a step |"
+    else:
+        title = f"CPU time of a step of llama on token shards: median [quartiles] of {rounds} rounds"
+        head = "| parameters | batch | engine, ms | plain, ms | transformers, ms "
+        head += "| engine / plain | plain / transformers |"
+    publish_section("llama", title, [head, "|---" * (head.count("|") - 1) + "|", *lines])
 
 
 if __name__ == "__main__":
