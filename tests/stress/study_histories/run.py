@@ -31,11 +31,11 @@ def parse_seeds(text: str) -> range:
     return range(int(first), int(last or first) + 1)
 
 
-def try_seed(seed: int, *, with_fresh_folder: bool) -> tuple[dict[str, str], list[str], float]:
+def try_seed(seed: int, checks: dict[str, bool]) -> tuple[dict[str, str], list[str], float]:
     """Return the first fault of each kind that a sequence gives, what has happened in it, and its CPU seconds."""
     began, happened = time.process_time(), []
     try:
-        world = play(seed, draw_events(seed), with_fresh_folder=with_fresh_folder)
+        world = play(seed, draw_events(seed), **checks)
         faults, happened = world.faults, sorted(world.happened)
     except Exception as error:  # noqa: BLE001 - the other sequences go on
         faults = [("error", repr(error))]
@@ -52,16 +52,17 @@ def read_results(file: Path) -> dict[int, dict[str, Any]]:
     return {result["seed"]: result for result in map(json.loads, whole.splitlines())}
 
 
-def play_seeds(seeds: range, processes: int, folder: Path | None, *, with_fresh_folder: bool) -> list[dict[str, Any]]:
+def play_seeds(seeds: range, processes: int, folder: Path | None, checks: dict[str, bool]) -> list[dict[str, Any]]:
     """Return the result of each seed. Those that the folder has are not played again, and the others are added."""
-    file = folder / ("sequences.jsonl" if with_fresh_folder else "sequences-no-fresh.jsonl") if folder else None
+    left_out = "-no-fresh" * (not checks["with_fresh_folder"]) + "-no-paper" * (not checks["with_paper"])
+    file = folder / f"sequences{left_out}.jsonl" if folder else None
     results = read_results(file) if file else {}
     missing = [seed for seed in seeds if seed not in results]
     if missing:
         play(0, [], with_fresh_folder=False)  # imports what the processes need
     gc.freeze()
     gc.set_threshold(50_000)
-    trying = partial(try_seed, with_fresh_folder=with_fresh_folder)
+    trying = partial(try_seed, checks=checks)
     with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
         for seed, (faults, happened, seconds) in zip(missing, pool.map(trying, missing), strict=True):
             results[seed] = {"seed": seed, "faults": faults, "happened": happened, "cpu_s": round(seconds, 3)}
@@ -89,12 +90,12 @@ def main() -> int:
     parser.add_argument("--results", type=Path, help="store each result in this folder, and skip the seeds that it has")
     parser.add_argument("--no-shrink", action="store_true", help="only list the sequences that fail")
     parser.add_argument("--no-fresh", action="store_true", help="compare only with the closed form")
+    parser.add_argument("--no-paper", action="store_true", help="read the rows without `collect` and `paper`")
     arguments = parser.parse_args()
     if arguments.events is not None:
         return show(arguments.seeds[0], arguments.events)
-    results = play_seeds(
-        arguments.seeds, arguments.processes, arguments.results, with_fresh_folder=not arguments.no_fresh
-    )
+    checks = {"with_fresh_folder": not arguments.no_fresh, "with_paper": not arguments.no_paper}
+    results = play_seeds(arguments.seeds, arguments.processes, arguments.results, checks)
     seeds_by_kind, cpu_s = defaultdict(list), sum(result["cpu_s"] for result in results)
     for result in results:
         for kind in result["faults"]:

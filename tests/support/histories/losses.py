@@ -127,8 +127,16 @@ def fill_disk(world, draw):
 
 def _check_cause_is_named(world):
     code, output = world.command("status", FOLDER)
-    if code == 0 and "structlearn retry" in output and LACK_OF_ROOM not in output:
+    if code == 0 and "structlearn retry" in output and LACK_OF_ROOM not in output and not _is_all_given_up(world):
         world.fail("full disk is not named", output)
+
+
+def _is_all_given_up(world):
+    """Return whether only trials that the user has cancelled are left, so that the disk holds up nothing."""
+    runs = json.loads(world.command("status", FOLDER, "--json")[1])["runs"]
+    left = {run["id"] for run in runs if run["kind"] != "done" and not run["obsolete"]}
+    trials = {run for run, order in world.project.orders.items() if order.setting.is_trial}
+    return bool(left) and left <= world.project.cancelled & trials
 
 
 def _list_failed_runs(world):

@@ -78,6 +78,14 @@ def _check_descent(world, wanted):
             world.fail(STALE, f"{run} stays, although {source.run} has other weights now")
 
 
+def _gives_result(project, run):
+    """Return whether a run fits the file's rule. One that has ended with its own evaluations fits any `answer`."""
+    order, rule, training = project.orders[run], project.file.rule, project.last.get(run)
+    if training and not training.has_other_evaluations:
+        rule = rule._replace(answer="last")
+    return order.fits(rule)
+
+
 def _check_finals(world, needs, wanted):
     """Check that the final runs that were sure to be needed, and still are, have neither left nor been cancelled.
 
@@ -89,7 +97,7 @@ def _check_finals(world, needs, wanted):
         order = project.orders[run]
         source = project.last.get(order.source)
         need = order.setting, source.weights if source else -bool(order.source)
-        if need in needs.finals and order.fits(project.file.rule):
+        if need in needs.finals and _gives_result(project, run):
             finals[run] = need, count_obsolete_marks(project.folder / run)
     listed = {need for need, _ in finals.values()}
     # An edited cell gets its runs only once its sources are done, also if they train again for a needed file.

@@ -20,14 +20,15 @@ _MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
 @contextlib.contextmanager
-def history(file, *, order="", with_fresh_folder=True, is_repeatable=True, keeps_dates=False):
+def history(file, *, order="", with_fresh_folder=True, with_paper=True, is_repeatable=True, keeps_dates=False):
     """Submit a file, and yield the world. Afterwards follow the advice, and note all that is wrong in its `faults`.
 
-    `order` seeds the order in which jobs take their steps at the end.
+    `order` seeds the order in which jobs take their steps at the end. Without `with_paper`, nothing is collected, and
+    the table's rows are read as `analysis.load` gives them.
     """
     with tempfile.TemporaryDirectory(prefix="history-", dir=_MEMORY) as root:
         world, draw = World(Path(root).resolve()), random.Random(f"cluster {order}")
-        world.keeps_dates = keeps_dates
+        world.keeps_dates, world.runs_paper = keeps_dates, with_paper
         with simulating(world):
             world.begin_project("project", file, is_repeatable=is_repeatable)
             review(world)
@@ -45,10 +46,10 @@ def history(file, *, order="", with_fresh_folder=True, is_repeatable=True, keeps
                 check_study(world)
 
 
-def play(seed, events, *, with_fresh_folder=True):
-    """Return the world after a sequence. Its `faults` are empty if all is right."""
+def play(seed, events, **checks):
+    """Return the world after a sequence. Its `faults` are empty if all is right. `checks` go to `history`."""
     options = {"is_repeatable": is_repeatable(seed), "keeps_dates": any("by_age" in event for event in events)}
-    with history(first_file(seed), order=seed, with_fresh_folder=with_fresh_folder, **options) as world:
+    with history(first_file(seed), order=seed, **checks, **options) as world:
         for event in events:
             apply_event(world, event)
     files = world.project.files

@@ -16,9 +16,9 @@ from tests.support.histories.study import FOLDER, Setting, result, scores
 def check_study(world, *, as_paper=True):
     """Check the rows of the project; return those of the present file, by variant and point, without ids."""
     project = world.project
-    code, output = world.command("collect", FOLDER)
+    code, output = world.command("collect", FOLDER) if world.runs_paper else (0, "")
     try:
-        table = read_table(project.folder, as_paper=as_paper)
+        table = read_table(project.folder, as_paper=as_paper and world.runs_paper)
     except RecordError as error:
         if not project.cancelled:
             world.fail("dead end", str(error))

@@ -122,6 +122,7 @@ class World:
         happened: the kinds of losses that have found something to act on, and what they have caused.
         hit_by_full_disk: the ids of the runs that the last full disk has ended.
         keeps_dates: whether the files' ages are noted after each step, which takes time.
+        runs_paper: whether the tables are read through `collect` and `paper`, which takes time too.
     """
 
     def __init__(self, root):
@@ -130,6 +131,7 @@ class World:
         self.clock = Clock(self.cluster)
         self.project, self.originals, self._steps = None, [], 0
         self.disk, self.happened, self.hit_by_full_disk, self.keeps_dates = Disk(), set(), set(), False
+        self.runs_paper = True
 
     def fail(self, kind, description, error=None):
         if error:
