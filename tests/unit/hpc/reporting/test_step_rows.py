@@ -75,6 +75,8 @@ def configure(folder, every=1, batch=8, **keys):
         "schedule": {"name": "constant"},
         "record": {"every_steps": every},
     }
+    if "steps" in keys:
+        del values["epochs"]
     keys["compute"] = {"threads": torch.get_num_threads(), **keys.get("compute", {})}
     return resolve_config(values | keys)
 
@@ -174,9 +176,17 @@ def test_a_logger_gets_rows_within_the_epoch_and_nothing_else_changes(tmp_path, 
 
 
 @pytest.mark.gpu
+@pytest.mark.parametrize("model", ["mlp", "llama"])
 @pytest.mark.parametrize("clip", [None, 0.1])
-def test_no_step_waits_for_the_device(tmp_path, clip):
-    engine = build(tmp_path, epochs=2, optimizer=SGD | {"clip_norm": clip}, **WATCH, **TERMS)
+def test_no_step_waits_for_the_device(tmp_path, clip, model):
+    keys = {"epochs": 2, "optimizer": SGD | {"clip_norm": clip}, **TERMS}
+    if model == "llama":
+        np.random.default_rng(0).integers(0, 16, 2000).astype("<u2").tofile(tmp_path / "train.bin")
+        keys = {"steps": 2 * STEPS, "evaluation": {"every_steps": STEPS}}
+        keys["data"] = {"name": "tokens", "root": str(tmp_path / "train.bin"), "vocab_size": 16, "length": 8}
+        keys["model"] = {"name": "llama", "embedding": 8, "layers": 1, "heads": 1}
+        keys["optimizer"] = {"name": "adamw", "clip_norm": clip}
+    engine = build(tmp_path / "run", **WATCH, **keys)
     assert engine.components.device.type == "cuda"
     train, found = engine._train_until_pause, []
 
@@ -190,4 +200,4 @@ def test_no_step_waits_for_the_device(tmp_path, clip):
     engine._train_until_pause = watched
     engine.run(SilentDisplay())
     assert found[1] == {}
-    assert load(tmp_path).steps[["gradient_norm", "seen"]].nunique().tolist() == [2 * STEPS] * 2
+    assert load(tmp_path / "run").steps[["gradient_norm", "seen"]].nunique().tolist() == [2 * STEPS] * 2
