@@ -75,8 +75,11 @@ initial width. So without a factor, a wider model takes longer to lose its unuse
 Rejected: a threshold of 0.01, which settles still sooner, but soon cuts the last hidden layer to under 200 units
 whatever the task, and which remaining units exceeded only twofold; and a smaller start or a higher rate for the output
 layer alone, which left the first layer up to three times as wide, and cost a point of accuracy on a table."""
+SCALP_WIDTH_POWER: Final = 0.75
+"""The first layer's rate falls with the root of the width, and the later ones' with the width itself. This power lies
+between them. With 1, a start from 512 units settled sooner, but ended with a first layer up to 2.3 times narrower."""
 MAX_SCALP_LR_SCALE: Final = 4.0
-"""The highest factor on `auto`'s rates for that. Higher ones were not measured."""
+"""The highest factor on `auto`'s rates. Higher ones were not measured."""
 SCALE_FREE_LOSSES: Final = frozenset(
     {"torch.nn:MSELoss", "torch.nn:L1Loss", "torch.nn.functional:mse_loss", "torch.nn.functional:l1_loss"}
 )
@@ -285,7 +288,7 @@ def judge_language_models_by_loss(config: Config, _given: Collection[str]) -> Ma
 
 @_rule
 def lr_scale_for_wide_scalp(config: Config, given: Collection[str]) -> Mapping[str, Any]:
-    """Under `scalp` without a `target`, raise `auto`'s `lr_scale` to an `mlp`'s width divided by 128, up to 4."""
+    """Under `scalp` without a `target`, raise `auto`'s `lr_scale` for an `mlp` to (width / 128)^0.75, up to 4."""
     pruning, model = config.pruning, config.model
     if not (isinstance(pruning, methods.scalp) and pruning.target is None and isinstance(model, Mlp)):
         return {}
@@ -294,7 +297,8 @@ def lr_scale_for_wide_scalp(config: Config, given: Collection[str]) -> Mapping[s
         return {}
     # `auto` judges by the smaller side of its matrices. The last of the widths may be that of the output layer.
     width = sorted(model.widths)[-2] if len(model.widths) > 1 else 0
-    return {"optimizer.lr_scale": min(width / SCALP_WIDTH, MAX_SCALP_LR_SCALE)} if width > SCALP_WIDTH else {}
+    factor = round((width / SCALP_WIDTH) ** SCALP_WIDTH_POWER, 1)
+    return {"optimizer.lr_scale": min(factor, MAX_SCALP_LR_SCALE)} if factor > 1 else {}
 
 
 def is_language_model(config: Config) -> bool:

@@ -49,8 +49,8 @@ def test_scaled_weights_start_small_in_new_runs_without_a_given_rate(
 @pytest.mark.parametrize(
     ("widths", "values", "expected"),
     [
-        ([384, 384], {}, 3),
-        ([384, 384, 10], {"optimizer": {"name": "auto"}}, 3),
+        ([512, 512], {}, 2.8),
+        ([384, 384, 10], {"optimizer": {"name": "auto"}}, 2.3),
         ([2048, 2048], {}, 4),
         ([64, 64], {}, 1),
         ([1024, 64], {}, 1),
