@@ -12,6 +12,7 @@ from structlearn.analysis.grouping import TOKENS_COLUMN, TOKENS_PER_PARAMETER_CO
 from structlearn.analysis.mixed_runs import find_mixed_rules
 from structlearn.analysis.records.reader import parse_code_files
 from structlearn.analysis.records.record_schema import (
+    AXIS,
     CODE_FILES,
     COMMUNICATION,
     CUSTOM_METHODS,
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from structlearn.analysis.load import Records
+    from structlearn.analysis.records.run_axis import Axis
 
 OPTIMIZER_COLUMN: Final = "config.optimizer.name"
 MISSING_RUNS: Final = "Runs left out because they have no readable record"
@@ -93,6 +95,18 @@ def is_script(runs: pd.DataFrame) -> pd.Series[bool]:
     """Return a mask of the runs of scripts, whose keys may mean anything."""
     logged = _column(runs, LOGGED)
     return (logged.notna() & (logged != "")) | _column(runs, "config.command").notna()
+
+
+def common_axis(sources: pd.DataFrame, runs: pd.DataFrame) -> Axis:
+    """Return the axis of a figure of some runs, given `Records.sources`.
+
+    If their axes differ, it is `steps`, which all configured runs count. A script among them may not, so it stays
+    `epochs` then.
+    """
+    axes = set(sources.loc[sources["run"].isin(runs["run"]), AXIS])
+    if axes <= {"epochs"} or is_script(runs).any():
+        return "epochs"
+    return "tokens" if axes == {"tokens"} else "steps"
 
 
 def has_token_budget(runs: pd.DataFrame) -> bool:

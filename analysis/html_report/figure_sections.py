@@ -42,11 +42,10 @@ from structlearn.analysis.plots.spikes import describe_spikes
 from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.records.column_table import COLUMNS, model_sizes
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.records.run_axis import common_axis
 from structlearn.analysis.report_options import OptionError, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import PAGE_WIDTH
-from structlearn.analysis.what_ran import describe_loss, is_script
+from structlearn.analysis.what_ran import common_axis, describe_loss, is_script
 from structlearn.arguments.figure_table import FIGURE_NAMES, OUTPUTS, find_output
 
 if TYPE_CHECKING:

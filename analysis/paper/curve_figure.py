@@ -33,11 +33,10 @@ from structlearn.analysis.plots.pareto import format_spent_axis
 from structlearn.analysis.plots.spikes import describe_spikes, with_peaks
 from structlearn.analysis.records.column_table import COLUMNS, axis_costs
 from structlearn.analysis.records.record_schema import STEP_COLUMNS
-from structlearn.analysis.records.run_axis import common_axis
 from structlearn.analysis.report_options import OptionError, read_options, split_words, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import figure_style
-from structlearn.analysis.what_ran import describe_loss
+from structlearn.analysis.what_ran import common_axis, describe_loss
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

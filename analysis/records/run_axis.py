@@ -7,11 +7,8 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 from structlearn.analysis.records.record_schema import AXIS
-from structlearn.analysis.what_ran import is_script
 
 if TYPE_CHECKING:
-    import pandas as pd
-
     from structlearn.analysis.records.reader import RunRecord
 
 Axis = Literal["tokens", "steps", "epochs"]
@@ -30,15 +27,3 @@ def run_axis(run: RunRecord) -> Axis:
     if axis == "tokens" and "tokens" not in run.series and np.isfinite(run.groups["epochs"]["tokens"]).all():
         return "tokens"
     return "epochs" if axis == "epochs" else "steps"
-
-
-def common_axis(sources: pd.DataFrame, runs: pd.DataFrame) -> Axis:
-    """Return the axis of a figure of some runs, given `Records.sources`.
-
-    If their axes differ, it is `steps`, which all configured runs count. A script among them may not, so it stays
-    `epochs` then.
-    """
-    axes = set(sources.loc[sources["run"].isin(runs["run"]), AXIS])
-    if axes <= {"epochs"} or is_script(runs).any():
-        return "epochs"
-    return "tokens" if axes == {"tokens"} else "steps"
