@@ -19,6 +19,7 @@ LABELS = {
     "structlearn.arguments.code_versions",
     "structlearn.arguments.conditions",
     "structlearn.arguments.exchange_labels",
+    "structlearn.arguments.figure_table",
     "structlearn.arguments.score_names",
     "structlearn.arguments.secrets",
     "structlearn.arguments.selected_epoch",

@@ -141,6 +141,9 @@ def test_a_scheduler_that_does_not_respond_is_waited_for_but_not_forever(cluster
 
 
 def test_ctrl_c_prints_the_last_table(cluster, capsys):
+    for name in "bc":  # without it, advice on a purge would follow the table
+        cluster.folder.run_dir(name).mkdir(exist_ok=True)
+        (cluster.folder.run_dir(name) / "config.yaml").touch()
     cluster.report("a", "running")
     cluster.events = {3: lambda: signal.default_int_handler(signal.SIGINT, None)}
     assert follow(cluster) == 130
