@@ -1,0 +1,19 @@
+run_dir: runs/fashion
+data: {name: "half_size:fashion_mnist", root: data/fashion-mnist, n_train: 4000, n_valid: 1000, n_test: 4000, batch_size: 128}
+model: {name: mlp, batch_norm: true}
+evaluation: {batch_size: 2000}
+compute: {threads: 1}
+sweep:
+  seeds: 3
+  grid: {epochs: [10, 30, 100], model.widths: [[128, 128], [512, 512]]}
+  variants:
+    ScaLP: {pruning: {name: scalp}}
+    ScaLP, lr_scale 1: {pruning: {name: scalp}, optimizer: {name: auto, lr_scale: 1}}
+    ScaLP, lr_scale 4: {pruning: {name: scalp}, optimizer: {name: auto, lr_scale: 4}}
+    Not pruned: {}
+  exclude:
+    - {variant: "ScaLP, lr_scale 1", model.widths: [128, 128]}
+    - {variant: "ScaLP, lr_scale 1", epochs: 10}
+    - {variant: "ScaLP, lr_scale 1", epochs: 100}
+    - {variant: "ScaLP, lr_scale 4", model.widths: [128, 128]}
+    - {variant: Not pruned, model.widths: [512, 512], epochs: 100}
