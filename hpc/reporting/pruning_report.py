@@ -43,8 +43,12 @@ class PruningReport:
         """
         return []
 
-    def epoch_warnings(self) -> list[str]:
-        """Return warnings from the epoch that has ended, which hold however the run continues."""
+    def epoch_warnings(self, every_steps: int | None) -> list[str]:
+        """Return warnings from the epoch that has ended, which hold however the run continues.
+
+        Args:
+            every_steps: the length of an epoch, if that is only the steps between two evaluations.
+        """
         return []
 
     def final_warnings(self, ended_by: str) -> list[str]:
@@ -114,9 +118,13 @@ class _EpochReport(_UnitReport):
             messages.append(f"pruning is over, with {self._units:,} of {self._all_units:,} units: fine-tuning begins")
         return messages
 
-    def epoch_warnings(self) -> list[str]:
+    def epoch_warnings(self, every_steps: int | None) -> list[str]:
         """Warn if pruning has ended before the widths have settled."""
-        return [self._cuts.warning] if self._cuts.is_unsettled else []
+        if not self._cuts.is_unsettled:
+            return []
+        # The advice counts epochs, and by default a run with more steps has longer ones.
+        same_epochs = f" and evaluation.every_steps: {every_steps}" if every_steps else ""
+        return [self._cuts.warning + same_epochs]
 
     def final_warnings(self, ended_by: str) -> list[str]:
         """Warn if the model is as large as it began, or was not fine-tuned."""

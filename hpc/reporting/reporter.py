@@ -116,7 +116,8 @@ class Reporter:
         progress = self.state.progress
         for text in (*self._early_end_messages(), *self.pruning.epoch_messages(progress.ended_by)):
             self.display.message(text)
-        for text in self.pruning.epoch_warnings():
+        every_steps = self.state.length.steps_per_epoch if self.components.config.steps else None
+        for text in self.pruning.epoch_warnings(every_steps):
             self.warn(text, "run")
         if progress.ended_by:
             for text in self.pruning.final_warnings(progress.ended_by):

@@ -306,6 +306,14 @@ def test_a_run_keeps_the_warning_that_its_widths_have_not_settled_across_resumes
         assert sum("pruning.until_epoch: 6" in warning for warning in warnings) == expected
 
 
+def test_the_advice_for_a_run_in_steps_keeps_the_length_of_its_epochs(tmp_path):
+    pruning = {"name": "scalp", "strength": 0.05, "until_epoch": 2}
+    length = {"steps": 30, "evaluation": {"every_steps": 10}}
+    engine_of(tmp_path, StopRequest(), pruning=pruning, optimizer=ROOM, **length).run(SilentDisplay())
+    warnings, _ = read_warnings_and_notes(tmp_path)
+    assert any("pruning.until_epoch: 6 and evaluation.every_steps: 10" in warning for warning in warnings)
+
+
 SHORT = {**STILL, "pruning": {**STILL["pruning"], "patience": 3}}
 TOO_FEW = "fine-tuning begins after 4 epochs at the earliest, and this run has"
 ADVICE = "the run ended while it was still pruning: raise epochs or lower pruning.patience (3)"

@@ -43,9 +43,11 @@ def test_schedule_free_has_its_usual_spellings(name):
     assert resolve_config({"optimizer": {"name": name}}).optimizer == ScheduleFree()
 
 
-@pytest.mark.parametrize("others", [[], ["--model.activation", "selu"], ["--pruning.name", "scalp"]])
-def test_the_name_auto_is_not_left_to_the_derived_defaults(others):
-    assert load_config(None, ["--optimizer.name", "auto", *others]).optimizer == Auto()
+@pytest.mark.parametrize(
+    ("others", "lr_scale"), [([], 1), (["--model.activation", "selu"], 1), (["--pruning.name", "scalp"], 1.7)]
+)
+def test_the_name_auto_is_not_left_to_the_derived_defaults(others, lr_scale):
+    assert load_config(None, ["--optimizer.name", "auto", *others]).optimizer == Auto(lr_scale=lr_scale)
 
 
 def test_sgd_has_a_default_rate_and_momentum():
