@@ -97,7 +97,8 @@ class CustomCallback:
                     _OTHER_NAMES.get(name) or difflib.get_close_matches(name.replace("begin", "start"), HOOKS, 1, 0)[0]
                 )
                 raise ConfigError(f"{self._label} has {name}, which is never called; did you mean {close}? ({allowed})")
-        if not any(implements(callback, hook) for hook in HOOKS):
+        has_metrics = inspect.isroutine(inspect.getattr_static(callback, "metrics", None))
+        if not has_metrics and not any(implements(callback, hook) for hook in HOOKS):
             raise ConfigError(f"{self._label} has no hook; {allowed}")
         if implements(callback, "state_dict") != implements(callback, "load_state_dict"):
             raise ConfigError(f"{self._label} has only one of state_dict and load_state_dict; a resumed run needs both")

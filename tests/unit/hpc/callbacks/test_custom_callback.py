@@ -125,6 +125,10 @@ def test_parameters_that_a_hook_adds_to_the_training_are_refused(act, message, t
         train(tmp_path, named(on_epoch_start=act), model={"widths": [8], "freeze": ["*.bias"]})
 
 
+def test_a_callback_may_have_only_metrics(tmp_path, named):
+    assert set(train(tmp_path, named(metrics=lambda _: {"probe": 7}))["probe"]) == {7}
+
+
 def nothing(_self, _argument):
     pass
 
