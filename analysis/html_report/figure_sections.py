@@ -38,7 +38,7 @@ from structlearn.analysis.plots.learning_curves import cost_curves, learning_cur
 from structlearn.analysis.plots.mean_curves import curve_notes
 from structlearn.analysis.plots.smoothness_bands import MAX_BANDS, smoothness_figure
 from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, level_table
-from structlearn.analysis.plots.spikes import describe_spikes
+from structlearn.analysis.plots.spikes import describe_spikes, mark_peaks
 from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.records.column_table import COLUMNS, model_sizes
 from structlearn.analysis.records.record_schema import VARIANT
@@ -397,7 +397,7 @@ def step_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
     known, asked = step_columns(rows), study.options.panel
     panels = [name for name in asked or _STEP_PANELS if name in known]
     if panels:
-        section = _curve_section(study, task, "steps", rows, panels, "step by step")
+        section = _curve_section(study, task, "steps", mark_peaks(rows, task.runs), panels, "step by step")
         yield (
             section if asked else _name_other_panels(section, [n for n in known if n not in {"step", "tokens"}], panels)
         )

@@ -30,7 +30,7 @@ from structlearn.analysis.plots.mean_curves import (
 )
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import format_spent_axis
-from structlearn.analysis.plots.spikes import describe_spikes, with_peaks
+from structlearn.analysis.plots.spikes import describe_spikes, mark_peaks, with_peaks
 from structlearn.analysis.records.column_table import COLUMNS, axis_costs
 from structlearn.analysis.records.record_schema import STEP_COLUMNS
 from structlearn.analysis.report_options import OptionError, read_options, split_words, unknown_value_error
@@ -279,7 +279,7 @@ def _candidate_panels(comparison: Comparison, label: str, runs: pd.DataFrame) ->
     if common_axis(comparison.loaded.sources, runs) != "epochs":  # their epochs are only evaluations
         unit, epochs = "step", epochs.assign(epoch=epochs["step"])
     panels = {score: _Panel(label, runs, epochs, score, unit, "epochs") for score in measured(epochs, runs)}
-    points, series = steps.assign(epoch=steps["step"]), series_columns(runs)
+    points, series = mark_peaks(steps, runs).assign(epoch=steps["step"]), series_columns(runs)
     for score in dict.fromkeys([*measured(steps, runs), *step_columns(steps)]):
         panel = _Panel(label, runs, points, score, "step", "steps")
         if score not in panels or (score in series and panel.drawn_rows == panels[score].drawn_rows):

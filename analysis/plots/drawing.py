@@ -66,6 +66,8 @@ def draw_curve(axes: Axes, metric: str, curve: Curve, own: LineStyle, label: str
     """Draw one curve, with its band if it is a mean. A failed run ends in a cross, a paused run in a ring."""
     scale = 100.0 if metric in ACCURACY_TITLES else 1.0
     _draw_spikes(axes, curve, own.colour, scale)
+    if not len(curve.epoch):
+        return
     curve = _smoothed(curve)
     last = len(curve.epoch) - 1
     axes.plot(
@@ -106,7 +108,7 @@ def _draw_spikes(axes: Axes, curve: Curve, color: str, scale: float) -> None:
             positions, values = span_extremes(curve.epoch, *curve.extremes)
         axes.plot(positions, scale * values, color=color, linewidth=0.5, alpha=0.45, label="_", zorder=2)
     if curve.overflows is not None and len(curve.overflows):
-        spacing = max(curve.epoch.max(), curve.overflows.max()) / _MAX_OVERFLOW_MARKS
+        spacing = curve.epoch.max(initial=curve.overflows.max()) / _MAX_OVERFLOW_MARKS
         marked = curve.overflows[np.unique(curve.overflows // spacing, return_index=True)[1]]
         sign: dict[str, Any] = {"marker": r"$\infty$", "markersize": 7, "markeredgewidth": 0.3, "linestyle": "none"}
         top = axes.get_xaxis_transform()
@@ -118,6 +120,7 @@ def draw_curve_collection(axes: Axes, metric: str, lines: Sequence[tuple[Curve, 
     scale = 100.0 if metric in ACCURACY_TITLES else 1.0
     for curve, curve_style in lines:
         _draw_spikes(axes, curve, curve_style.colour, scale)
+    lines = [(curve, curve_style) for curve, curve_style in lines if len(curve.epoch)]
     paths = [np.column_stack([curve.epoch, scale * curve.middle]) for curve in (_smoothed(line) for line, _ in lines)]
     colours, dashes = [curve_style.colour for _, curve_style in lines], [curve_style.dash for _, curve_style in lines]
     axes.add_collection(LineCollection(paths, colors=colours, linestyles=dashes, linewidths=0.7, rasterized=True))

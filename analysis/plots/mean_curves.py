@@ -59,7 +59,7 @@ class Curve:
     extremes: tuple[np.ndarray, np.ndarray] | None = None
     """The lowest and the highest value of any run at each point, if a figure shows them. See ``spikes.py``."""
     overflows: np.ndarray | None = None
-    """The positions of a loss or a norm by step that is not finite."""
+    """The positions of a loss or a norm by step that is not finite. A run that diverges at once has only these."""
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ def curves_by_setting(
         lines = [(mean, averaged)] if mean else []
         for run in members[~completed[members]] if mean else members:
             own = values[rows[run]]
-            if len(own):
+            if len(own) or (peaks is not None and np.isinf(peaks[all_rows[run]]).any()):
                 lines.append(
                     (Curve(epoch[rows[run]], own, own, own, 1, bool(failed[run]), bool(is_paused[run])), [run])
                 )

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
+from structlearn.analysis.what_ran import is_script
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -21,7 +23,16 @@ MAX_POINTS: Final = 2000
 """A run with more points than this makes a long line."""
 _SPANS: Final = 300
 _EARLY_SPANS: Final = 40
-_PEAK_COLUMNS: Final = {"loss": "loss_max", "loss_max": "loss_max", "gradient_norm": "gradient_norm"}
+_LOSS_PEAK: Final = "peak of the loss"
+_PEAK_COLUMNS: Final = {"loss": _LOSS_PEAK, "loss_max": _LOSS_PEAK, "gradient_norm": "gradient_norm"}
+
+
+def mark_peaks(steps: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
+    """Return rows of `Records.steps` for `peak_column`. A script's `loss_max` is no peak, and may mean anything."""
+    if "loss_max" not in steps:
+        return steps
+    peaks = steps["loss_max"].where(steps["run"].isin(runs.loc[~is_script(runs), "run"]))
+    return steps.assign(**{_LOSS_PEAK: peaks}) if peaks.notna().any() else steps
 
 
 def peak_column(points: pd.DataFrame, metric: str) -> str:
@@ -29,7 +40,7 @@ def peak_column(points: pd.DataFrame, metric: str) -> str:
 
     It is infinite where a step's value was not finite.
     """
-    return _PEAK_COLUMNS.get(metric, "") if "loss_max" in points else ""
+    return _PEAK_COLUMNS.get(metric, "") if _LOSS_PEAK in points else ""
 
 
 def with_peaks(points: pd.DataFrame, metrics: Sequence[str]) -> pd.DataFrame:

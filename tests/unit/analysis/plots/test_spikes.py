@@ -1,10 +1,12 @@
 """Curves by step in `paper` and `report`: any column, on the run's axis, with every spike."""
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from structlearn.analysis import load, paper
 from structlearn.analysis.html_report.figure_sections import ReportData, curve_sections, step_sections
+from structlearn.analysis.plots.spikes import describe_spikes, mark_peaks, with_peaks
 from structlearn.analysis.report_options import OptionError, read_options
 from structlearn.analysis.run_selection import arrange_records
 
@@ -89,6 +91,22 @@ def test_a_norm_that_is_not_finite_is_marked(write, tmp_path):
     write("run", gradient_norm=(49, np.inf))
     (axes,) = paper.figure(tmp_path, curve="gradient_norm").axes
     assert [line.get_xdata().tolist() for line in axes.lines if line.get_linestyle() == "None"] == [[50]]
+
+
+def test_a_run_that_diverges_in_its_first_row_is_marked(write, tmp_path):
+    write("calm")
+    every_row = slice(None)
+    write("lost", 3, lr=9.0, loss=(every_row, np.nan), loss_max=(every_row, np.inf), gradient_norm=(every_row, np.inf))
+    (section,) = sections(tmp_path, step_sections)
+    for axes in section.draw().axes:
+        assert [line.get_xdata()[0] for line in axes.lines if line.get_linestyle() == "None"] == [1]
+
+
+def test_a_value_that_a_script_calls_loss_max_is_no_peak():
+    steps = pd.DataFrame({"run": ["script", "ours"], "loss": 1.0, "loss_max": [SPIKE, 2.0]})
+    runs = pd.DataFrame({"run": ["script", "ours"], "config.command": ["python train.py", None]})
+    assert with_peaks(mark_peaks(steps, runs), ["loss"]).max(axis=None) == 2.0
+    assert describe_spikes(mark_peaks(steps[:1], runs), ["loss"]) == []
 
 
 @pytest.mark.parametrize(
