@@ -3,7 +3,7 @@
 import os
 import shlex
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import cache, partial
@@ -25,6 +25,7 @@ from structlearn.hpc.data.dataset import RawDataset, Samples
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples, RawBatch
 from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS, BatchMixer
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.reading.overlapped_reads import map_overlapped
 from structlearn.hpc.data.reading.prefetch import PendingBatch, pin_batch
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import configured_mean_std
@@ -62,6 +63,8 @@ MAX_PRECHECKED_FILES: Final = 100_000
 """Folders with up to this many files are checked for damaged images before a run, which takes a few seconds."""
 MAX_IMAGES_PER_TASK: Final = 16
 """Images that a thread takes from a batch at once, at most."""
+MAX_UNDECODED_BYTES: Final = 1 << 24
+"""Bytes of image files that a thread reads before it decodes them, going by the largest one so far."""
 MIN_TASKS_PER_BATCH: Final = 4
 """Minimum number of thread tasks per batch. With prefetching, several times as many are queued."""
 # Where each augmentation's uniform numbers start in an image's row of them.
@@ -101,6 +104,7 @@ class ImageSamples(LazySamples):
         self.mixes_with_predecessor = self._mixing.soft
         self._buffers = BufferPool(config.prefetch + 2)  # for the batches ahead, the one in work, and the next
         self._scaled: tuple[BatchFormat, LookupNormalizer] | None = None
+        self._largest_file = 0
 
     def __len__(self) -> int:
         return len(self.indices)
@@ -181,22 +185,31 @@ class ImageSamples(LazySamples):
         """Read images into their slots of a batch, and augment them by the uniform numbers `draws`, if given."""
         size = slots.shape[-2]
         pixels = np.empty((size, size, 3), self._dtype)
-        for number, image_index in enumerate(indices.tolist()):
+        for number, (image_index, content) in enumerate(self._read_files(indices.tolist())):
             if scale is None:
                 pixels = slots[number]
-            self._load_image(pixels, image_index, [] if draws is None else draws[number].tolist())
+            self._load_image(pixels, image_index, content, [] if draws is None else draws[number].tolist())
             if scale is not None:
                 scale(pixels, slots[number])
 
-    def _load_image(self, pixels: Values, image_index: int, row: list[float]) -> None:
-        """Read, crop and augment one image."""
+    def _read_files(self, indices: list[int]) -> Iterator[tuple[int, bytes]]:
+        """Yield each index with its encoded image. Several are read at once, so that their reads can overlap."""
+        while indices:
+            count = max(1, MAX_UNDECODED_BYTES // (self._largest_file or MAX_UNDECODED_BYTES))
+            some, indices = indices[:count], indices[count:]
+            contents = map_overlapped(self.source.read, some)
+            self._largest_file = max(self._largest_file, *map(len, contents))
+            yield from zip(some, contents, strict=True)
+
+    def _load_image(self, pixels: Values, image_index: int, content: bytes, row: list[float]) -> None:
+        """Decode, crop and augment one image."""
         augment = self.config.augment
         if row and augment.crop < 1:
             choose = partial(random_box, smallest=augment.crop, draws=row)
         else:
             choose = partial(center_box, fraction=self.config.centre)
         try:
-            decode_box(self.source.read(image_index), choose, pixels, self.ranges, fixed_conversion(self.config))
+            decode_box(content, choose, pixels, self.ranges, fixed_conversion(self.config))
         except ImageError as error:
             raise RunError(f"{self.source.describe(image_index)} {error}. {_unreadable_advice(self.config)}") from None
         if not row:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +11,10 @@ import h5py
 import numpy as np
 from torch import Tensor
 
+from structlearn.hpc.data.custom.hdf5_rows import Hdf5Rows
 from structlearn.hpc.data.reading import lazy_rows
 from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows
+from structlearn.hpc.data.reading.overlapped_reads import read_overlapped
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
@@ -43,9 +46,13 @@ def convert_rows(values: Any, convert: Callable[..., Tensor], what: str) -> Rows
     """Convert an array at once or, if it is stored, whenever rows are read. `convert` is like `to_input_tensor`."""
     if not is_stored(values):
         return convert(values, what)
+    read_rows = Hdf5Rows(values).read if isinstance(values, h5py.Dataset) else partial(_read_mapped, np.asarray(values))
 
     def read(index: Indices) -> Tensor:
-        rows = _read_hdf5(values, index, what) if isinstance(values, h5py.Dataset) else np.asarray(values)[index]
+        try:
+            rows = read_rows(index)
+        except OSError as error:  # only h5py raises it
+            raise RunError(f"{what} cannot be read from {values.file.filename}: {error}") from error
         try:
             return convert(rows, what)
         except ConfigError:  # its message counts from the first of these rows
@@ -56,15 +63,17 @@ def convert_rows(values: Any, convert: Callable[..., Tensor], what: str) -> Rows
     return LazyRows(read, len(values))
 
 
-def _read_hdf5(dataset: h5py.Dataset, index: Indices, what: str) -> Any:
-    """Read rows in any order. h5py takes only increasing indices, and a slice is much faster than those."""
-    rows, places = np.unique(index, return_inverse=True)
-    try:
-        if rows[-1] - rows[0] < 16 * len(rows):
-            return dataset[rows[0] : rows[-1] + 1][index - rows[0]]
-        return dataset[rows][places]
-    except OSError as error:
-        raise RunError(f"{what} cannot be read from {dataset.file.filename}: {error}") from error
+def _read_mapped(values: np.ndarray[Any, Any], index: Indices) -> Any:
+    """Read rows in any order. numpy copies them without the GIL, so the page faults of several threads overlap."""
+    if np.ptp(index) < 2 * len(index):  # the kernel reads ahead
+        return values[index]
+    rows = np.empty((len(index), *values.shape[1:]), values.dtype)
+
+    def copy_rows(some: slice) -> None:
+        rows[some] = values[index[some]]
+
+    read_overlapped(copy_rows, len(index))
+    return rows
 
 
 def slow_storage_notes(values: Any) -> tuple[str, ...]:

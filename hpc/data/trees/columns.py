@@ -10,7 +10,7 @@ from torch import Tensor
 
 from structlearn.hpc.data.custom.arrays import is_array
 from structlearn.hpc.data.custom.stored_arrays import convert_rows, is_stored
-from structlearn.hpc.data.reading.lazy_rows import Rows
+from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.collate import array_to_tensor
 from structlearn.hpc.runtime.errors import ConfigError
@@ -54,6 +54,18 @@ class Columns:
         """Return a sample. Its tensors are copies, since a collate function may change them."""
         return _map_columns(lambda each: each[index].clone() if isinstance(each, Tensor) else each[index], self.tree)
 
+    def read_samples(self, index: Indices) -> list[Any]:
+        """Return some samples. A column that stays in its file is read for all of them at once."""
+        rows, numbers = torch.from_numpy(index), index.tolist()
+
+        def read_column(column: Rows | list[Any]) -> Iterator[Any]:
+            if isinstance(column, LazyRows):
+                return map(Tensor.clone, column.index_select(0, rows))
+            return (column[number].clone() if isinstance(column, Tensor) else column[number] for number in numbers)
+
+        columns = _map_columns(read_column, self.tree) if numbers else None
+        return [_map_columns(next, columns) for _ in numbers]
+
     def select_rows(self, index: Indices) -> Batch:
         """Return the stacked samples, if all columns are tensors."""
         rows = torch.from_numpy(index)
@@ -63,10 +75,11 @@ class Columns:
 def _to_column(what: str, values: Any) -> Rows | list[Any]:
     if isinstance(values, list):
         return values
-    if isinstance(values, Tensor) and not (values.dtype == torch.float64 and is_stored(values)):
-        return values.detach().to("cpu", torch.float32 if values.dtype == torch.float64 else values.dtype)
     if is_stored(values):
-        return convert_rows(values, lambda rows, _: array_to_tensor(rows), what)
+        keeps_type = isinstance(values, Tensor) and values.dtype != torch.float64
+        return convert_rows(values, lambda rows, _: (torch.from_numpy if keeps_type else array_to_tensor)(rows), what)
+    if isinstance(values, Tensor):
+        return values.detach().to("cpu", torch.float32 if values.dtype == torch.float64 else values.dtype)
     array = np.asarray(values)
     return array_to_tensor(array) if array.dtype.kind in "biuf" else list(array.tolist())
 

@@ -158,6 +158,8 @@ class TreeSamples(LazySamples):
         """Read samples, in a reader thread. Raises RunError if the dataset raises an error."""
         chosen, reader = self.indices[index], self.batcher.reader
         reader.report_progress()
+        if type(self.dataset) is Columns:
+            return self.dataset.read_samples(chosen)
         if self.in_memory:
             return [self.dataset[each] for each in chosen.tolist()]
         base, rows = _unwrap_subsets(self.dataset, chosen)
