@@ -8,8 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.config.data_files.foreign_formats import HEAD_BYTES, check_not_foreign
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern
-from structlearn.hpc.config.data_files.token_shards import TOKEN_SUFFIXES, assign_shards, is_token_file
+from structlearn.hpc.config.data_files.token_shards import (
+    USUAL_SUFFIXES,
+    assign_shards,
+    select_other_files,
+    select_token_files,
+)
 from structlearn.hpc.config.sections.data import (
     CustomData,
     DataConfig,
@@ -29,6 +35,7 @@ IMAGE_ROOT_HINT: Final = (
 )
 BACKGROUNDS_HINT: Final = "a folder of photographs, such as the unpacked images of BSDS500"
 IMAGENET_SOURCE: Final = "https://image-net.org (ILSVRC 2012) or Kaggle's imagenet-object-localization-challenge"
+_MAX_NAMED: Final = 5
 _PTB_SOURCE: Final = "the folder data of http://www.fit.vutbr.cz/~imikolov/rnnlm/simple-examples.tgz"
 DEBIAN_FOLDERS: Final = {"fashion-mnist": Path("/usr/share/datasets/fashion-mnist")}
 """Folders in which Debian's packages install data sets."""
@@ -125,7 +132,7 @@ PUBLISHED_DATASETS: Final[Mapping[str, PublishedDataset]] = {
 
 
 def locate_data_files(config: DataConfig) -> dict[str, Path]:
-    """Return the files of a data set: the purpose of each, and its path. No file is read.
+    """Return the files of a data set: the purpose of each, and its path. Files are read only for an error.
 
     - ``digits``, and a function of the user's own: none.
     - Images: see ``PUBLISHED_DATASETS``. If ``root`` is given, only that folder (or its usual subfolder) is searched;
@@ -224,9 +231,11 @@ def _first_existing(paths: Iterable[Path]) -> Path | None:
 
 def _locate_token_pattern(pattern: Path) -> dict[str, Path]:
     """Return the shards that a pattern matches, also with another split's word in the place of `train`."""
-    files = set(filter(is_token_file, expand_pattern(pattern)))
-    if not files:
-        raise ConfigError(f"data.root: {pattern} matches no .bin or .npy file; correct it")
+    matched = expand_pattern(pattern)
+    select = select_token_files if select_token_files(matched) else select_other_files
+    files = set(select(matched))
+    if select is select_other_files and len({re.sub(r"\d+", "", path.suffix) for path in files}) != 1:
+        raise _no_token_files_error(pattern, matched)
     before, found, after = str(Path(*pattern.parts[-2:])).rpartition("train")
     after = re.sub(r"(\d|\{\d+\.\.\d+\}|\[[\d-]+\]|[?*])+", "*", after)  # other splits have other numbers
     base = pattern.parent.parent
@@ -234,24 +243,44 @@ def _locate_token_pattern(pattern: Path) -> dict[str, Path]:
         for word in (*SPLIT_WORDS["valid"], *SPLIT_WORDS["test"]):
             for ending in (after, pattern.suffix):  # a small split may be one file, without a number
                 with suppress(ConfigError):  # there is no such split
-                    matches = list(filter(is_token_file, expand_pattern(base / (before + word + ending))))
+                    matches = select(expand_pattern(base / (before + word + ending)))
                     files.update(matches)
                     if matches:
                         break
     return assign_shards(pattern, sorted(files), SPLIT_WORDS, are_chosen=True)
 
 
+def list_corpus_folder(root: Path) -> list[Path]:
+    """Return the entries of a folder, and of its subfolders that are named after a split."""
+    folders = [root, *(root / word for words in SPLIT_WORDS.values() for word in words)]
+    return [path for folder in folders for path in folder.glob("*")]
+
+
 def _locate_token_folder(root: Path) -> dict[str, Path]:
     """Return a file for each split, or else the shards in a folder and in its subfolders for the splits."""
-    _require_folder(root, "a .bin or .npy file of token ids")
-    try:
-        return _locate_splits(root, TOKEN_SUFFIXES, needed=("train",), optional=("valid", "test"))
-    except ConfigError:
-        folders = [root, *(root / word for words in SPLIT_WORDS.values() for word in words)]
-        files = [path for folder in folders for path in folder.glob("*") if is_token_file(path)]
-        if not files:
-            raise
+    _require_folder(root, "a file of token ids, or of a folder with such files")
+    with suppress(ConfigError):
+        return _locate_splits(root, USUAL_SUFFIXES, needed=("train",), optional=("valid", "test"))
+    entries = list_corpus_folder(root)
+    if not (files := select_token_files(entries)):
+        raise _no_token_files_error(root, entries)
     return assign_shards(root, files, SPLIT_WORDS, are_chosen=False)
+
+
+def _no_token_files_error(root: Path, entries: list[Path]) -> ConfigError:
+    """Return the error for a folder or pattern with other files. It names their format, if that is known."""
+    try:
+        for path in select_other_files(entries)[:_MAX_NAMED]:
+            with suppress(OSError), path.open("rb") as file:
+                check_not_foreign(path, file.read(HEAD_BYTES))
+    except ConfigError as error:
+        return error
+    names = sorted(path.name for path in entries)
+    found = ", ".join(names[:_MAX_NAMED]) + ", ..." * (len(names) > _MAX_NAMED)
+    return ConfigError(
+        f"data.root: {root} has no .bin, .npy or .ds file of token ids (found: {found or 'nothing'}); give the folder "
+        f"that has them, or a pattern that matches them alone"
+    )
 
 
 def _locate_tokens(root: Path) -> dict[str, Path]:
@@ -259,8 +288,6 @@ def _locate_tokens(root: Path) -> dict[str, Path]:
         return _locate_token_pattern(root)
     if not root.is_file():
         return _locate_token_folder(root)
-    if root.suffix.lower() not in TOKEN_SUFFIXES:
-        raise ConfigError(f"data.root: got {root}, but token ids are read from a .bin or .npy file; convert it")
     files = {"train": root}
     before, found, after = root.name.rpartition("train")
     for part in ("valid", "test"):

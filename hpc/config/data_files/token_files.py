@@ -1,4 +1,4 @@
-"""Find the ids in a file: bare numbers as nanoGPT writes them, the same after llm.c's header, or an .npy file."""
+"""Find the ids in a file, by its content: an .npy file, numbers after llm.c's header, or bare numbers."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ import re
 import struct
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from structlearn.hpc.config.data_files.foreign_formats import HEAD_BYTES, check_not_foreign
+from structlearn.hpc.config.data_files.token_shards import TOKEN_SUFFIXES
+from structlearn.hpc.config.data_files.token_side_files import read_stated_type
 from structlearn.hpc.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -17,19 +20,10 @@ if TYPE_CHECKING:
 _HEADER_BYTES: Final = 1024
 _HEADER_DTYPES: Final = {(20240520, 1): "uint16", (20240801, 7): "uint32"}
 """llm.c's header begins with three int32: a magic number, a version, and the number of tokens."""
-_OTHER_FORMATS: Final = {
-    rb"PK\x03\x04": "a zip file, as torch.save writes",
-    rb"\x80\x02\x8a\x0a|\x80[\x04\x05]\x95.{4}\0{4}": "a pickle",
-    rb"\x1f\x8b\x08[\0\x08]|BZh\d1AY&SY|\xfd7zXZ|\x28\xb5\x2f\xfd": "a compressed file",
-    rb'.{4}\0{4}\{"': "a safetensors file",
-    rb"GGUF": "a GGUF model",
-    rb"\x89HDF": "an HDF5 file",
-    rb"PAR1\x15|ARROW1": "a Parquet or Arrow file",
-    rb"\x89PNG|\xff\xd8\xff[\xe0\xe1]": "an image",
-    rb".{257}ustar[\0 ]": "a tar file",
-    rb"MMIDIDX|LITPKDS": "a file with the header of Megatron or LitGPT",
-}
-"""Patterns for a file's first bytes. Each spans at least two ids, so that tokens do not match by chance."""
+_MIN_CHECKED_IDS: Final = 256
+_MIN_UNEVEN_PAIRS: Final = 32
+_SINGLE_BYTES: Final = "single bytes"
+_DATATROVE_SIDE_FILES: Final = (".ds.index", ".ds.metadata", ".ds.loss")
 
 
 class TokenLayout(NamedTuple):
@@ -48,8 +42,8 @@ def read_token_layout(path: Path, dtype: str | None) -> TokenLayout:
 
     try:
         with path.open("rb") as file:
-            head = file.read(1 << 14)
-        if not head.startswith(b"\x93NUMPY") and path.suffix.lower() != ".npy":
+            head = file.read(HEAD_BYTES)
+        if not head.startswith(b"\x93NUMPY"):  # OLMo's .npy files have no header
             return _bin_layout(path, head, dtype)
         ids = np.lib.format.open_memmap(path, mode="r")
     except (OSError, ValueError) as error:
@@ -62,36 +56,69 @@ def read_token_layout(path: Path, dtype: str | None) -> TokenLayout:
 
 
 def _bin_layout(path: Path, head: bytes, dtype: str | None) -> TokenLayout:
+    if not head:
+        raise ConfigError(f"{path}: this is an empty file, without token ids; remove it, or write it again")
+    magic, version, count = struct.unpack_from("<3i", head.ljust(12))
+    if magic not in {known for known, _ in _HEADER_DTYPES}:
+        return _bare_layout(path, head, dtype)
+    if (magic, version) not in _HEADER_DTYPES:
+        raise ConfigError(f"{path}: this is an unknown version of llm.c's format; write the ids with numpy.save")
+    kind = _agreed_type(dtype, _HEADER_DTYPES[magic, version], path, "its header")
+    size = path.stat().st_size - _HEADER_BYTES
+    if size != count * kind.itemsize:
+        raise ConfigError(
+            f"{path}: its {size:,} bytes are not the {count:,} ids that its header names; replace the file"
+        )
+    return TokenLayout(path, kind, _HEADER_BYTES, count)
+
+
+def _agreed_type(dtype: str | None, stated: str, path: Path, source: str) -> np.dtype[Any]:
+    """Return the type of a file that states one. ``data.dtype`` may differ from that in its sign."""
     import numpy as np
 
-    if not head:
-        raise ConfigError(f"{path}: this is an empty file, without token ids; write it again")
-    magic, version, count = struct.unpack_from("<3i", head.ljust(12))
-    declared = _HEADER_DTYPES.get((magic, version))
-    if not declared and not dtype and (other := _other_format(head) or _other_numbers(head)):
-        raise ConfigError(
-            f"{path}: this looks like {other}, not uint16 token ids; write the ids with numpy's tofile or save, or "
-            f"name their type in data.dtype"
-        )
-    kind = np.dtype(dtype or declared or "uint16").newbyteorder("<")
-    offset = _HEADER_BYTES if declared else 0
-    size = path.stat().st_size - offset
-    if size % kind.itemsize or (declared and size != count * kind.itemsize):
-        expected = f"the {count:,} ids that its header names" if declared else "a whole number of ids"
-        raise ConfigError(
-            f"data.dtype: the {size:,} bytes of {path} are not {expected}, as {kind.name}; name the type that it was "
-            f"written with, or replace the file if it is cut off"
-        )
-    tokens = size // kind.itemsize
-    if not declared and tokens >= 256:
-        _check_bare_ids(path, head, np.fromfile(path, kind, min(tokens, len(head))), is_guessed=dtype is None)
-    return TokenLayout(path, kind, offset, tokens)
+    kind = np.dtype(dtype or stated).newbyteorder("<")
+    if kind.itemsize != np.dtype(stated).itemsize:
+        raise ConfigError(f"data.dtype: got {dtype}, but {path} holds {stated}, as {source} says; leave it out")
+    return kind
 
 
-def _other_format(head: bytes) -> str:
-    if int.from_bytes(head[:4], "little") in {magic for magic, _ in _HEADER_DTYPES}:
-        return "an unknown version of llm.c's format"
-    return next((name for pattern, name in _OTHER_FORMATS.items() if re.match(pattern, head, re.DOTALL)), "")
+def _bare_layout(path: Path, head: bytes, dtype: str | None) -> TokenLayout:
+    import numpy as np
+
+    size = path.stat().st_size
+    if stated := read_stated_type(path, size):
+        kind = _agreed_type(dtype, stated.dtype, path, stated.source.name)
+        return TokenLayout(path, kind, 0, size // kind.itemsize)
+    check_not_foreign(path, head)
+    if path.name.lower().endswith(_DATATROVE_SIDE_FILES):
+        raise ConfigError(f"{path}: this only describes the token ids of {path.stem}; give that file")
+    kind = np.dtype(dtype or "uint16").newbyteorder("<")
+    if size >= _MIN_CHECKED_IDS * kind.itemsize:
+        if dtype != "uint8" and _is_text(head, is_certain=dtype is not None):
+            raise ConfigError(
+                f"{path}: this looks like text, not token ids; to train on its characters, set data.name: text, and if "
+                f"it lists ids, write them with numpy.save"
+            )
+        if not dtype and (other := _other_numbers(head)):
+            raise ConfigError(f"{path}: this looks like {other}, not uint16 token ids; {_advice_for_numbers(other)}")
+        _check_width(path, head, size, kind, is_guessed=dtype is None)
+    if not dtype and path.suffix.lower() not in TOKEN_SUFFIXES:
+        raise ConfigError(
+            f"{path}: the layout of this file is not known; write its ids with numpy.save or, only if it holds "
+            f"nothing but ids, name their type in data.dtype"
+        )
+    if size % kind.itemsize:
+        raise ConfigError(
+            f"data.dtype: the {size:,} bytes of {path} are not a whole number of ids, as {kind.name}; name the type "
+            f"that it was written with, or replace the file if it is cut off"
+        )
+    return TokenLayout(path, kind, 0, size // kind.itemsize)
+
+
+def _advice_for_numbers(found: str) -> str:
+    if found == _SINGLE_BYTES:
+        return "if each byte is an id, set data.dtype: uint8"
+    return "load it with its own type, and write the ids as integers with numpy.save"
 
 
 def _other_numbers(head: bytes) -> str:
@@ -100,7 +127,7 @@ def _other_numbers(head: bytes) -> str:
 
     ids = np.frombuffer(head, "<u2", len(head) // 2)
     distinct = np.unique(ids)
-    if len(ids) < 256 or len(distinct) < 32 or _is_text(head):
+    if len(distinct) < 32:
         return ""
     # The upper 16 bits of a float32 between 1e-7 and 1e6, or of an ordinary float of another width.
     is_exponent = (ids & 0x7FFF >= 0x3380) & (ids & 0x7FFF < 0x4980)
@@ -115,21 +142,60 @@ def _other_numbers(head: bytes) -> str:
     if 3 * np.median(distinct.byteswap()) < np.median(distinct):  # small ids are the frequent ones
         return "big-endian numbers"
     if len(distinct) > 128 and max(head) < 128:  # the low bytes of so many ids would take all values
-        return "single bytes (uint8)"
+        return _SINGLE_BYTES
     return ""
 
 
-def _is_text(head: bytes) -> bool:
-    return b" " in head and not re.search(rb"[\x00-\x08]", head)  # small ids have such bytes
+def _is_text(head: bytes, *, is_certain: bool) -> bool:
+    """Return whether bytes are words, or numbers in lines or lists. `is_certain` asks for more evidence."""
+    if re.search(rb"[\x00-\x08]", head):  # small ids have such bytes
+        return False
+    is_ascii = not re.search(rb"[^\t\n\r -~]", head)
+    if is_ascii and len(set(head)) > 8 and re.search(rb"[\n ,]", head):
+        return True
+    return b" " in head and not (is_certain and (is_ascii or "\ufffd" in head.decode(errors="replace")[:-1]))
 
 
-def _check_bare_ids(path: Path, head: bytes, ids: npt.NDArray[Any], *, is_guessed: bool) -> None:
-    """Raise ConfigError if the first ids of a file without a header are halves of wider numbers, or text."""
-    largest_half = 4 if is_guessed and ids.max() > 255 else 0  # the upper half of an id below 327,680
-    if ids[1::2].max() <= largest_half < ids[::2].max():
-        raise ConfigError(
-            f"data.dtype: read as {ids.dtype.name}, every second id of {path} is about 0, so its type is wider; name "
-            f"the one that it was written with, such as uint32 or int64"
-        )
-    if is_guessed and _is_text(head):
-        raise ConfigError(f"{path}: this looks like text, not token ids; set data.name: text, or name data.dtype")
+def _check_width(path: Path, head: bytes, size: int, kind: np.dtype[Any], *, is_guessed: bool) -> None:
+    """Raise ConfigError if the ids of a bare file are parts of wider numbers. Three pieces of it vote."""
+    import numpy as np
+
+    pieces = [head]
+    with path.open("rb") as file:
+        for third in (1, 2) if size > len(head) else ():
+            file.seek(size * third // 3 // 8 * 8)
+            pieces.append(file.read(HEAD_BYTES))
+
+    def are_halves(width: int) -> bool:
+        pairs = (np.frombuffer(piece, f"<u{width}", len(piece) // width // 2 * 2).reshape(-1, 2) for piece in pieces)
+        return sum(_vote_on_halves(each, is_guessed=is_guessed) for each in pairs) > 0
+
+    if kind.itemsize == 8 or not are_halves(kind.itemsize):
+        return
+    width = 2 * kind.itemsize
+    while width < 8 and are_halves(width):
+        width *= 2
+    wider = "int64" if width == 8 else f"uint{8 * width}"
+    raise ConfigError(
+        f"data.dtype: read as {kind.name}, every second id of {path} is about 0, so its type is wider; if it was "
+        f"written as bare {8 * width}-bit ids, set data.dtype: {wider}"
+    )
+
+
+def _vote_on_halves(pairs: npt.NDArray[Any], *, is_guessed: bool) -> int:
+    """Return 1 if pairs of ids look like the halves of wider ids, -1 if they do not, and 0 if they are padding."""
+    pairs = pairs[pairs[:, 1] != 256**pairs.itemsize - 1]  # these would be negative marks, such as -100
+    largest_halves = [0]
+    if pairs.itemsize == 2 and len(pairs):
+        if is_guessed and (pairs[:, 0] > 255).sum() > 2:
+            largest_halves.append(4)  # of an id below 327,680
+        if pairs[:, 0].max() > 60_000:  # beyond 65,536 ids, the lower halves take all values
+            largest_halves.append(15)  # of an id below 1,048,576
+    vote = 0
+    for largest in largest_halves:
+        uneven = pairs[(pairs > largest).any(axis=1)]
+        if len(uneven) >= _MIN_UNEVEN_PAIRS:
+            if (uneven[:, 1] > largest).sum() <= max(2, len(uneven) // 100):
+                return 1
+            vote = -1
+    return vote

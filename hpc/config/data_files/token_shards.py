@@ -3,18 +3,34 @@
 import os
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.config.data_files.token_side_files import SIDE_SUFFIXES
 from structlearn.hpc.runtime.errors import ConfigError
 
-TOKEN_SUFFIXES: Final = (".bin", ".npy")
+USUAL_SUFFIXES: Final = (".bin", ".npy")
+TOKEN_SUFFIXES: Final = (*USUAL_SUFFIXES, ".ds")
+"""The suffixes by which token files are found among others. Their content decides how they are read."""
+_NOTE_SUFFIXES: Final = (*SIDE_SUFFIXES, ".loss", ".json", ".yaml", ".md", ".txt", ".pkl", ".py", ".csv", ".csv.gz")
 
 
 def is_token_file(path: Path) -> bool:
     """Return whether a path is a visible file with the suffix of token ids."""
     return path.suffix.lower() in TOKEN_SUFFIXES and not path.name.startswith(".") and path.is_file()
+
+
+def select_token_files(paths: Iterable[Path]) -> list[Path]:
+    """Return the .bin and .npy files, or else the .ds files. Together they may be one corpus under two names."""
+    files = sorted(filter(is_token_file, paths))
+    return [path for path in files if path.suffix.lower() in USUAL_SUFFIXES] or files
+
+
+def select_other_files(paths: Iterable[Path]) -> list[Path]:
+    """Return the files that may hold a corpus under any suffix: all but hidden ones, indices and notes."""
+    visible = (path for path in paths if not path.name.startswith("."))
+    return sorted(path for path in visible if not path.name.lower().endswith(_NOTE_SUFFIXES) and path.is_file())
 
 
 def assign_shards(

@@ -159,11 +159,22 @@ class TextFiles(SequenceFiles):
 
 @section
 class TokenFiles(SequenceFiles):
-    """Token ids for a language model, in .bin or .npy files that are read as needed.
+    """Token ids for a language model, in files that are read as needed.
 
-    Consecutive windows of ``length`` tokens are the samples; the target of each token is the next one. A .bin file has
-    bare little-endian numbers, as nanoGPT writes them, or begins with llm.c's header. The rows of an .npy file are
-    joined. nanoGPT's `meta.pkl` is never opened, because a pickle can run code.
+    Consecutive windows of ``length`` tokens are the samples; the target of each token is the next one. A file's content
+    decides how it is read:
+
+    | file | written by | type of the ids |
+    |---|---|---|
+    | with NumPy's header; its rows are joined | `numpy.save` | that in the header |
+    | with llm.c's header | llm.c, modded-nanogpt | that in the header |
+    | bare little-endian ids, with an .idx file beside them | Megatron | that in the .idx file |
+    | the same in a .ds file, with .ds.metadata or .ds.index | datatrove | that in those files |
+    | the same alone, also under the name .npy | nanoGPT, OLMo and dolma | `dtype` |
+
+    Documents are joined as they lie in the file, and masks for the loss are not read. nanoGPT's `meta.pkl` is never
+    opened, because a pickle can run code. Other formats, such as compressed files, are refused whatever `dtype` says.
+    For litdata, Arrow and Parquet there is [a conversion](../../guides/pretraining.md#use-tokens-from-other-tools).
 
     **A large corpus** has more than 2^26 tokens (67 million) in all its splits. A smaller one is read through at each
     start, which finds every wrong id and every change. Of a large one, each rank reads only a few pieces of each file:
@@ -182,10 +193,14 @@ class TokenFiles(SequenceFiles):
     root: PathText
     """A file such as `train.bin`, a folder, or a pattern such as `web_train_*.bin`. Files with `val` or `test` in the
     place of `train` are those splits, and so are subfolders with these names. The shards of a split are joined in the
-    order of their numbers. Without other splits, the last two twentieths are held out for them."""
+    order of their numbers. Without other splits, the last two twentieths are held out for them. Of a folder or a
+    pattern, the .bin and .npy files are read, or else the .ds files. A file with another suffix must be named, or be
+    matched by a pattern that matches none of these."""
     dtype: Literal["uint8", "uint16", "uint32", "int16", "int32", "int64"] | None = None
-    """Type of the ids; null: that in the file's header, or else uint16. A file that evidently holds something else,
-    such as floats or an archive, is then refused."""
+    """Type of the ids; null: the one that the files state, or else uint16. A bare file that evidently holds other
+    numbers, such as floats, is then refused, and so is one with an unknown suffix. With any type, a bare file is
+    refused if it is text (except as uint8), or if nearly every second id is about 0, as in a file of a wider type. If
+    your ids really are like that, write them with `numpy.save`."""
     vocab_size: Count | None = None
     """Size of the tokenizer's vocabulary, and so of a built-in model's; null: the largest id in the files, plus 1.
     To find that, a new run reads all files, so give it for a large corpus."""
@@ -429,7 +444,8 @@ class CustomData(CustomSection, DataSection):
     """
     threads: Count = 1
     """Number of threads of each rank that read a map-style data set. Use more than one only if it is thread-safe; one
-    that shares an open file is not. If no sample arrives for `compute.deadline_s`, the run fails."""
+    that shares an open file is not. Each thread reads one sample at a time, so on slow storage give more threads than
+    cores. If no sample arrives for `compute.deadline_s`, the run fails."""
     legacy_reader: Flag = False
     """Read as earlier versions did: train on samples that `valid` or `test` has too, and number the classes of all but
     pairs from 0 to the largest target. Their runs set this by themselves when they resume, and say if it matters."""
