@@ -51,7 +51,9 @@ class DataSection:
     """Where samples are kept: on the `device`, or on the `host` with prefetching. `auto`: on the device if they take at
     most a quarter of its free memory. On a CPU, large arrays and texts stay in their files unless this is `device`."""
     prefetch: Count = 2
-    """Number of batches prepared ahead of the step, if samples are kept on the host or read on demand."""
+    """Number of batches prepared ahead of the step, if samples are kept on the host or read on demand. Tokens, texts
+    and arrays that stay in their files are read at least 256 samples or 8 MiB ahead. If reads wait for the storage,
+    a rank overlaps them with 32 more threads. It also does so for the images that each of its `threads` decodes."""
 
     @property
     def facts(self) -> DataFacts:

@@ -32,7 +32,8 @@ from structlearn.hpc.data.loading.batch_loader import (
     evaluation_stretches,
     rank_stretches,
 )
-from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead, start_reading
+from structlearn.hpc.data.reading.batch_groups import group_indices, group_size, read_group
+from structlearn.hpc.data.reading.prefetch import DeviceCopier, PendingBatch, read_ahead
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.torch_utils.seeding import make_generator
 
@@ -70,6 +71,7 @@ class InMemoryLoader(BatchLoader):
         sharing: number of ranks that share the device.
         keep: on a CPU, cache the normalized validation and test inputs, if each part takes at most a quarter of that
             limit. Only for code that never modifies its inputs in place.
+        deadline_s: how long reading a few batches from their files may take.
 
     Raises:
         ConfigError: there are too few samples for one global batch.
@@ -87,9 +89,10 @@ class InMemoryLoader(BatchLoader):
         channels_last: bool = False,
         sharing: int = 1,
         keep: bool = False,
+        deadline_s: float = math.inf,
     ) -> None:
         super().__init__(len(dataset.train), config.batch_size, seed=seed, rank=rank, world_size=world_size)
-        self._config, self._device = config, device
+        self._config, self._device, self._deadline_s = config, device, deadline_s
         self._channels_last, self._sharing = channels_last, sharing
         self._augment = config.augment if isinstance(config, InMemoryImages) and config.augment != Augment() else None
         self._carry = config.carries_state
@@ -229,9 +232,17 @@ class InMemoryLoader(BatchLoader):
 
     def _read_ahead(self, samples: TensorSamples, index: Iterable[Tensor]) -> Generator[Batch, None, None]:
         """Yield batches that a thread selects on the host. It ends with the generator."""
-        with closing(ReaderThreads(self._config.name, 1, math.inf, runs_user_code=False)) as thread:
-            started = (start_reading(partial(samples.__getitem__, chosen), thread, self._device) for chosen in index)
-            yield from read_ahead(started, thread, self._config.prefetch)
+        size, prefetch = group_size(samples), self._config.prefetch
+        ahead = min(prefetch, math.ceil(prefetch * self._batch_size / size))
+        with closing(ReaderThreads(f"data: {self._config.name}", 1, self._deadline_s, runs_user_code=False)) as thread:
+            tasks = (
+                thread.submit(partial(read_group, samples, group, self._device)) for group in group_indices(index, size)
+            )
+            with closing(read_ahead((PendingBatch([task], task.result) for task in tasks), thread, ahead)) as groups:
+                for group in groups:
+                    yield from group.batches
+                    if group.error is not None:
+                        raise group.error
 
     def _preprocess(self, inputs: Tensor, change: Tensor | None) -> Tensor:
         """Turn stored samples into model inputs."""

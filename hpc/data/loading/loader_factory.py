@@ -56,7 +56,7 @@ def build_loader(
     if isinstance(dataset.train, TensorSamples):
         return InMemoryLoader(
             dataset, config, device, seed=seed, rank=rank, world_size=world_size, channels_last=channels_last,
-            sharing=sharing, keep=keep,
+            sharing=sharing, keep=keep, deadline_s=deadline_s,
         )  # fmt: skip
     if config.placement == "device":
         raise ConfigError(

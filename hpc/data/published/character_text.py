@@ -8,9 +8,12 @@ silent substitute would make the loss incomparable with published ones.
 The user of a single file has not chosen the split, so its vocabulary is that of the whole text.
 """
 
+import codecs
+import io
+import os
 import sys
-import threading
 import weakref
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -23,15 +26,16 @@ import torch
 from structlearn.hpc.config.data_files.dataset_metadata import split_sequences
 from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
-from structlearn.hpc.data.published.token_ids import count_windows, lazy_windows
+from structlearn.hpc.data.published.token_windows import Ids, Spans, count_windows, lazy_windows
 from structlearn.hpc.data.reading import lazy_rows
+from structlearn.hpc.data.reading.overlapped_reads import map_overlapped
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.runtime.errors import RunError
 
 Codes = npt.NDArray[np.uint32]
 
 _PAGE: Final = 8192
-"""Characters between two positions at which decoding can start."""
+"""Bytes between two positions at which decoding can start."""
 
 
 class TextFile:
@@ -43,31 +47,50 @@ class TextFile:
     """
 
     def __init__(self, path: Path, encoding: str) -> None:
-        self.path, self.size = path, 0
-        self._file, self._lock = path.open(encoding=encoding), threading.Lock()
+        self.path, self.size, self._encoding = path, 0, encoding
+        self._file = path.open("rb")
         weakref.finalize(self, self._file.close)
-        self._pages, occurs = [self._file.tell()], np.zeros(sys.maxunicode + 1, np.bool_)
-        while page := self._file.read(_PAGE):
-            occurs[_code_points(page).astype(np.intp)] = True
-            self.size += len(page)
-            self._pages.append(self._file.tell())
+        decoder, occurs = self._new_decoder(), np.zeros(sys.maxunicode + 1, np.bool_)
+        # Before each page: the number of characters, and the decoder's state, such as half a character or line end.
+        self._page_starts, self._states = list[int](), list[tuple[bytes, int]]()
+        distinct_states: dict[tuple[bytes, int], tuple[bytes, int]] = {}
+        is_last = False
+        while not is_last:
+            state, page = decoder.getstate(), self._file.read(_PAGE)
+            self._page_starts.append(self.size)
+            self._states.append(distinct_states.setdefault(state, state))
+            is_last = len(page) < _PAGE
+            text = decoder.decode(page, final=is_last)
+            occurs[_code_points(text).astype(np.intp)] = True
+            self.size += len(text)
         self.characters = np.flatnonzero(occurs)
 
-    def read(self, start: int, count: int) -> str:
-        """Return up to `count` characters from a position on."""
-        page, skipped = divmod(start, _PAGE)
-        with self._lock:
-            self._file.seek(self._pages[page])
-            return self._file.read(skipped + count)[skipped:]
+    def _new_decoder(self) -> io.IncrementalNewlineDecoder:
+        return io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self._encoding)(), translate=True)
 
-    def read_windows(self, ids: Indices, length: int, starts: Indices) -> Indices:
-        """Return the windows that begin at these positions, given the id of each code point."""
-        runs = np.split(starts, 1 + np.flatnonzero(np.diff(starts) != length))
+    def read(self, start: int, count: int) -> str:
+        """Return up to `count` characters from a position on. Several threads may call this at once."""
+        first, end = bisect_right(self._page_starts, start) - 1, bisect_left(self._page_starts, start + count)
+        offset, content = first * _PAGE, b""
+        while more := os.pread(self._file.fileno(), end * _PAGE - offset, offset):
+            offset, content = offset + len(more), content + more
+            if offset == end * _PAGE:
+                break
+        decoder, skipped = self._new_decoder(), start - self._page_starts[first]
+        decoder.setstate(self._states[first])
+        return decoder.decode(content, final=end == len(self._states))[skipped : skipped + count]
+
+    def read_windows(self, ids: Indices, length: int, starts: Indices) -> Ids:
+        """Return the windows, (n, length + 1), that begin at these positions, given the id of each code point."""
+        spans = Spans.of_windows(length, starts)
+        wanted = list(zip(spans.starts.tolist(), spans.counts.tolist(), strict=True))
         try:
-            text = "".join(self.read(int(run[0]), len(run) * length) for run in runs)
-            return ids.take(_code_points(text)).reshape(len(starts), length)
+            text = "".join(map_overlapped(lambda span: self.read(*span), wanted))
+            return spans.cut_windows(ids.take(_code_points(text)))
         except (ValueError, IndexError) as error:
             raise RunError(f"{self.path} has changed during the run; put it back, and resume") from error
+        except OSError as error:
+            raise RunError(f"{self.path}: cannot be read ({error.strerror}); restore it, and resume") from None
 
     def line_of(self, character: str) -> int:
         """Return the number of the first line that has a character."""

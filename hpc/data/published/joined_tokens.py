@@ -5,23 +5,23 @@ Files are read with ``preadv``, and never mapped into memory: a mapped file that
 
 import os
 import zlib
-from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate, pairwise
-from typing import Any, Final
+from itertools import groupby
+from operator import itemgetter
+from typing import Final
 
 import numpy as np
-import numpy.typing as npt
+from numpy.lib.stride_tricks import sliding_window_view
 
 from structlearn.hpc.config.data_files.token_files import TokenLayout
+from structlearn.hpc.data.published.token_windows import Ids, Spans
 from structlearn.hpc.data.reading import lazy_rows
+from structlearn.hpc.data.reading.overlapped_reads import map_overlapped, read_overlapped
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.tree_dataset import MAX_CLASSES
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.kept_open import KeptOpen
-
-Ids = npt.NDArray[Any]
 
 PIECE_TOKENS: Final = 1024
 PIECES_PER_SPLIT: Final = 256
@@ -74,10 +74,12 @@ class Shard:
         if not len(ids) or (ids.min() >= 0 and ids.max() < limit):
             return
         wrong = int(np.argmax((ids < 0) | (ids >= limit)))
-        advice = "raise data.vocab_size, or check" if self.vocab_size and ids[wrong] > 0 else "check"
+        advice = f"check that the file was written as {self.layout.dtype.name} (data.dtype), and holds nothing but ids"
+        if 0 < ids[wrong] < MAX_CLASSES:
+            advice = f"raise data.vocab_size only if your tokenizer has so many, and otherwise {advice}"
         raise ConfigError(
             f"{self.layout.path}: token {start + wrong:,} is {ids[wrong]}, but the vocabulary has at most the ids 0 to "
-            f"{limit - 1}; {advice} that the file was written as {self.layout.dtype.name} (data.dtype)"
+            f"{limit - 1}; {advice}"
         )
 
     @contextmanager
@@ -100,8 +102,8 @@ class Shard:
 
     def _read_digest(self, descriptor: int) -> int:
         digest = zlib.crc32(f"{self.layout.tokens} {self.layout.dtype.name}".encode())
-        for start in self._piece_starts:
-            piece = self._read_from(descriptor, start, self._piece)
+        pieces = map_overlapped(lambda start: self._read_from(descriptor, start, self._piece), self._piece_starts)
+        for start, piece in zip(self._piece_starts, pieces, strict=True):
             self.check_ids(piece, start)
             digest = zlib.crc32(piece.data, digest)
         return digest
@@ -118,44 +120,51 @@ class JoinedTokens:
 
     def __init__(self, layouts: Sequence[TokenLayout], vocab_size: int | None) -> None:
         pieces = max(3, PIECES_PER_SPLIT // len(layouts))
-        self.shards = [Shard(layout, pieces, vocab_size) for layout in layouts]
-        self._starts = [0, *accumulate(layout.tokens for layout in layouts)]
+        self.shards = map_overlapped(lambda layout: Shard(layout, pieces, vocab_size), layouts)
+        self._starts = np.cumsum([0, *(layout.tokens for layout in layouts)])
+        dtypes = {layout.dtype for layout in layouts}
+        self._dtype = dtypes.pop() if len(dtypes) == 1 else np.dtype(np.int64)
         self._held: Ids | None = None
         if 0 < sum(layout.tokens * layout.dtype.itemsize for layout in layouts) <= lazy_rows.MAX_HELD_BYTES:
             self._held = np.concatenate([block for shard in self.shards for block in shard.blocks()])
 
     def __len__(self) -> int:
-        return self._starts[-1]
+        return int(self._starts[-1])
 
-    def read_windows(self, length: int, starts: Indices) -> Indices:
-        """Return the windows [starts, length] that begin at these positions. One may span several files.
+    def read_windows(self, length: int, starts: Indices) -> Ids:
+        """Return the windows, (n, length + 1), that begin at these positions. One may span several files.
 
         Raises:
             RunError: a file has changed, or an id is outside the vocabulary.
         """
         if self._held is not None:
-            windows: Indices = np.lib.stride_tricks.sliding_window_view(self._held, length)[starts].astype(np.int64)
+            windows: Ids = sliding_window_view(self._held, length + 1)[starts]
             return windows
-        joined = np.empty(len(starts) * length, np.int64)
-        wanted = self._divide(length, starts)
-        for shard, spans in wanted.items():
-            for (place, (_, count)), ids in zip(spans.items(), shard.read(spans.values()), strict=True):
-                joined[place : place + count] = ids
-        if joined.min() < 0 or joined.max() >= (self.shards[0].vocab_size or MAX_CLASSES):
-            for shard, spans in wanted.items():
-                for place, (start, count) in spans.items():
-                    shard.check_ids(joined[place : place + count], start)
-        return joined.reshape(len(starts), length)
+        spans = Spans.of_windows(length, starts)
+        joined, pieces = np.empty(spans.counts.sum(), self._dtype), self._divide(spans)
 
-    def _divide(self, length: int, starts: Indices) -> dict[Shard, dict[int, tuple[int, int]]]:
-        """Return the (start, count) to read from each shard, by their place in the joined windows."""
-        wanted: dict[Shard, dict[int, tuple[int, int]]] = {}
-        firsts = [0, *(1 + np.flatnonzero(np.diff(starts) != length)).tolist()]  # consecutive windows are read at once
-        for first, after in pairwise([*firsts, len(starts)]):
-            position, place = int(starts[first]), first * length
-            while place < after * length:
-                number = bisect_right(self._starts, position) - 1
-                count = min(after * length - place, self._starts[number + 1] - position)
-                wanted.setdefault(self.shards[number], {})[place] = position - self._starts[number], count
-                position, place = position + count, place + count
-        return wanted
+        def read_pieces(some: slice) -> None:
+            for number, group in groupby(pieces[some], itemgetter(0)):
+                own = list(group)
+                found = self.shards[number].read((start, count) for _, start, count, _ in own)
+                for (_, _, count, place), ids in zip(own, found, strict=True):
+                    joined[place : place + count] = ids
+
+        read_overlapped(read_pieces, len(pieces))
+        if joined.min() < 0 or joined.max() >= (self.shards[0].vocab_size or MAX_CLASSES):
+            for number, start, count, place in pieces:
+                self.shards[number].check_ids(joined[place : place + count], start)
+        return spans.cut_windows(joined)
+
+    def _divide(self, spans: Spans) -> list[tuple[int, int, int, int]]:
+        """Return what to read, by shard: its number, the start in it, the count, and the place in the joined spans."""
+        numbers = np.searchsorted(self._starts, spans.starts, side="right") - 1
+        starts = spans.starts - self._starts[numbers]
+        pieces, place = [], 0
+        for first_shard, first, total in zip(numbers.tolist(), starts.tolist(), spans.counts.tolist(), strict=True):
+            number, start, end = first_shard, first, place + total
+            while place < end:
+                count = min(end - place, self.shards[number].layout.tokens - start)
+                pieces.append((number, start, count, place))
+                number, start, place = number + 1, 0, place + count
+        return sorted(pieces)

@@ -1,4 +1,4 @@
-"""Windows of token ids, which stay in their files. The characters of a text are cut in the same way.
+"""A corpus of token ids, which stay in their files.
 
 A small corpus is read through at each start, to check its ids and for its checksum. A large one is not: its ids are
 checked when a batch is read, and its checksum covers the size and some pieces of each file. Names and times of the
@@ -18,14 +18,14 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.data_files.dataset_metadata import split_sequences
 from structlearn.hpc.config.data_files.token_files import read_token_layout
 from structlearn.hpc.config.data_files.token_shards import is_token_file, shards_by_split
+from structlearn.hpc.config.data_files.token_side_files import SIDE_SUFFIXES
 from structlearn.hpc.config.data_files.unread_files import unread_files_note
 from structlearn.hpc.config.sections.data import TokenFiles
 from structlearn.hpc.data.custom.target_encoding import numbered_labels
-from structlearn.hpc.data.dataset import RawDataset, TensorSamples
+from structlearn.hpc.data.dataset import RawDataset
 from structlearn.hpc.data.published.joined_tokens import JoinedTokens, Shard
-from structlearn.hpc.data.reading.lazy_rows import LazyRows
-from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.data.published.token_windows import count_windows, lazy_windows
+from structlearn.hpc.data.reading.overlapped_reads import map_overlapped
 
 MAX_SMALL_TOKENS: Final = 1 << 26
 """A corpus with more tokens in all its splits is large. Stored runs depend on it, by their checksum and order."""
@@ -51,7 +51,7 @@ def read_tokens(
         RunError: a file is too short or has a wrong id.
     """
     layouts = {
-        name: [read_token_layout(path, config.dtype) for path in paths]
+        name: map_overlapped(partial(read_token_layout, dtype=config.dtype), paths)
         for name, paths in shards_by_split(files).items()
     }
     sizes = {name: sum(layout.tokens for layout in layouts[name]) for name in layouts}
@@ -77,10 +77,14 @@ def read_tokens(
     test = parts.get("test") or parts["valid"].select(torch.arange(0, device="cpu"))
     note = f"data: token ids from {', '.join(map(_describe, splits.values()))}, with a vocabulary of {vocab_size:,}"
     root = Path(config.root).expanduser()
-    unread = unread_files_note(root, files.values(), is_token_file if root.is_file() else Path.exists)
+    unread = unread_files_note(root, files.values(), is_token_file if root.is_file() else _is_no_side_file)
     chosen = {"dtype": " and ".join(sorted({shard.layout.dtype.name for shard in shards})), "vocab_size": vocab_size}
     labels = numbered_labels(vocab_size)
     return RawDataset(parts["train"], parts["valid"], test, labels, "sequence", (note, *unread), chosen=chosen)
+
+
+def _is_no_side_file(path: Path) -> bool:
+    return path.exists() and path.suffix not in SIDE_SUFFIXES
 
 
 def _describe(split: JoinedTokens) -> str:
@@ -109,24 +113,3 @@ def _largest_id(shards: Iterable[Shard], comm: Communicator | None) -> int:
         if comm is not None:  # after each file, so that a slow rank does not fall behind by more than a deadline
             largest = max(comm.all_gather(largest, "find the largest token id"))
     return largest
-
-
-def count_windows(path: Path, size: int, length: int, unit: str) -> int:
-    """Return how many windows, each with its last target, fit into `size` tokens. Raises RunError if none does."""
-    if size <= length:
-        raise RunError(
-            f"{path}: {size} {unit}, but one sample takes {length + 1} (data.length + 1); "
-            f"lower data.length or use a longer text"
-        )
-    return (size - 1) // length
-
-
-def lazy_windows(
-    read: Callable[[Indices], Indices], start: int, count: int, length: int, checksum: int | None = None
-) -> TensorSamples:
-    """Return `count` consecutive windows from `start` on. `read` returns those that begin at some positions."""
-
-    def rows_from(first: int) -> LazyRows:
-        return LazyRows(lambda index: torch.from_numpy(read(first + length * index)), count, checksum)
-
-    return TensorSamples(rows_from(start), rows_from(start + 1), is_fully_labelled=True)

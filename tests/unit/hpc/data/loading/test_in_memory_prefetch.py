@@ -18,6 +18,8 @@ from structlearn.hpc.data.loading.in_memory import InMemoryLoader
 class Slow:
     """Samples that remember what was asked of them."""
 
+    is_lazy = False
+
     def __init__(self, fail_at: int | None = None) -> None:
         self.asked: list[int] = []
         self.threads: set[threading.Thread] = set()
