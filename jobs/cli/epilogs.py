@@ -26,8 +26,11 @@ or `cnn` for an npz file of images.
 
 A text (.txt or .md), or a folder with one for each split: the model is `gpt`, on characters.
 
-Files for data use `optimizer: auto` and `exchange: auto`. They have 10 to 100 epochs, for about 3,000 steps, and fewer
-epochs if those would exceed 300,000 steps.
+Token ids (a .bin, .npy or .ds file, a folder of shards, or a pattern in quotes): the model is a small `llama`, and the
+length is the `tokens` of at most 3,000 steps. Give `--data.dtype uint32` for bare ids of that type.
+
+Files for data use `optimizer: auto` and `exchange: auto`. Except for token ids, they have 10 to 100 epochs, for about
+3,000 steps, and fewer epochs if those would exceed 300,000 steps.
 
 A Python script: it reads the options for argparse or click, and writes a `command` with a sweep over three learning
 rates, or else three seeds. A number with a default becomes a key and a placeholder. Options such as `--num-epochs` and

@@ -24,7 +24,8 @@ MembersOption = Annotated[
 def init(
     context: typer.Context,
     path: Annotated[
-        Path | None, typer.Argument(help="A folder of images, a table, a text or a script; default: embedded digits.")
+        Path | None,
+        typer.Argument(help="A folder of images, a table, a text, token ids or a script; default: embedded digits."),
     ] = None,
     out: Annotated[Path | None, typer.Option(help="The YAML file to write; default: named after the input.")] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite that file if it exists.")] = False,

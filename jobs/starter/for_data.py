@@ -1,4 +1,4 @@
-"""Starting files for images, tables and text."""
+"""Starting files for images, tables, text and token ids."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -25,6 +25,9 @@ _PRETRAINED_WEIGHTS: Final = Path("weights/resnet18/model.safetensors")
 _FINE_TUNING_EPOCHS: Final = 10
 _MAX_NAMED: Final = 8
 _CONTEXT_LENGTHS: Final = (64, 32, 16, 8)
+_TOKEN_CONTEXT_LENGTHS: Final = (256, 128, *_CONTEXT_LENGTHS)
+_SEQUENCE_BATCH_SIZE: Final = 16
+_QUICKLY_READ_TOKENS: Final = 10**8
 
 TRAINING_FRACTION: Final = 0.72
 """What remains of a data set without splits, after the test and the validation are held out."""
@@ -43,7 +46,14 @@ def choose_batch_size(samples: int, usual: int) -> int:
 
 
 def training_file(
-    found: str, data: DataKeys, given: Mapping[str, Any], model: tuple[str, str], samples: int, batch_size: int
+    found: str,
+    data: DataKeys,
+    given: Mapping[str, Any],
+    model: tuple[str, str],
+    samples: int,
+    batch_size: int,
+    *,
+    counts_tokens: bool = False,
 ) -> StarterFile:
     """Return the starting file of a training run.
 
@@ -54,14 +64,19 @@ def training_file(
         model: the model's name, and a comment.
         samples: the number of training samples, roughly.
         batch_size: the usual one for such data.
+        counts_tokens: give the length in tokens, because a single epoch may be too long.
     """
     batch_size = choose_batch_size(samples, batch_size)
     data = data | {"batch_size": (batch_size, "of each rank")}
     data |= {key: (value, data.get(key, (None, ""))[1]) for key, value in given.items()}
     least, most = (math.ceil(steps * batch_size / max(1, samples)) for steps in _STEPS)
     epochs = min(max(least, _EPOCHS[0]), most, _EPOCHS[1])
+    length = entry("epochs", epochs, "the best epoch's model is kept; raise it later to train on")
+    if counts_tokens:
+        tokens = min(_STEPS[0] * batch_size, _EPOCHS[1] * samples) * data["length"][0]
+        length = entry("tokens", tokens, "for a first run; raise it later to train on")
     lines = [
-        entry("epochs", epochs, "the best epoch's model is kept; raise it later to train on"),
+        length,
         "data:",
         *(entry(f"  {key}", value, about) for key, (value, about) in data.items()),
         entry("model", {"name": model[0]}, model[1]),
@@ -159,16 +174,41 @@ def _format_some(names: Sequence[str]) -> str:
 
 def text_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
     """Return the starting file for a text, with the longest usual context that each of its splits has room for."""
-    for length in [given["length"]] if "length" in given else _CONTEXT_LENGTHS:
-        section = validate_config({"data": {**given, "name": "text", "root": str(root), "length": length}}).data
-        if samples := read_dataset_metadata(section, locate_data_files(section)).samples:
-            break
-    else:
+    length, samples = _longest_context({**given, "name": "text", "root": str(root)}, _CONTEXT_LENGTHS)
+    if not samples:
         raise ConfigError(f"{root}: is too short to train on, or not in UTF-8; give a longer text, saved in UTF-8")
     data: DataKeys = {
         "name": ("text", "predict each next character"),
         "root": (str(root), "the last tenth is for validation and test" if root.is_file() else ""),
         "length": (length, "characters of context"),
     }
-    found = f"a text with about {samples[0] * length:,} characters for training"
-    return training_file(found, data, given, ("gpt", "or lstm"), samples[0], 16)
+    found = f"a text with about {samples * length:,} characters for training"
+    return training_file(found, data, given, ("gpt", "or lstm"), samples, _SEQUENCE_BATCH_SIZE)
+
+
+def tokens_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
+    """Return the starting file for token ids: a file, a folder of shards or a pattern. It reads only their headers."""
+    length, samples = _longest_context({**given, "name": "tokens", "root": str(root)}, _TOKEN_CONTEXT_LENGTHS)
+    if not samples:
+        raise ConfigError(f"{root}: a split has too few tokens for one sample of {length}; give more tokens")
+    data: DataKeys = {
+        "name": ("tokens", "predict each next token"),
+        "root": (str(root), ""),
+        "length": (length, "tokens of context"),
+        "vocab_size": (None, "your tokenizer's; null: a new run reads all files for the largest id"),
+    }
+    found = f"token ids, about {samples * length:,} of them for training"
+    model = "llama", "a small one; set its embedding, layers and heads"
+    starter = training_file(found, data, given, model, samples, _SEQUENCE_BATCH_SIZE, counts_tokens=True)
+    if "vocab_size" in given or samples * length <= _QUICKLY_READ_TOKENS:
+        return starter
+    return replace(starter, to_do="set data.vocab_size, or each new run reads all files for their largest id")
+
+
+def _longest_context(keys: Mapping[str, Any], lengths: Sequence[int]) -> tuple[int, int]:
+    """Return the first length that each split has room for, and the training samples with it; 0 if there is none."""
+    for length in [keys["length"]] if "length" in keys else lengths:
+        section = validate_config({"data": {**keys, "length": length}}).data
+        if samples := read_dataset_metadata(section, locate_data_files(section)).samples:
+            return length, samples[0]
+    return length, 0

@@ -1,28 +1,36 @@
-"""Recognize what a path holds (images, a table, a text or a script), and return the starting file for it."""
+"""Recognize what a path holds (images, a table, a text, token ids or a script), and return the starting file for it."""
 
 import os
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.data_files.image_roots import is_pattern, is_shard
-from structlearn.hpc.config.data_files.locate import UNSUPPORTED_SUFFIXES, is_table
+from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern, is_shard
+from structlearn.hpc.config.data_files.locate import UNSUPPORTED_SUFFIXES, is_table, list_corpus_folder
+from structlearn.hpc.config.data_files.token_shards import select_token_files
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.jobs.starter.for_data import digits_file, images_file, table_file, text_file
+from structlearn.jobs.starter.for_data import digits_file, images_file, table_file, text_file, tokens_file
 from structlearn.jobs.starter.for_script import is_python, script_file
 from structlearn.jobs.starter.starter_file import StarterFile
 
 _EXPECTED: Final = (
-    "give a folder with a folder of images for each class, a table (such as .csv), a text (.txt) or a script (.py, .sh)"
+    "give a folder with a folder of images for each class, a table (such as .csv), a text (.txt), "
+    "token ids (.bin, .npy, .ds) or a script (.py, .sh)"
 )
-_DATA_KINDS: Final = {"images": images_file, "tabular": table_file, "text": text_file}
+_DATA_KINDS: Final = {"images": images_file, "tabular": table_file, "text": text_file, "tokens": tokens_file}
 _TEXT_SUFFIXES: Final = frozenset({".txt", ".text", ".md", ""})
 _IMAGE_PATH: Final = re.compile(r"\.(jpe?g|png|webp|bmp|tiff?|gif|ppm|avif)\b", re.IGNORECASE)
 _NOTES: Final = re.compile(r"readme|licen[sc]e|notes?\b|[.~]", re.IGNORECASE)
 _LINES_LOOKED_AT: Final = 200
+_ARRAYS_LOOKED_AT: Final = 8
+_MIN_CORPUS_RATIO: Final = 10
+"""Tables, texts and images are taken for notes beside token files that are so many times as large."""
+_IMAGE_ARRAYS: Final = frozenset({"data_batch_1.bin", "fine_label_names.txt"})
+"""Files by which CIFAR's folders are known. Their .bin files would pass for token ids."""
 
 
 def starter_for(path: Path | None, given: Mapping[str, Any]) -> StarterFile:
@@ -43,6 +51,8 @@ def starter_for(path: Path | None, given: Mapping[str, Any]) -> StarterFile:
         if str(given["name"]) not in _DATA_KINDS:
             raise ConfigError(f"--data.name: got {given['name']}; allowed with a path: {', '.join(_DATA_KINDS)}")
         return _DATA_KINDS[given["name"]](path, given)
+    if _holds_tokens(path):
+        return tokens_file(path, given)
     if path.is_dir():
         return _folder_file(path, given)
     kind = _kind_of_file(path) if path.is_file() else "images"
@@ -51,6 +61,44 @@ def starter_for(path: Path | None, given: Mapping[str, Any]) -> StarterFile:
     if given:
         raise ConfigError(f"--data.{next(iter(given))}: {path} is a script, which reads its own data; leave it out")
     return script_file(path)
+
+
+def _holds_tokens(path: Path) -> bool:
+    """Return whether a file, a folder or a pattern has token ids, and nothing else that could be meant."""
+    entries = [path]
+    if path.is_dir():
+        entries = list_corpus_folder(path)
+    elif is_pattern(path):
+        entries = expand_pattern(path)
+    files = select_token_files(entries)
+    if not files:  # the reader of tokens says how to convert Arrow files, which no other reader takes
+        return any(each.suffix == ".arrow" for each in entries) and not any(map(_may_be_other_data, entries))
+    if any(map(_is_other_array, files[:_ARRAYS_LOOKED_AT])) or any(each.name in _IMAGE_ARRAYS for each in entries):
+        return False
+    lists = {file.with_suffix(".csv.gz") for file in files}  # dolma lists each shard's documents in such a table
+    others = [each for each in entries if _may_be_other_data(each) and each not in lists]
+    has_classes = any(each.is_dir() and _has_images_below(each) for each in entries)
+    return _count_bytes(files) >= _MIN_CORPUS_RATIO * _count_bytes(others) and not has_classes
+
+
+def _may_be_other_data(path: Path) -> bool:
+    is_note = path.suffix == ".json" or _NOTES.match(path.name)
+    return not is_note and (is_table(path) or is_shard(path) or bool(_IMAGE_PATH.search(path.name)))
+
+
+def _count_bytes(files: Iterable[Path]) -> int:
+    return sum(file.stat().st_size for file in files if file.is_file())
+
+
+def _is_other_array(path: Path) -> bool:
+    """Return whether NumPy's header shows something else than a sequence of ids, or rows of a type for tokens."""
+    import numpy as np
+
+    with suppress(OSError, ValueError):  # it has no such header
+        array = np.lib.format.open_memmap(path, mode="r")
+        has_rows_of_ids = array.ndim == 2 and array.dtype.name in {"uint16", "uint32"}
+        return array.dtype.kind not in "iu" or not (array.ndim == 1 or has_rows_of_ids)
+    return False
 
 
 def _folder_file(folder: Path, given: Mapping[str, Any]) -> StarterFile:

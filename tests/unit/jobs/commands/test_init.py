@@ -124,6 +124,46 @@ def test_the_lines_that_are_commented_out_work_too(kind, capsys):
     assert "9 runs" in capsys.readouterr().out
 
 
+def shards(names, dtype="<u2"):
+    for name in names:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        np.random.default_rng(0).integers(300, size=3000).astype(dtype).tofile(name)
+
+
+@pytest.mark.parametrize(
+    ("names", "root"),
+    [
+        (["web/web_train_1.bin", "web/web_train_2.bin", "web/web_val_0.bin"], "web"),
+        (["web/web_train_1.bin", "web/web_train_2.bin", "web/web_val_0.bin"], "web/web_train_*.bin"),
+        (["web/train/00000_shuffled.ds", "web/train/00001_shuffled.ds", "web/val/00000_shuffled.ds"], "web"),
+        (["web/part-0-00000.npy", "web/part-1-00000.npy", "web/part-0-00000.csv.gz"], "web"),
+        (["web/train.bin", "web/val.bin"], "web/train.bin"),
+    ],
+)
+def test_shards_of_token_ids_are_recognized(names, root):
+    shards(names)
+    write("web/meta.json", json.dumps(list(range(2000))))
+    write("web/sources.txt", "a few words")
+    values = init(root)
+    assert (values["data"]["name"], values["data"]["root"], values["model"]["name"]) == ("tokens", root, "llama")
+
+
+def test_the_file_for_token_ids_trains_with_their_type():
+    shards(["web/part-0.npy"], "<u4")
+    with pytest.raises(ConfigError, match=r"data\.dtype: uint32"):
+        init("web")
+    assert init("web", "--data.dtype", "uint32", "--data.length", "8")["tokens"] == 100 * 337 * 8
+    assert run_training(OUT, ["--tokens", "128", "--optimizer.name", "sgd"], ranks=1, progress="none") == 0
+
+
+def test_token_files_beside_other_data_are_left_alone():
+    shards(["photos/labels.bin", "text/train.bin"])
+    assert init(images("photos"))["data"]["name"] == "images"
+    OUT.unlink()
+    write("text/input.txt", PROSE)
+    assert init("text")["data"]["name"] == "text"
+
+
 def test_of_a_large_table_only_the_start_is_read(monkeypatch, capsys):
     monkeypatch.setattr(task_guess, "SAMPLE_BYTES", 600)
     rows = table("note,x,kind", lambda i: f'"a\nb",{i % 7},{"ab"[i // 100]}', 200)
