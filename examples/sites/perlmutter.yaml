@@ -1,10 +1,11 @@
 # Perlmutter (NERSC), with the site's PyTorch image under Shifter. NOT TRIED THERE.
 # Sources: submit_pm.sh of github.com/NERSC/sc25-dl-tutorial, and github.com/NERSC/nersc-ml-images, which has mpi4py.
+# The image and its modules are those of NERSC's slurm-ray-cluster.
 # `mpi` follows users' public job scripts. `qos` is not checked against docs.nersc.gov.
 #
 # Install from your clone. pins.txt replaces the image's stricter pins:
-#   shifter --image=nersc/pytorch:25.06.01 pip list --format=freeze | grep -E '^(torch|numpy)==' > pins.txt
-#   shifter --image=nersc/pytorch:25.06.01 --env PYTHONUSERBASE=$SCRATCH/structlearn \
+#   shifter --image=nersc/pytorch:26.01.01 pip list --format=freeze | grep -E '^(torch|numpy)==' > pins.txt
+#   shifter --image=nersc/pytorch:26.01.01 --env PYTHONUSERBASE=$SCRATCH/structlearn \
 #       env PIP_CONSTRAINT=$PWD/pins.txt pip install --user '.[train]'
 #   pip install .            # in an environment of the login node
 #
@@ -13,9 +14,9 @@
 account: PROJECT             # change it
 constraint: gpu
 qos: regular                 # whole nodes: for runs of one GPU, take qos: shared or side_by_side: 4
-cpus_per_rank: 32            # a quarter of a node's hardware threads
+cpus_per_rank: 32            # a quarter of a node's hardware threads, which qos: shared requires for each GPU
 mpi: pmi2                    # if the image's MPI does not start, none trains all but the asynchronous exchanges
-sbatch: {image: "nersc/pytorch:25.06.01", module: "gpu,nccl-plugin"}
+sbatch: {image: "nersc/pytorch:26.01.01", module: "gpu,nccl-cu13-plugin"}   # Muon needs an image of 25.09 or later
 setup:
   - export FI_MR_CACHE_MONITOR=userfaultfd HDF5_USE_FILE_LOCKING=FALSE
 python: shifter --env PYTHONUSERBASE=$SCRATCH/structlearn python

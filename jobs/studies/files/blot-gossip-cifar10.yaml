@@ -20,8 +20,9 @@ data: {name: cifar10, validation: 0.1, batch_size: 16, normalize: channel, augme
 model: {name: cnn, channels: [32, 32, 64], hidden: [128], activation: relu, dropout: 0, initialisation: torch}
 optimizer: {name: sgd, lr: 0.1, momentum: 0, weight_decay: 1.0e-4, decay: all, clip_norm: null}
 schedule: {name: constant}
-resources: {ranks: 8, nodes: 2, gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 24, timeout_min: 120}   # four GPUs a node
+resources: {ranks: 8, nodes: 2, gpus_per_rank: 1}   # four GPUs a node
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 24, timeout_min: 120}   # a site preset comes first
   seeds: 3
   variants:
     One worker: {resources: {ranks: 1, nodes: 1}}

@@ -21,8 +21,9 @@ monitor: valid_accuracy
 answer: best
 optimizer: {name: sgd, lr: 0.01, momentum: 0.9, weight_decay: 1.0e-4, decay: all, clip_norm: null}
 schedule: {name: plateau, factor: 0.1, patience: 12}   # the smallest ReLU network starts with 1,500 flat steps
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}   # a site preset comes first
   seeds: 3
   tuning: {seeds: 3}   # with one, a rate at which MaxMin mostly diverges can win
   published: blot-maxmin-cifar10.csv

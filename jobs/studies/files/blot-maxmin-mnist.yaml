@@ -20,8 +20,9 @@ monitor: valid_accuracy
 answer: best
 optimizer: {name: sgd, lr: 0.01, momentum: 0.9, weight_decay: 1.0e-3, decay: all, clip_norm: null}
 schedule: {name: plateau, factor: 0.1, patience: 30}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}   # a site preset comes first
   seeds: 3
   published: blot-maxmin-mnist.csv
   variants:

@@ -25,8 +25,9 @@ data:
   augment: {pad: 4, flip: true}
 optimizer: {name: sgd, momentum: 0.9, nesterov: false, weight_decay: 0.001, decay: weights, clip_norm: null}
 schedule: {name: exponential, interval: epoch}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 720}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 720}   # a site preset comes first
   seeds: 3
   tuning: {keep_models: false}
   published: blot-reve-cifar10.csv

@@ -22,8 +22,9 @@ data:
 model: {name: small_inception, initialisation: glorot}
 optimizer: {name: sgd, lr: 0.8, momentum: 0.9, nesterov: false, weight_decay: 0, clip_norm: null}
 schedule: {name: exponential, factor: 0.98, interval: epoch}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}   # a site preset comes first
   seeds: 3
   grid: {data.train_size: [1000, 2000, 4000, 10000, 20000, 45000]}
   variants:

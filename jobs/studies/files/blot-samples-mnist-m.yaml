@@ -24,8 +24,9 @@ data:
 model: {name: cnn, channels: [64, 64, 64], kernels: [5, 3, 3], pool: 2, hidden: [], initialisation: glorot}
 optimizer: {name: adam, lr: 0.001, betas: [0.9, 0.999], eps: 1.0e-8, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 60}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 60}   # a site preset comes first
   seeds: 3
   grid: {data.train_size: [100, 250, 500, 1000, 5000, 20000, 55000]}
   variants:

@@ -27,8 +27,9 @@ data:
 model: {name: resnet101, stem: imagenet, weights: data/resnet101/model.safetensors, pooling: weldon, regions: 50}
 optimizer: {name: sgd, lr: 1.0e-5, momentum: 0.9, nesterov: false, weight_decay: 0, decay: weights, clip_norm: null}
 schedule: {name: constant}
-resources: {gpus_per_rank: 1, cpus_per_rank: 8, mem_gb: 32, timeout_min: 1440}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 8, mem_gb: 32, timeout_min: 720}   # a site preset comes first
   seeds: 1
   tuning: {keep_models: false}
   published: blot-weldon-imagenet.csv

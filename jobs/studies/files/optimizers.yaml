@@ -57,6 +57,7 @@ sweep:
     Muon:   # AdamW trains the vectors, the embeddings, the first convolution and the output layer
       optimizer:
         name: "pytorch_optimizer:Muon"
+        lr: 0.02
         weight_decay: 0.01
         adamw_lr: 0.01
         adamw_wd: 0.01
@@ -74,7 +75,7 @@ sweep:
       schedule: {name: constant}
       tune: [optimizer.lr]
     Prodigy:   # its authors advise a cosine, and to keep lr at 1 and change d_coef instead
-      optimizer: {name: "prodigyopt:Prodigy", weight_decay: 0.01, clip_norm: 1}
+      optimizer: {name: "prodigyopt:Prodigy", d_coef: 1.0, weight_decay: 0.01, clip_norm: 1}
       schedule: {name: cosine}
       tune: [optimizer.d_coef]
     SPlus:   # its defaults average over 1,000 steps and renew the bases every 100, which suits longer runs

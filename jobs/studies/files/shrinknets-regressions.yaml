@@ -37,8 +37,9 @@ pruning:   # a patience of 100 evaluations never ends a run
   gamma: 0.99
   fine_tuning: false
   patience: 100
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 30}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 30}   # a site preset comes first
   seeds: 3
   zip:
     data.root: [data/scm1d.npz, data/oes97.npz, data/gina_prior2.npz, data/gas-drift.npz]

@@ -28,8 +28,9 @@ optimizer: {name: adam, lr: 0.01, weight_decay: 0, clip_norm: null}
 schedule: {name: cosine}
 pruning:   # a patience of 100 evaluations never ends a run
   {name: shrinknets, init: normal, strength: 0.1, weight_strength: 0.001, power: 2, fine_tuning: false, patience: 100}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 30}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 30}   # a site preset comes first
   seeds: 30
   grid: {data.root: [data/scm1d.npz, data/oes97.npz]}
   variants:

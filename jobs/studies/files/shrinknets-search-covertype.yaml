@@ -22,8 +22,9 @@ model: {name: mlp, widths: [500, 500, 500], batch_norm: false, dropout: 0, initi
 optimizer: {name: adam, weight_decay: 0, decoupled: false, clip_norm: null}
 schedule: {name: plateau, factor: 0.1, patience: 4}   # the fifth epoch without a gain lowers the rate
 early_stopping: {patience: 25}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 360}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 360}   # a site preset comes first
   seeds: 1
   runs: 100
   variants:

@@ -14,8 +14,9 @@ answer: last
 data: {name: cifar10, validation: 0.2, batch_size: 32, normalize: channel, augment: {pad: 4, flip: true}}
 model: &googlenet {name: googlenet, initialisation: torch, dropout: 0}
 schedule: {name: constant}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}   # a site preset comes first
   seeds: 10
   variants:
     Adam:

@@ -19,8 +19,9 @@ optimizer:   # Alrao with one rate and one head is plain SGD
   {name: alrao, lr_min: 0.1, lr_max: 0.1, heads: 1, momentum: 0,
    weight_decay: 0, clip_norm: null, clip_units: null, rescue: false}
 schedule: {name: constant}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}   # a site preset comes first
   seeds: 3
   variants:
     SGD:

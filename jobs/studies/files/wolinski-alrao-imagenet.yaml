@@ -29,8 +29,9 @@ data:
   augment: {crop: 0.08, flip: true}
 schedule: {name: constant}
 exchange: {name: sync}
-resources: {ranks: 4, gpus_per_rank: 1, cpus_per_rank: 8, mem_gb: 64, timeout_min: 240}
+resources: {ranks: 4, gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 8, mem_gb: 64, timeout_min: 240}   # a site preset comes first
   seeds: 1
   tuning: {keep_models: false, proxy: {epochs: 100}}   # `--epochs` does not change this
   published: wolinski-alrao-imagenet.csv

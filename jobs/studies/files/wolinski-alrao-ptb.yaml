@@ -21,8 +21,9 @@ model: {name: lstm, layers: 2, hidden: 100, embedding: 100, dropout: 0.2, initia
 metrics: [bits_per_token]
 evaluation: {batch_size: 10}
 schedule: {name: constant}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}   # a site preset comes first
   seeds: 5
   tuning: {seeds: 3}
   published: wolinski-alrao-ptb.csv

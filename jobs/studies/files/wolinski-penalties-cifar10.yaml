@@ -19,8 +19,9 @@ data: {name: cifar10, validation: 0.16, batch_size: 32, normalize: channel, augm
 optimizer: {name: sgd, lr: 0.01, momentum: 0.9, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
 pruning: {name: norm, threshold: 0.001, proximal: false, patience: 50}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 1440}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 720}   # a site preset comes first
   seeds: 3
   tuning: {keep_models: false}
   published: wolinski-penalties-cifar10.csv

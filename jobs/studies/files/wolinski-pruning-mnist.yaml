@@ -19,8 +19,9 @@ model: {name: mlp, widths: [1000, 1000], batch_norm: true, dropout: 0, initialis
 optimizer: {name: sgd, lr: 1, momentum: 0, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
 pruning: {name: scalp, init_std: 1, threshold: 0.001, proximal: false, patience: 50}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}   # a site preset comes first
   seeds: 3
   published: wolinski-pruning-mnist.csv
   variants:

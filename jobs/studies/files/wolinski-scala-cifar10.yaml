@@ -22,8 +22,9 @@ data: {name: cifar10, validation: 0.16, batch_size: 32, normalize: channel, augm
 model: {name: mlp, batch_norm: false, dropout: 0}
 optimizer: {name: sgd, lr: 1, momentum: 0, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 480}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 480}   # a site preset comes first
   seeds: 3
   grid:
     model.activation: [identity, relu]

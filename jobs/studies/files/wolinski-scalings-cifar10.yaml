@@ -23,8 +23,9 @@ optimizer: {name: sgd, lr: 1, momentum: 0, weight_decay: 0, clip_norm: null}
 schedule: {name: constant}
 pruning:
   {name: scalp, penalty: group_lasso, group_factor: true, init_std: 1, threshold: 0.001, proximal: false, patience: 50}
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 1440}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 720}   # a site preset comes first
   seeds: 3
   published: wolinski-scalings-cifar10.csv
   zip:

@@ -29,8 +29,9 @@ pruning:
   proximal: false
   patience: 50
   patience_from_epoch: 200
-resources: {gpus_per_rank: 1, cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}
+resources: {gpus_per_rank: 1}
 sweep:
+  fallback_resources: {cpus_per_rank: 2, mem_gb: 8, timeout_min: 240}   # a site preset comes first
   seeds: 3
   grid: {model.widths: [[250, 250], [500, 500], [1000, 1000], [2000, 2000]]}
   variants:

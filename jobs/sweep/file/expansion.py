@@ -202,19 +202,23 @@ def _expand_as_begun(expand: Callable[[int], ExpandedSweep], folder: Path) -> Ex
 def load_resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:
     """Return (the `resources` section of a sweep file, the keys that it sets). A `path` of None means no file.
 
-    The site preset supplies the keys that it does not set. Other sections are not checked.
+    The site preset and `sweep.fallback_resources` supply the keys that it does not set. Nothing else is checked.
 
     Raises:
         ConfigError: one message for every problem found.
     """
-    sections = normalize_input(normalize_section_names(load_raw_values(path, overrides)).get("resources"), Resources)
-    return _validate_sections({"resources": sections}).resources, frozenset(sections or ())
+    values = normalize_section_names(load_raw_values(path, overrides))
+    given, sweep = normalize_input(values.get("resources"), Resources), normalize_input(values.get("sweep"), Sweep)
+    fallback = sweep.get("fallback_resources") if isinstance(sweep, dict) else None
+    file = _validate_sections({"resources": given, "sweep": {"fallback_resources": fallback}})
+    return file.resources, frozenset(given or ())
 
 
 def _validate_sections(values: Mapping[str, Any]) -> SweepFile:
     given = normalize_input({key: value for key, value in values.items() if value is not None}, SweepFile)
     file = validate_section(given, SweepFile)
-    return replace(file, resources=apply_site_preset(file.resources, given.get("resources", {})))
+    resources = apply_site_preset(file.resources, given.get("resources", {}), file.sweep.fallback_resources)
+    return replace(file, resources=resources)
 
 
 def _normalize_and_draw(
@@ -343,7 +347,8 @@ def _run_resources(sections: Mapping[str, Any], file: SweepFile, chosen: Mapping
             set_dotted_key(
                 values, key.removeprefix("resources."), None if chosen[key] is EXPLICIT_NULL else chosen[key]
             )
-        resources = _validate_sections({"resources": values}).resources
+        sweep = {"fallback_resources": file.sweep.fallback_resources}
+        resources = _validate_sections({"resources": values, "sweep": sweep}).resources
     if problems := resources.problems():
         raise ConfigError(problems)
     return resources

@@ -8,7 +8,7 @@ import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -268,19 +268,38 @@ class Resources:
         return found
 
 
-def apply_site_preset(resources: Resources, given: Mapping[str, Any]) -> Resources:
+@section
+class FallbackResources:
+    """Guesses for keys of `resources`, in a file that is meant for any cluster. `resources` and the preset win."""
+
+    cpus_per_rank: Count | None = None
+    """CPU cores of each rank; null: no guess."""
+    mem_gb: NonNegative | None = None
+    """A run's memory on each node; null: no guess. It is never used with a preset, not even with one that asks for no
+    memory, because some sites refuse any such request."""
+    timeout_min: Annotated[Count, IN_MINUTES] | None = None
+    """Time limit of a job, written as in `resources`; null: no guess."""
+
+
+def apply_site_preset(
+    resources: Resources, given: Mapping[str, Any], fallback: FallbackResources | None = None
+) -> Resources:
     """Return resources with the preset's values for the keys missing from `given`, and with its path as `site`.
 
     The options under `sbatch` are merged one by one. The sweep's request for memory replaces the preset's in any form.
+    The `fallback` supplies the keys that neither has.
 
     Raises:
         ConfigError: the preset is unreadable or invalid.
     """
     named = resources.site if "site" in given else _default_preset_path()
+    guesses = {key: value for key, value in asdict(fallback or FallbackResources()).items() if value is not None}
+    if named or resources.memory_keys:
+        guesses.pop("mem_gb", None)
     if not named:
-        return resources
+        return replace(resources, **{key: value for key, value in guesses.items() if key not in given})
     path = Path(named).absolute()
-    values = _read_preset(path)
+    values = guesses | _read_preset(path)
     options = _normalize_sbatch_options(values.get("sbatch", {}))
     if resources.memory_keys:
         values.pop("mem_gb", None)

@@ -9,6 +9,7 @@ from pydantic import Field
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.file.random_search import longest_draw
+from structlearn.jobs.sweep.file.resources import FallbackResources
 from structlearn.jobs.sweep.file.variant_search import VariantSearch
 from structlearn.jobs.sweep.file.variants import VARIANT_KEY, comparable_key
 from structlearn.methods.options import Count, Flag, Natural, PathText, Text, section
@@ -169,6 +170,9 @@ class Sweep:
     share_beginnings: Flag = True
     """Let runs that differ only in their length [train their common beginning once](../formats.md#shared-beginnings).
     That saves compute, but they then train one after the other. It is no part of a run's identity."""
+    fallback_resources: FallbackResources | None = None
+    """Cores, memory and time limit for a cluster whose site preset does not decide them; null: the defaults of
+    `resources`."""
     published: PathText | None = None
     """A [CSV file with published scores](../formats.md#published-values), which tables show beside the sweep's own.
     Like other paths, it is relative to the working directory."""

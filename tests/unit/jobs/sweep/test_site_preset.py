@@ -10,8 +10,9 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands import doctor
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.doctor.slurm_test_job import resources_for_test_job
-from structlearn.jobs.sweep.file.expansion import load_sweep
+from structlearn.jobs.sweep.file.expansion import expand_sweep, load_resources, load_sweep, load_sweep_source
 from structlearn.jobs.sweep.file.resources import Resources
+from structlearn.jobs.sweep.state.stored_file import StoredFile
 
 EXAMPLES = Path(__file__).parents[4] / "examples"
 
@@ -50,6 +51,31 @@ def test_runs_whose_resources_vary_get_it_and_keep_their_ids() -> None:
     assert [(run.resources.partition, run.resources.timeout_min) for run in runs] == [("gpu", 120), ("cpu", 120)]
     assert plain[0].resources == Resources()
     assert [run.id for run in runs] == [run.id for run in plain]
+
+
+@pytest.mark.parametrize(
+    ("site", "given", "expected"),
+    [
+        (None, "", (4, 32, 240)),
+        (None, "cpus_per_rank: 1, mem_gb: null, timeout_min: 60", (1, None, 60)),
+        (None, "sbatch: {mem-per-cpu: 1G}", (4, None, 240)),
+        ("partition: gpu", "", (4, None, 240)),
+        ("{cpus_per_rank: 32, mem_gb: 9, timeout_min: 30}", "", (32, 9, 30)),
+        ("cpus_per_rank: 32", "cpus_per_rank: 2, mem_gb: 8", (2, 8, 240)),
+    ],
+)
+def test_a_files_fallback_comes_last_also_in_jobs_and_the_test_job(preset, site, given, expected) -> None:
+    if site is None:
+        preset.unlink()
+    else:
+        preset.write_text(site)
+    fallback = "Fallback-Resources: {cpus_per_rank: 4, mem_gb: 32, timeout_min: 4:00:00}"
+    file = sweep(f"resources: {{{given}}}\nsweep: {{{fallback}, grid: {{resources.ranks: [null, 2]}}}}")
+    source = load_sweep_source(file)
+    in_job = StoredFile.decode(StoredFile.of(source, source.file.resources).encode()).parse(source.folder)
+    found = [run.resources for each in (source, in_job) for run in expand_sweep(each).runs]
+    for resources in (*found, load_resources(file)[0]):
+        assert (resources.cpus_per_rank, resources.mem_gb, resources.timeout_min) == expected
 
 
 def test_the_key_comes_before_the_variable_and_that_before_the_home(tmp_path, monkeypatch) -> None:
