@@ -62,7 +62,7 @@ def check_config(
 def check_length(config: Config, world_size: int) -> None:
     """Raise ConfigError if keys do not fit the steps that a rank has derived from `tokens`."""
     problems = [
-        *combination_problems(config),
+        *combination_problems(config, world_size),
         *binarization_problems(config, world_size),
         *unit_pruning_problems(config, world_size),
         *pruning_checks.size_problems(config),
@@ -85,7 +85,7 @@ def _option_problems(config: Config, local_ranks: int | None, world_size: int) -
     if config.tokens is not None:
         config = config.with_steps(known_steps(config, world_size) or _ENDLESS_STEPS)
     return [
-        *combination_problems(config),
+        *combination_problems(config, world_size),
         *method_checks.method_problems(config, world_size),
         *optimizer_problems(config, config.optimizer),
         *precision_problems(config),

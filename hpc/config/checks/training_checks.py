@@ -1,8 +1,10 @@
 """Check the learning-rate schedule, weight averaging, evaluation and ``record`` against each other."""
 
+import math
 from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import tokens_per_step
 from structlearn.hpc.config.sections.exchange import Sync, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, PlateauSchedule, StepSchedule, WsdSchedule
 from structlearn.methods.unit_pruning import prunes_by_epochs
@@ -15,7 +17,7 @@ def auto_strength_keys(config: Config) -> Iterator[str]:
         yield "optimizer.weight_decay"
 
 
-def combination_problems(config: Config) -> Iterator[str]:
+def combination_problems(config: Config, ranks: int) -> Iterator[str]:
     """Check keys that are valid alone, but not together."""
     if config.data.validation == 0:
         needs = "but data.validation is 0; hold some samples out, for example data.validation: 0.1"
@@ -31,7 +33,7 @@ def combination_problems(config: Config) -> Iterator[str]:
         yield f"loss: {config.task.name} computes the loss itself; leave one of loss and task out"
     if config.swa is not None and config.early_stopping is not None:
         yield "early_stopping: it could end the run before the mean of swa begins; leave one of them out"
-    yield from _length_problems(config)
+    yield from _length_problems(config, ranks)
     if config.tokens is not None:
         yield from _token_problems(config)
 
@@ -54,7 +56,23 @@ def _token_problems(config: Config) -> Iterator[str]:
         )
 
 
-def _length_problems(config: Config) -> Iterator[str]:
+def _advise_on_few_steps(config: Config, ranks: int, needed: int) -> str:
+    """Return what to do about a key that needs more steps than the run has. With `tokens`, ranks may be the cause."""
+    workers, batch_size = count_workers(config.exchange, ranks), config.data.batch_size
+    if config.tokens is None or (config.steps or 0) * workers < needed:
+        return "make it shorter"
+    divisor = math.gcd(config.accumulate, workers)
+    keys = [f"accumulate: {config.accumulate // divisor}"] if divisor > 1 else []
+    if divisor < workers:
+        keys.append(f"data.batch_size: {batch_size * divisor // workers}")
+    remedy = f"for the same batch as on one rank, set {' and '.join(keys)}"
+    if batch_size * config.accumulate % workers:
+        remedy = "lower accumulate or data.batch_size"
+    together = f"its {workers} ranks together take {tokens_per_step(config, ranks):,} tokens a step"
+    return f"{together}, so {remedy}; or make it shorter"
+
+
+def _length_problems(config: Config, ranks: int) -> Iterator[str]:
     """Check the schedule and the interval of evaluations against the run's length."""
     schedule, every = config.schedule, config.evaluation.every_steps
     if every is not None and config.length_key == "epochs":
@@ -66,7 +84,8 @@ def _length_problems(config: Config) -> Iterator[str]:
         yield f"schedule.{given[1]}: schedule.{given[0]} is given too, but there is one warm-up; keep one of them"
     for key in ("warmup_steps", "decay_steps"):
         if config.steps is not None and (steps := getattr(schedule, key, None) or 0) > config.steps:
-            yield f"schedule.{key}: got {steps}, which is longer than the run (steps: {config.steps}); make it shorter"
+            advice = _advise_on_few_steps(config, ranks, steps)
+            yield f"schedule.{key}: got {steps}, which is longer than the run (steps: {config.steps}); {advice}"
     if (
         isinstance(schedule, WsdSchedule)
         and schedule.decay_steps

@@ -139,6 +139,11 @@ def test_the_cost_of_pretraining_follows_from_its_models():
     assert describe_study(path).hours == pytest.approx(flops * tokens / 125e12 / 3600, rel=0.02)
 
 
+def test_pretraining_gives_muons_other_parameters_the_tuned_values():
+    source = load_sweep_source(study_files()["pretraining"], defer_inputs=True)
+    assert set(source.searches["Muon"].inherited) == set(source.searches["AdamW"].tune)
+
+
 def shortened(run):
     """Return the run that a rehearsal makes of this one, with even fewer steps."""
     (kind,) = group_into_kinds([run], Path(run.config.run_dir))
