@@ -55,7 +55,7 @@ def show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigChan
             display.message(text)
         notice = device_setup.slow_precision_notice(config.compute, components.device)
         if notice:
-            display.message(notice)
+            display.message(f"note: {notice}")
 
 
 def opening_line(
@@ -87,4 +87,6 @@ def keep_earlier_result(display: ProgressDisplay, run_dir: Path, loaded: LoadedC
         return
     copy = keep_complete_record(run_dir)
     if copy is not None:
-        display.message(f"this run had ended, and resumes from an earlier checkpoint; its record is kept as {copy}")
+        display.message(
+            f"note: this run had ended, and resumes from an earlier checkpoint; its record is kept as {copy}"
+        )

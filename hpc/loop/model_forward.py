@@ -88,6 +88,6 @@ class ModelForward:
         guard.update()
         if compute.compile and guard.is_needed and not was_needed:
             self.reporter.show_message(
-                "compute.compile: the model trains uncompiled, because torch's compiled code crashes on the CPU for a "
-                "strided 1x1 convolution with 2 to 7 input channels; wider layers avoid that"
+                "note: compute.compile: the model trains uncompiled, because torch's compiled code crashes on the CPU "
+                "for a strided 1x1 convolution with 2 to 7 input channels; wider layers avoid that"
             )

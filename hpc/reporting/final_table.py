@@ -82,7 +82,7 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False, custom
     run_dir = Path(summary["run_dir"])
     reason, failed = _END_REASONS.get(summary["ended_by"], ""), _FAILED.get(summary.get("failed", ""), "")
     if summary["ended_by"] == "signal" and is_in_sweep_job(run_dir):
-        reason = " by a signal; a requeued job resumes it by itself (see structlearn status)"
+        reason = " by a signal; a requeued job resumes it by itself, or else structlearn retry does"
     monitor = summary.get("monitor", "")
     reason = reason.format(score=monitor or "the validation loss")
     metrics = ({monitor: summary[monitor]} if monitor.endswith("_loss") else {}) | metric_scores(summary)

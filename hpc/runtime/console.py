@@ -2,11 +2,14 @@
 
 import contextlib
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, TextIO
+from typing import IO, Final, TextIO
+
+_ESCAPE_CODES: Final = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)?)")
 
 
 def message_stream(json_on_stdout: bool) -> TextIO | None:
@@ -27,6 +30,19 @@ def print_line(text: str, out: TextIO | None) -> None:
 def print_notice(text: str) -> None:
     """Print a warning or an error on standard error, after the program's name."""
     print_line(f"structlearn: {text}", sys.stderr)
+
+
+def printable(text: str) -> str:
+    """Return one line of a user's text without escape codes and control characters, which would move the cursor."""
+    visible = _ESCAPE_CODES.sub("", text).rstrip("\r\n").rpartition("\r")[2]  # a progress bar overwrites its line
+    return "".join(each if each.isprintable() else " " for each in visible.expandtabs(4))
+
+
+def format_clock(seconds: float) -> str:
+    """Format a duration as a clock shows it: 0:45, 2:05:09."""
+    minutes, rest = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
 def format_loss(loss: float) -> str:

@@ -4,6 +4,7 @@ import ctypes
 import os
 import signal
 import sys
+from collections.abc import Callable
 from types import FrameType
 from typing import Final, Self
 
@@ -21,10 +22,11 @@ class StopRequest:
     Args:
         last: whether the process exits after this context, which takes a while with torch and MPI. Signals are then
             ignored from the exit on: the exit code is already known, and another signal must not change it.
+        report: shows the message about a second Ctrl-C, also for inner contexts; None: it goes to standard error.
     """
 
-    def __init__(self, *, last: bool = False) -> None:
-        self.last = last
+    def __init__(self, *, last: bool = False, report: Callable[[bytes], None] | None = None) -> None:
+        self.last, self.report = last, report
         self.requested = False
         self.name = ""
         self._previous_handlers: dict[int, object] = {}
@@ -34,7 +36,7 @@ class StopRequest:
         self._previous_handlers = {number: signal.signal(number, self._handle_signal) for number in STOP_SIGNALS}
         owner = getattr(self._previous_handlers[signal.SIGTERM], "__self__", None)
         if isinstance(owner, StopRequest):
-            self._outer = owner
+            self._outer, self.report = owner, self.report or owner.report
             self._pass_request(owner, self)
         return self
 
@@ -54,8 +56,11 @@ class StopRequest:
 
     def _handle_signal(self, number: int, _frame: FrameType | None) -> None:
         if number == signal.SIGINT and self.requested and self.name == "SIGINT":
-            if sys.stderr is not None:  # descriptor 2 may belong to another file
-                os.write(2, b"interrupted twice: ending without a checkpoint\n")
+            message = b"interrupted twice: ending without a checkpoint\n"
+            if self.report is not None:
+                self.report(message)
+            elif sys.stderr is not None:  # descriptor 2 may belong to another file
+                os.write(2, message)
             os._exit(130)
         self.requested, self.name = True, signal.Signals(number).name
 

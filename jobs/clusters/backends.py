@@ -9,6 +9,8 @@ from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.clusters import local, slurm
 from structlearn.jobs.clusters.debug import run_once
+from structlearn.jobs.clusters.debug_output import show_run
+from structlearn.jobs.clusters.debug_terminal import open_terminal
 from structlearn.jobs.clusters.rank_environment import choose_mpi_plugin
 from structlearn.jobs.clusters.slurmjob import SlurmJob
 from structlearn.jobs.sweep.file.resources import Resources
@@ -102,32 +104,52 @@ class LocalBackend:
 
 
 class DebugBackend:
-    """Trains the runs one by one in the current process, and prints their output."""
+    """Trains the runs one by one in the current process, and prints a line for each.
+
+    One object serves one command, which submits to it once for each set of resources.
+
+    Args:
+        said: the warnings that the command has printed, which the runs need not repeat.
+    """
+
+    def __init__(self, said: Sequence[str] = ()) -> None:
+        self._said, self._is_stopped = list(said), False
 
     def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
         """Train each run once, without restarts. A signal or a full disk stops the current run, and skips the rest."""
         # All are recorded first: a job of a search would take the runs that seem to have no job.
         yield [f"debug-{number}" for number in range(len(jobs))]
+        if self._is_stopped:
+            return
         try:
-            self._train(jobs, resources)
+            self._is_stopped = not self._train(jobs, resources)
         except (RunError, OSError) as error:
             if not is_disk_full_error(error):
                 raise
+            self._is_stopped = True
             report_full_disk(SweepFolder(jobs[0][0].parent), error)
 
-    def _train(self, jobs: JobRunDirs, resources: Resources) -> None:
-        with StopRequest() as stop:  # also for a signal at the end of a run, or between two
+    def _train(self, jobs: JobRunDirs, resources: Resources) -> bool:
+        """Return False if a signal has asked to stop."""
+        folder = SweepFolder(jobs[0][0].parent)
+        planned = folder.runs()
+        # The request is also for a signal at the end of a run, or between two.
+        with open_terminal(self._said) as terminal, StopRequest(report=terminal.warn_from_signal) as stop:
             for number, run_dirs in enumerate(jobs):
                 for run_dir, rung in RunQueue(run_dirs, "debug", f"debug-{number}", None)():
                     if is_cancelled(read_attempts(run_dir)):  # a new winner has replaced it
                         continue
                     if pass_over_if_purged(run_dir):
                         continue
-                    run_resources = (
-                        resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources
-                    )
-                    if stop.requested or run_once(run_dir, run_resources, f"debug-{number}", rung) == EXIT_STOPPED:
-                        return
+                    if stop.requested:
+                        return False
+                    is_own = run_dir in run_dirs
+                    run = (planned if is_own else folder.runs())[run_dir.name]
+                    with show_run(terminal, folder, run):
+                        code = run_once(run_dir, resources if is_own else run.resources, f"debug-{number}", rung)
+                    if code == EXIT_STOPPED:
+                        return False
+        return not stop.requested
 
     def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
         """Return nothing: there is no job."""

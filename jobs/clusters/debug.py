@@ -1,21 +1,19 @@
-"""``--cluster debug``: one run in the foreground, with its output on the terminal. Failures are not restarted."""
+"""``--cluster debug``: one run in the foreground. Failures are not restarted. ``debug_output.py`` shows it."""
 
-import codecs
 import contextlib
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
-from typing import IO
+from typing import IO, Final
 
 from structlearn.hpc.code_copy.run_code import prepare_attempt
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
-from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR, OUTPUT_LOG
-from structlearn.hpc.runtime.console import SafeOutput, print_notice
+from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR, OUTPUT_LOG, write_final_status
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.clusters.launchers import launcher_of
@@ -29,6 +27,8 @@ from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.state.disk_room import stop_if_disk_is_full
 from structlearn.jobs.sweep.state.provenance import code_version
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+
+_INTERRUPTED_TWICE: Final = 130
 
 
 def run_once(run_dir: Path, resources: Resources, job: str, rung: int) -> int:
@@ -59,13 +59,18 @@ def _run_training(run_dir: Path, resources: Resources, rung: int) -> tuple[int, 
     os.environ.update(variables)
     ranks = resources.ranks if resources.ranks > 1 else None
     try:
-        return run_training(run_dir / CONFIG_FILE, ["--run_dir", str(run_dir)], ranks=ranks, progress="auto"), ""
+        code = run_training(run_dir / CONFIG_FILE, ["--run_dir", str(run_dir)], ranks=ranks, progress="plain")
     except RunError as error:
-        print_notice(str(error))
+        for line in str(error).splitlines():  # the terminal shows only the lines that are marked as ours
+            print_notice(line)
         return error.exit_code, str(error).partition("\n")[0]
     finally:
         for name in variables:
             del os.environ[name]
+    if code == _INTERRUPTED_TWICE:  # several ranks were killed, and could not say so
+        write_final_status(run_dir, "stopped", "interrupted twice, and ended without a checkpoint", EXIT_STOPPED)
+        return EXIT_STOPPED, ""
+    return code, ""
 
 
 def _run_script(run_dir: Path, resources: Resources, rung: int) -> tuple[int, str]:
@@ -94,9 +99,6 @@ def _run_script(run_dir: Path, resources: Resources, rung: int) -> tuple[int, st
 
 
 def _copy_output(pipe: IO[bytes], log: IO[bytes]) -> None:
-    decoder = codecs.getincrementaldecoder("utf-8")("replace")
     while text := os.read(pipe.fileno(), 1 << 16):
         with contextlib.suppress(OSError):  # a full disk must not block the script
             log.write(text)
-        if sys.stdout is not None:
-            SafeOutput(sys.stdout).write(decoder.decode(text))

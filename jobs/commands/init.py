@@ -14,9 +14,8 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
 from structlearn.hpc.config.yaml_io import parse_yaml
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_line, printable
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.jobs.commands.status_table import printable
 from structlearn.jobs.starter.for_data import propose_pretrained
 from structlearn.jobs.starter.recognize import starter_for
 from structlearn.jobs.starter.starter_file import comment, entry

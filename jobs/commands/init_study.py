@@ -7,10 +7,9 @@ import sys
 from pathlib import Path
 
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.runtime.console import format_count, print_line
+from structlearn.hpc.runtime.console import format_count, print_line, printable
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.init import as_argument, check_paths
-from structlearn.jobs.commands.status_table import printable
 from structlearn.jobs.studies.catalog import describe_study, find_study, paper_options
 
 

@@ -12,6 +12,7 @@ from structlearn.jobs.clusters.backends import ClusterName, query_run_states, ru
 from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.commands.status_summary import sweep_advice
 from structlearn.jobs.commands.submit_jobs import in_submission_directory, submit_runs, warn_of_several_arrays
+from structlearn.jobs.commands.submit_summary import describe_foreground
 from structlearn.jobs.sweep.planning.moves import follow_move
 from structlearn.jobs.sweep.planning.plan import Plan
 from structlearn.jobs.sweep.state.attempts import RETRIED, append_mark
@@ -70,12 +71,14 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
         planned = folder.runs()
         runs = [(run, planned[run].resources) for run in wanted]
         warn_of_several_arrays(folder, states, runs, where)
+        if where == "debug" and runs:
+            print_line(describe_foreground(str(path), len(runs)), sys.stdout)
         with in_submission_directory(last):
             jobs = submit_runs(folder, runs, where)
     submitted = f"submitted {format_count(len(runs), 'run')} in {format_count(len(jobs), 'job')} to {where}"
     waits = f"nothing to retry: the search waits for its unfinished runs\n{sweep_advice(path, states)}".rstrip()
-    print_line(submitted if runs else waits, sys.stdout)
     if where != "debug" or not jobs:
+        print_line(submitted if runs else waits, sys.stdout)
         return 0
     outcome = read_debug_outcome(path, len(submissions))
     print_line(outcome.text, sys.stdout)

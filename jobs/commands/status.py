@@ -11,7 +11,7 @@ from typing import Final, TextIO
 from rich.console import Console, Group
 from rich.text import Text
 
-from structlearn.hpc.runtime.console import SafeOutput, print_line
+from structlearn.hpc.runtime.console import SafeOutput, print_line, printable
 from structlearn.jobs.clusters.run_watcher import RunWatcher, Snapshot, is_run_folder, open_watcher
 from structlearn.jobs.commands.status_disk import find_lack_of_room, format_disk_table, measure_folder
 from structlearn.jobs.commands.status_follow import follow_runs
@@ -26,14 +26,14 @@ from structlearn.jobs.commands.status_summary import (
     status_headline,
     sweep_advice,
 )
-from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, printable, runs_table
+from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, runs_table
 from structlearn.jobs.commands.status_tuning import render_study
 from structlearn.jobs.sweep.planning.outdated_runs import describe_mixed_code
 from structlearn.jobs.sweep.state.disk_room import probe_room
 from structlearn.jobs.sweep.state.run_states import count_states
 
 MAX_ROWS: Final = 40
-"""Maximum number of rows in the table without --all; runs that need attention come first."""
+"""Maximum number of rows in the table without --all; runs that need attention get one first."""
 EXIT_INTERRUPTED: Final = 130
 
 

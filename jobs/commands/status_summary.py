@@ -15,11 +15,12 @@ from rich.table import Table
 from rich.text import Text
 
 from structlearn.hpc.run_folder import CONFIG_FILE
-from structlearn.hpc.runtime.console import format_count, format_metric
+from structlearn.hpc.runtime.console import format_count, printable
 from structlearn.jobs.clusters.run_watcher import Snapshot
-from structlearn.jobs.commands.status_table import STATE_COLORS, displayed_state, printable
+from structlearn.jobs.commands.status_table import STATE_COLORS, displayed_state
 from structlearn.jobs.sweep.state.restarts import can_start
 from structlearn.jobs.sweep.state.run_states import SUBMITTABLE_STATES, RunStatus, count_states
+from structlearn.jobs.sweep.state.shown_scores import format_score
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 MAX_MESSAGES: Final = 10
@@ -178,7 +179,7 @@ def describe_best(about: Mapping[str, Any]) -> str:
 
 def _format_score(best: Mapping[str, Any]) -> str:
     name = best["metric"].removeprefix("valid_")
-    return f"{100 * best['score']:.2f} %" if name == "accuracy" else f"{name} {format_metric(best['score'])}"
+    return f"{100 * best['score']:.2f} %" if name == "accuracy" else f"{name} {format_score(name, best['score'])}"
 
 
 def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot, *, with_best: bool) -> Text:
@@ -190,7 +191,7 @@ def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot, *, w
     text.append(f", {remaining:,} to come" if remaining else "")
     text.append("; the space has no other valid one" if about["exhausted"] else "")
     if (best := about["best"]) and with_best:
-        text.append(f"\nbest so far: {format_metric(best['score'])}  {best['label']}  ({', '.join(best['runs'])})")
+        text.append(f"\nbest so far: {format_score(name, best['score'])}  {best['label']}  ({', '.join(best['runs'])})")
         if "answer" in best:
             text.append(f"; each run counts with its {best['answer']} value")
     if about["unscored"] and not about["best"] and with_best:

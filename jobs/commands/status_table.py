@@ -1,7 +1,6 @@
 """The table of ``structlearn status``: one row for each run, with as many columns as the terminal has room for."""
 
 import math
-import re
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final
@@ -13,8 +12,9 @@ from rich.table import Table
 from rich.text import Text
 
 from structlearn.hpc.reporting.live_scores import shorten_curve
-from structlearn.hpc.runtime.console import format_metric
-from structlearn.jobs.sweep.state.run_states import RunStatus, StateKind
+from structlearn.hpc.runtime.console import format_clock, printable
+from structlearn.jobs.sweep.state.run_states import SHORT_ID_LENGTH, RunStatus, StateKind
+from structlearn.jobs.sweep.state.shown_scores import format_run_score, judged_test_metric
 
 STATE_COLORS: Final[dict[str, str]] = {
     "new": "dim", "pending": "yellow", "starting": "cyan", "running": "cyan", "stopped": "yellow", "lost": "red",
@@ -27,7 +27,6 @@ _CURVE_WIDTHS: Final = (24, 16, 12, 8, 6)
 _USUAL_CURVE_WIDTH: Final = 8
 _SCORE: Final = "score "
 """Prefix of the columns of scores: a script may log one that is called "state"."""
-_SHORT_ID_LENGTH: Final = 6
 _MAX_METRIC_COLUMNS: Final = 4
 _MAX_NAME_WIDTH: Final = 18
 _LABEL_WIDTH: Final = 24
@@ -40,17 +39,13 @@ _TEXT_COLUMNS: Final = ("run", "label", "state")
 _URGENCY_ORDER: Final[tuple[StateKind, ...]] = (
     "failed", "lost", "running", "stopped", "pending", "new", "done", "paused",
 )  # fmt: skip
+_NEED_ATTENTION: Final = frozenset({"failed", "lost", "running", "stopped"})
+_STAGE_ORDER: Final = {"tuning": 1, "replaced": 2}
+_STAGE_MARKS: Final = {"tuning": " (trial)", "replaced": " (replaced)"}
 _FAILURE_LABELS: Final = {"chance": "at chance"}
 """Shown instead of "done" for a run that failed to learn; "diverged" is shown as it is."""
-_ESCAPE_CODES: Final = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)?)")
 
 _Row = dict[str, str]
-
-
-def printable(text: str) -> str:
-    """Return one line of a user's text without escape codes and control characters, which would move the cursor."""
-    visible = _ESCAPE_CODES.sub("", text).rstrip("\r\n").rpartition("\r")[2]  # a progress bar overwrites its line
-    return "".join(each if each.isprintable() else " " for each in visible.expandtabs(4))
 
 
 def displayed_state(state: RunStatus) -> str:
@@ -59,11 +54,16 @@ def displayed_state(state: RunStatus) -> str:
 
 
 def by_urgency(states: Sequence[RunStatus]) -> list[RunStatus]:
-    """Return the runs with those that need attention first, and the paused ones by how far they have come."""
-    return sorted(
-        states,
-        key=lambda run: (_URGENCY_ORDER.index(run.kind), not run.failed, -run.epoch if run.kind == "paused" else 0),
-    )
+    """Return the final runs, the trials and the replaced runs.
+
+    Among each, those that need attention come first, and the paused ones by how far they have come.
+    """
+
+    def place(run: RunStatus) -> tuple[int, ...]:
+        behind = -run.epoch if run.kind == "paused" else 0
+        return _STAGE_ORDER.get(run.stage, 0), _URGENCY_ORDER.index(run.kind), not run.failed, behind
+
+    return sorted(states, key=place)
 
 
 def curve_levels(console: Console) -> str:
@@ -90,15 +90,16 @@ def draw_curve(values: Sequence[float | None], width: int, levels: str, *, log: 
 
 
 def runs_table(states: Sequence[RunStatus], max_rows: int | None, width: int, levels: str = "") -> Table:
-    """Return a table of the runs, with those that need attention first. Empty columns are omitted.
+    """Return a table of the runs, with the final ones before the trials. Empty columns are omitted.
 
     Args:
         states: the states of all runs.
-        max_rows: the maximum number of rows; None shows all runs.
+        max_rows: the maximum number of rows; None shows all runs. Runs that need attention get one first.
         width: the terminal's width. Labels wrap on a narrow terminal, because truncated ones would look alike.
         levels: the characters to draw curves with, in a table without rules; empty: no curves.
     """
-    return table_in_order(by_urgency(states)[:max_rows], width, levels)
+    shown = sorted(by_urgency(states), key=lambda run: run.kind not in _NEED_ATTENTION)[:max_rows]
+    return table_in_order(by_urgency(shown), width, levels)
 
 
 def table_in_order(states: Sequence[RunStatus], width: int, levels: str) -> Table:
@@ -129,7 +130,7 @@ class _Layout:
         self._states, self._room, self._levels = states, room, levels
         self._live, metrics = _score_names(states)
         self.rows = [
-            _progress_cells(state) | {_SCORE + name: _format_score(state, name) for name in (*self._live, *metrics)}
+            _progress_cells(state) | {_SCORE + name: format_run_score(state, name) for name in (*self._live, *metrics)}
             for state in states
         ]
         live, others = ([_SCORE + name for name in names] for names in (self._live, metrics))
@@ -186,7 +187,7 @@ class _Layout:
 
     def _draw_curves(self, width: int) -> None:
         for name in self._live:
-            numbers = [_format_score(state, name) for state in self._states]
+            numbers = [format_run_score(state, name) for state in self._states]
             digits = max(map(len, numbers))
             for state, row, number in zip(self._states, self.rows, numbers, strict=True):
                 curve = draw_curve(state.curves.get(name, ()), width, self._levels, log="loss" in name.lower())
@@ -200,9 +201,9 @@ def _header(column: str) -> str:
 
 def _shorten_ids(rows: Sequence[_Row]) -> None:
     """Replace the ids by prefixes, which `logs` and `cancel` accept, unless that makes two alike."""
-    if len({row["run"][:_SHORT_ID_LENGTH] for row in rows}) == len(rows):
+    if len({row["run"][:SHORT_ID_LENGTH] for row in rows}) == len(rows):
         for row in rows:
-            row["run"] = row["run"][:_SHORT_ID_LENGTH]
+            row["run"] = row["run"][:SHORT_ID_LENGTH]
 
 
 def _score_names(states: Sequence[RunStatus]) -> tuple[list[str], list[str]]:
@@ -212,34 +213,25 @@ def _score_names(states: Sequence[RunStatus]) -> tuple[list[str], list[str]]:
     live += [name for names in pairs for name in names]  # runs of one sweep may monitor different metrics
     names = {name: None for state in states for name, value in state.metrics.items() if value is not None}
     monitors = [state.monitor for state in states if state.monitor in names]
-    tested = [name for name in names if name.startswith("test_")] or list(names)
-    tested.sort(key=lambda name: name.replace("test_", "valid_", 1) not in monitors[:1])
+    judged = list(filter(None, map(judged_test_metric, states)))
+    tested = [*judged, *([name for name in names if name.startswith("test_")] or names)]
     live = list(dict.fromkeys(live))[:_MAX_METRIC_COLUMNS]
     return live, [name for name in list(dict.fromkeys([*monitors, *tested]))[:_MAX_METRIC_COLUMNS] if name not in live]
 
 
-def _format_score(state: RunStatus, name: str) -> str:
-    """Format the latest value of a score. A finished run shows that of its selected model, if it has one."""
-    value = state.metrics.get(name, state.selected.get(name))
-    if name in state.latest and (value is None or state.kind != "done") and (value := state.latest[name]) is None:
-        return "nan"
-    if value is None:
-        return ""
-    return format_metric(value) if abs(value) >= 1e3 else f"{value:#.4g}".removesuffix(".")
-
-
 def _progress_cells(state: RunStatus) -> _Row:
-    rate, left, accuracy = state.samples_per_second, state.seconds_left, state.accuracy
+    rate, left = state.samples_per_second, state.seconds_left
+    accuracy = None if judged_test_metric(state) else state.accuracy
     epoch = f"{state.epoch}/{state.epochs}" if state.epochs else str(state.epoch or "")
     return {
         "run": state.id,
-        "label": printable(state.label) + (" (replaced)" if state.stage == "replaced" else ""),
+        "label": printable(state.label) + _STAGE_MARKS.get(state.stage, ""),
         "state": _FAILURE_LABELS.get(state.failed, state.failed) or displayed_state(state),
         "ranks": str(state.ranks),
         "epoch": "" if state.steps else epoch,
         "step": _format_step(state),
         "samples/s": f"{rate:,.0f}" if rate is not None else "",
-        "left": _format_duration(left) if left is not None else "",
+        "left": format_clock(left) if left is not None else "",
         "test": f"{100 * accuracy:.2f} %" if accuracy is not None else "",
         "stops": str(state.stops) if state.stops else "",
     }
@@ -253,9 +245,3 @@ def _format_step(state: RunStatus) -> str:
     if state.kind == "running" and not state.starting and is_within_plan and state.step:
         return str(state.step)
     return ""
-
-
-def _format_duration(seconds: float) -> str:
-    minutes, rest = divmod(round(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"

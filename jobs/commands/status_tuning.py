@@ -9,10 +9,10 @@ from rich.text import Text
 
 from structlearn.arguments.tuning_messages import advise_on_diverged_seeds
 from structlearn.hpc.config.run_config import LENGTH_KEYS
-from structlearn.hpc.runtime.console import format_count, format_metric
-from structlearn.jobs.commands.status_table import printable
+from structlearn.hpc.runtime.console import format_count, printable
 from structlearn.jobs.sweep.file.run_labels import make_labels
 from structlearn.jobs.sweep.state.run_states import SUBMITTABLE_STATES
+from structlearn.jobs.sweep.state.shown_scores import format_score
 
 MAX_CELLS: Final = 40
 """Maximum number of cells that are listed without --all; those that need attention come first."""
@@ -95,7 +95,8 @@ def _cell_progress(cell: Mapping[str, Any]) -> str:
     if not winner:
         return f"no winner among {trials}"
     values = make_labels([winner["values"]], complete=False)[0]
-    return f"{values} is the best of {trials}, with {cell['objective']} {format_metric(winner['score'])}"
+    score = format_score(cell["objective"], winner["score"])
+    return f"{values} is the best of {trials}, with {cell['objective']} {score}"
 
 
 def _untuned_progress(cell: Mapping[str, Any]) -> str:

@@ -72,7 +72,7 @@ def submit_sweep(
             print_line(f"site preset: {preset}", sys.stdout)
     if expanded.earlier:
         print_notice("this sweep keeps the earlier defaults of its runs; a new run_dir has today's")
-    _print_warnings(file, expanded)
+    warnings = _print_warnings(file, expanded)
     published = _check_published(source, [*file.whole.runs, *file.finals])
     if cluster == "slurm":
         _check_torch(expanded.runs, dry_run=dry_run)
@@ -97,8 +97,11 @@ def submit_sweep(
         earlier_submissions = len(folder.submissions())
         # With --cluster debug the runs print, too; --json promises one object.
         with contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext():
-            jobs = submit_runs(folder, missing, cluster)
-    print_summary(submission_summary(revision, cluster) | {"jobs": jobs}, as_json=as_json)
+            if shows_plan_first := cluster == "debug" and bool(missing):
+                print_summary(submission_summary(revision, cluster), as_json=False, trains_here=True)
+            jobs = submit_runs(folder, missing, cluster, warnings)
+    if as_json or not shows_plan_first:
+        print_summary(submission_summary(revision, cluster) | {"jobs": jobs}, as_json=as_json)
     exit_code = _print_ending(folder, cluster, earlier_submissions, as_json=as_json) if jobs else 0
     failed_before = any(state.kind == "failed" and not state.cancelled for state in revision.states)
     return 1 if cluster == "debug" and failed_before else exit_code
@@ -207,13 +210,15 @@ def _check_torch(runs: Sequence[Run], *, dry_run: bool) -> None:
     print_notice(problem)
 
 
-def _print_warnings(file: Submitted, expanded: ExpandedSweep) -> None:
-    """Print the warnings about the runs. Raises ConfigError if the proxy cannot serve."""
+def _print_warnings(file: Submitted, expanded: ExpandedSweep) -> list[str]:
+    """Print and return the warnings about the runs. Raises ConfigError if the proxy cannot serve."""
     missing = missing_library_warnings(
         name for run in expanded.runs if not run.resources.python for name in run.logger_names
     )
-    for text in (*review_proxy(file, expanded.kind.warnings(expanded.runs)), *missing.values()):
+    warnings = [*review_proxy(file, expanded.kind.warnings(expanded.runs)), *missing.values()]
+    for text in warnings:
         print_notice(text)
+    return warnings
 
 
 def _describe_launches(runs: Sequence[Run], cluster: ClusterName) -> list[str]:

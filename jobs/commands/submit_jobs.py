@@ -10,7 +10,7 @@ from pathlib import Path
 
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import RunError
-from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, runs_per_job
+from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, DebugBackend, query_run_states, runs_per_job
 from structlearn.jobs.clusters.slurm import array_sizes
 from structlearn.jobs.clusters.slurm_cli import QueueFullError
 from structlearn.jobs.sweep.file.resources import Resources, group_by_resources
@@ -23,9 +23,11 @@ from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 
 def send_jobs(
-    folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: ClusterName
+    folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: ClusterName, said: Sequence[str] = ()
 ) -> Iterator[dict[str, list[str]]]:
     """Submit runs, one array per set of resources. The caller must hold the sweep's lock.
+
+    `said` are the warnings that the caller has printed. Runs that train in this process do not repeat them.
 
     Yields:
         The runs of each job of an array, by the job's name, once that array is in the submission log.
@@ -34,22 +36,25 @@ def send_jobs(
         RunError: the cluster rejects an array.
     """
     planned = folder.runs() if runs else {}
+    backend = DebugBackend(said) if cluster == "debug" else BACKENDS[cluster]
     for resources, group in group_by_resources(runs):
         file = planned[group[0]].file if group[0] in planned else ""
         size = runs_per_job(resources, cluster)
         packs = [group[start : start + size] for start in range(0, len(group), size)]
         run_dirs = [[folder.run_dir(run).absolute() for run in pack] for pack in packs]
         waiting, name = iter(packs), folder.path.absolute().name or "structlearn"
-        for names in BACKENDS[cluster].submit(run_dirs, resources, folder.logs.absolute(), name):
+        for names in backend.submit(run_dirs, resources, folder.logs.absolute(), name):
             jobs = dict(zip(names, itertools.islice(waiting, len(names)), strict=True))
             folder.append_submission(Submission(time.time(), cluster, jobs, collect_provenance(), file=file))
             yield jobs
 
 
-def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: ClusterName) -> list[str]:
+def submit_runs(
+    folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: ClusterName, said: Sequence[str] = ()
+) -> list[str]:
     """Submit runs for the user; return the job names. The caller must hold the sweep's lock.
 
-    A run that waits for a shorter one gets no job yet.
+    A run that waits for a shorter one gets no job yet. For `said`, see :func:`send_jobs`.
 
     Raises:
         RunError: the disk is full, or the cluster rejects some. If its queue is full, they wait in the backlog.
@@ -57,11 +62,16 @@ def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], clus
     if runs:
         reserve_room(folder)
         waiting = _hold_longer_runs(folder, [run for run, _ in runs])
+        if waiting and cluster != "debug":  # there, each run waits for the others anyway
+            print_notice(
+                f"waiting for a shorter run with the same beginning: {format_count(len(waiting), 'run')}; with "
+                f"sweep.share_beginnings: false, none would wait"
+            )
         runs = [(run, resources) for run, resources in runs if run not in waiting]
     submitted: list[str] = []
     left = dict(runs)
     try:
-        for jobs in send_jobs(folder, runs, cluster):
+        for jobs in send_jobs(folder, runs, cluster, said):
             submitted += jobs
             for run in itertools.chain(*jobs.values()):
                 del left[run]
@@ -97,11 +107,6 @@ def _hold_longer_runs(folder: SweepFolder, runs: Sequence[str]) -> Collection[st
     backlog.after |= waiting
     backlog.discard(candidates.keys() - waiting.keys())
     backlog.save()
-    if waiting:
-        print_notice(
-            f"waiting for a shorter run with the same beginning: {format_count(len(waiting), 'run')}; with "
-            f"sweep.share_beginnings: false, none would wait"
-        )
     return waiting
 
 

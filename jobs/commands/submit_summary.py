@@ -1,6 +1,7 @@
 """What ``structlearn submit`` prints: the numbers of runs and hours, and for a dry run each run and job."""
 
 import json
+import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -75,8 +76,15 @@ def _print_stages(stages: dict[str, int]) -> None:
         )
 
 
-def print_summary(about: dict[str, Any], *, as_json: bool) -> None:
-    """Print the result of :func:`submission_summary`."""
+def describe_foreground(folder: str, runs: int) -> str:
+    """Return the line that precedes those of the runs under ``--cluster debug``."""
+    order = ", one after the other" if runs > 1 else ""
+    logs = f"structlearn logs {shlex.quote(folder)} ID   shows a run's output"
+    return f"training {format_count(runs, 'run')} here{order}; {logs}"
+
+
+def print_summary(about: dict[str, Any], *, as_json: bool, trains_here: bool = False) -> None:
+    """Print the result of :func:`submission_summary`. With `trains_here`, it is the plan of runs that follow."""
     if as_json:
         _print_line(json.dumps(about))
         return
@@ -101,6 +109,13 @@ def print_summary(about: dict[str, Any], *, as_json: bool) -> None:
             + ("; structlearn retry --failed restarts the failed runs" if "failed" in before else "")
         )
         return
+    if trains_here:
+        _print_line(describe_foreground(about["folder"], about["submitted"]))
+    else:
+        _print_jobs(about)
+
+
+def _print_jobs(about: dict[str, Any]) -> None:
     needs = format_count(about["ranks"], "rank")
     if about.get("jobs") == []:
         _print_line(f"submitted {format_count(about['submitted'], 'run')}, {needs}: the sweep's present jobs take them")

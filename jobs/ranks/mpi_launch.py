@@ -244,7 +244,7 @@ def launch_ranks(ranks: int, program: Sequence[str], stop: StopRequest, *, toler
 
     def forward(number: int, _frame: FrameType | None) -> None:
         nonlocal stop_requested
-        stop_requested = True
+        stop_requested = stop.requested = True  # a caller with further runs must not start them
         # mpiexec passes USR1 on to its ranks; USR2 would end mpiexec itself, TERM some versions, a second INT all.
         interrupts.extend([number] if number == signal.SIGINT else [])
         if number == signal.SIGINT and len(interrupts) > 1:

@@ -62,7 +62,8 @@ def test_paused_runs_lose_nothing_even_by_clean(structlearn, tmp_path) -> None:
     assert "kept the last checkpoint of 2 paused runs" in structlearn("clean halved --all")
     assert [len(list(complete_checkpoints(halved / each.id))) for each in states] == [1, 0, 0, 1]
     assert "resumed at epoch 1" in structlearn(f"train halved/{poor.id}/config.yaml")
-    assert "resumed at epoch 1" in structlearn("submit s.yaml --cluster debug --sweep.halving null")
+    structlearn("submit s.yaml --cluster debug --sweep.halving null")
+    assert "resumed at epoch 1" in structlearn(f"logs halved {poorer.id}")
     assert [differences(halved / each.id, whole / each.id) for each in (poor, poorer)] == [[], []]
 
 

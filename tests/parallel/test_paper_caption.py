@@ -25,7 +25,9 @@ def test_the_caption_names_each_exchange_and_one_that_lacked_ranks(tmp_path, env
         return subprocess.check_output(line, cwd=tmp_path, env=environment, stderr=subprocess.STDOUT, text=True)
 
     (tmp_path / "sweep.yaml").write_text(SWEEP)
-    assert "exchange: gossip in 12.5 % of steps, uncompressed" in run("submit", "sweep.yaml", "--cluster", "debug")
+    assert run("submit", "sweep.yaml", "--cluster", "debug").count("local_sgd needs several ranks") == 1
+    logs = "".join(log.read_text() for log in tmp_path.glob("runs/*/logs/output.log"))
+    assert "exchange: gossip in 12.5 % of steps, uncompressed" in logs
     assert "Local SGD (1 run): exchange: local_sgd needs several ranks" in run("paper", "runs")
     table = (tmp_path / "paper" / "table.tex").read_text()
     assert "Gossip & 2 &" in table

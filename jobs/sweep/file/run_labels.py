@@ -38,12 +38,17 @@ def make_labels(
 
 def label_on_proxy(trial: Run, proxy: Mapping[str, Any]) -> str:
     """Return a trial's label by what it trains: without the values that the proxy replaces, and with the proxy's."""
-    spell = partial(comparable_key, is_script=isinstance(trial, ScriptRun))
+    return label_values_on_proxy(variant_name(trial), trial.shown, proxy, is_script=isinstance(trial, ScriptRun))
+
+
+def label_values_on_proxy(variant: str, shown: Mapping[str, Any], proxy: Mapping[str, Any], *, is_script: bool) -> str:
+    """Return the same for a trial of which only the variant's name and the `shown` values are known."""
+    spell = partial(comparable_key, is_script=is_script)
     replaced = tuple(f"{spell(key)}." for key in proxy)
-    own = {key: value for key, value in trial.shown.items() if not f"{spell(key)}.".startswith(replaced)}
-    given = {key: "null" if value is EXPLICIT_NULL else value for key, value in proxy.items()}
+    own = {key: value for key, value in shown.items() if not f"{spell(key)}.".startswith(replaced)}
+    given = {key: "null" if value is EXPLICIT_NULL or value is None else value for key, value in proxy.items()}
     own_label, proxy_label = make_labels([own, given], complete=False)
-    return f"{variant_name(trial)} {own_label}, on the proxy {proxy_label}"
+    return f"{variant} {own_label}, on the proxy {proxy_label}"
 
 
 def _short_keys(keys: Sequence[str]) -> dict[str, str]:

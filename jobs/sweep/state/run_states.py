@@ -59,6 +59,8 @@ SUBMITTABLE_STATES: Final = frozenset({"new", "stopped", "lost"})
 """States of the runs that are submitted; a run that failed waits for ``structlearn retry --failed``."""
 HEARTBEAT_TIMEOUT_S: Final = 120.0
 """Seconds without a heartbeat after which a run no longer counts as running, unless a scheduler says that it is."""
+SHORT_ID_LENGTH: Final = 6
+"""Characters of an id that the terminal shows where room is short. `logs` and `cancel` accept such prefixes."""
 _NUM_THREADS: Final = 16
 """Number of threads that read files. On a network file system they mostly wait for the server."""
 _RUNS_PER_TASK: Final = 32
@@ -96,6 +98,7 @@ class RunStatus:
         cancelled: whether it is unfinished, was cancelled, and has not been submitted since.
         monitor: the score that selects its model, such as `valid_f1`; empty for the default rule.
         metrics: the monitor, and `valid_NAME` and `test_NAME` of each metric, for the model that is selected so far.
+            It has the test loss if the validation loss selects the model.
         latest: the last training loss and then the last value of the monitored metric, by name; None if not finite.
         curves: the course of these two from the run's start, as at most 24 means of equal stretches.
         last_lines: the end of the output of a script that has crashed, as the script wrote it.
@@ -337,7 +340,7 @@ def derive_run_state(
         starting=starting,
         cancelled=kind != "done" and is_cancelled(attempts),
         monitor=(monitor := str(status.get("monitor", ""))),
-        metrics=({monitor: status[monitor]} if monitor in status else {}) | metric_scores(status),
+        metrics=_read_metrics(status, monitor),
         latest=status.get("latest", {}),
         curves=status.get("curves", {}),
         last_lines=tuple(status.get("last_lines", ())) if error else (),
@@ -352,6 +355,13 @@ def derive_run_state(
         obsolete=run.obsolete,
         given_up=kind != "done" and run.is_trial and is_cancelled_by_name(attempts),
     )
+
+
+def _read_metrics(status: Mapping[str, Any], monitor: str) -> dict[str, Any]:
+    validated = monitor or next(reversed(status.get("latest", {})), "")
+    tested = "" if validated == "valid_accuracy" else validated.replace("valid_", "test_", 1)
+    names = [monitor, tested] if validated.startswith("valid_") else [monitor]
+    return {name: status[name] for name in names if name in status} | metric_scores(status)
 
 
 def _steps_of_epoch(status: Mapping[str, Any]) -> tuple[int, int] | None:

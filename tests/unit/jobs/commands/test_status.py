@@ -165,3 +165,18 @@ def test_a_run_without_a_lock_is_lost_once_all_ranks_are_silent(silent_s, kind, 
 def test_the_error_of_a_price_is_written_out() -> None:
     run = replace(RUNS[1], accuracy=None, metrics={"test_rmse": 52834.2})
     assert "52,834" in "".join(shown(runs_table([run], None, 80), 80))
+
+
+def test_final_runs_come_before_trials_and_a_failed_trial_keeps_its_row() -> None:
+    trials = [RunStatus(f"trial{number}", "A", "done", failed="diverged", stage="tuning") for number in range(5)]
+    runs = [*trials, RunStatus("trial9", "A", "failed", stage="tuning"), RunStatus("final", "A", "done", stage="final")]
+    assert [line.split()[0] for line in shown(runs_table(runs, 3, 80), 80)[3:6]] == ["final", "trial9", "trial0"]
+
+
+@pytest.mark.parametrize(
+    ("loss", "text"), [(10.8312, "10.831"), (4.03, "4.030"), (0.9, "0.900"), (0.00123, "0.001230")]
+)
+def test_a_run_that_is_selected_by_its_loss_shows_its_test_loss(loss, text) -> None:
+    run = replace(RUNS[1], monitor="valid_loss", metrics={"valid_loss": 1.0, "test_loss": loss})
+    row = shown(runs_table([run], None, 80), 80)[3].split()
+    assert row[-2:] == ["1.000", text]

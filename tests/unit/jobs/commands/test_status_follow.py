@@ -204,10 +204,10 @@ def test_failures_and_waiting_runs_leave_room_for_those_that_train():
     assert "failed" in text
     assert "[red]" in text
     assert "█▆▃▁" in text
-    assert "0.2500" in text
+    assert "0.250 " in text
 
 
-@pytest.mark.parametrize(("width", "has_time_left"), [(80, False), (81, True)])
+@pytest.mark.parametrize(("width", "has_time_left"), [(78, False), (79, True)])
 def test_the_time_left_gives_way_if_that_keeps_a_label_on_one_line(width, has_time_left):
     scores = live_scores({"train_loss": [0.9, 0.5541], "val_loss": [0.9, 0.6639]}, "val_loss")
     run = RunStatus("ee8a8cda4a17", "lr=0.003 dropout=0.2", "running", epoch=20, epochs=180, seconds_left=229, **scores)

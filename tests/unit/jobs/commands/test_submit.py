@@ -83,7 +83,7 @@ def test_a_sweep_in_this_process(sweep, tmp_path, capsys) -> None:
     assert not folder.exists()
     submit_sweep(sweep, [], "debug", dry_run=False, as_json=False)
     said = capsys.readouterr().out
-    assert "submitted 2 runs, 2 ranks: 2 jobs of debug" in said
+    assert "training 2 runs here" in said
     found = seen(folder, capsys)
     assert found["counts"] == {"done": 2}
     first = found["runs"][0]["id"]
