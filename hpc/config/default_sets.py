@@ -163,6 +163,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
         COUNTS_COMPILED_ROWS,
         ACCUMULATES_AS_ONE_BATCH,
         Derived("lr_scale_for_wide_scalp"),
+        Derived("limit_evaluation_of_text"),
     ),
 }
 """What each set changed from the one before."""

@@ -20,7 +20,14 @@ from structlearn.hpc.config.default_optimizer import keys_against_auto, sets_sec
 from structlearn.hpc.config.default_sets import active_rules, restore_earlier_defaults
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import known_steps
 from structlearn.hpc.config.sections.data import SMALL_IMAGES, CustomData, SequenceFiles
+from structlearn.hpc.config.sections.evaluation import (
+    SAMPLES_KEY,
+    SUBSET_KEY,
+    default_every_steps,
+    default_text_samples,
+)
 from structlearn.hpc.config.sections.metrics import Monitor
 from structlearn.hpc.config.sections.model import (
     IMAGENET_SIDE,
@@ -80,6 +87,8 @@ SCALP_WIDTH_POWER: Final = 0.75
 between them. With 1, a start from 512 units settled sooner, but ended with a first layer up to 2.3 times narrower."""
 MAX_SCALP_LR_SCALE: Final = 4.0
 """The highest factor on `auto`'s rates. Higher ones were not measured."""
+ASSUMED_EVERY_STEPS: Final = 100
+"""The steps between two evaluations of a run whose length follows from the size of its model."""
 SCALE_FREE_LOSSES: Final = frozenset(
     {"torch.nn:MSELoss", "torch.nn:L1Loss", "torch.nn.functional:mse_loss", "torch.nn.functional:l1_loss"}
 )
@@ -263,7 +272,7 @@ def carry_lstm_state(config: Config, _given: Collection[str]) -> Mapping[str, An
 def evaluate_beginning_of_text(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Score the first `evaluation.samples` of a text or of token ids (`evaluation.subset`), whatever the seed."""
     applies = config.data.facts.inputs == "tokens" and config.evaluation.samples is not None
-    return {"evaluation.subset": "first"} if applies else {}
+    return {SUBSET_KEY: "first"} if applies else {}
 
 
 @_rule
@@ -299,6 +308,23 @@ def lr_scale_for_wide_scalp(config: Config, given: Collection[str]) -> Mapping[s
     width = sorted(model.widths)[-2] if len(model.widths) > 1 else 0
     factor = round((width / SCALP_WIDTH) ** SCALP_WIDTH_POWER, 1)
     return {"optimizer.lr_scale": min(factor, MAX_SCALP_LR_SCALE)} if factor > 1 else {}
+
+
+@_rule
+def limit_evaluation_of_text(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Score only as much of a text or of token ids as suits the run's length (`evaluation.samples`)."""
+    data, every_steps = config.data, config.evaluation.every_steps
+    if not isinstance(data, SequenceFiles) or SAMPLES_KEY in given:
+        return {}
+    if config.length_key != "epochs":
+        if steps := known_steps(config, ranks=1):
+            every_steps = min(steps, every_steps or default_every_steps(steps))
+        trained = (every_steps or ASSUMED_EVERY_STEPS) * config.accumulate * data.batch_size
+    elif data.train_size is not None:
+        trained = data.train_size * min(config.evaluation.every_epochs, config.epochs)
+    else:  # each evaluation follows a pass over the corpus
+        return {}
+    return {SAMPLES_KEY: default_text_samples(trained, data.length), SUBSET_KEY: "first"}
 
 
 def is_language_model(config: Config) -> bool:

@@ -31,7 +31,7 @@ from structlearn.hpc.config.error_messages import explain_validation_error
 from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
 from structlearn.hpc.config.run_config import LENGTH_KEYS, Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
-from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY
+from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY, SAMPLES_KEY, SUBSET_KEY
 from structlearn.hpc.config.sections.optimizer import ParamGroup
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.config.yaml_limits import verify_keys
@@ -107,6 +107,8 @@ def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
     kept = {UNTIL_EPOCH_KEY} - given.keys()
     if config.steps and begun.steps and given.get(EVERY_STEPS_KEY) is None:
         kept.add(EVERY_STEPS_KEY)
+    if config.evaluation.samples is not None and SAMPLES_KEY not in given:
+        kept |= {SAMPLES_KEY, SUBSET_KEY} - given.keys()
     if given.get(STEM_KEY, "auto") == "auto" and getattr(config.model, "weights", None) is not None:
         kept.add(STEM_KEY)
     kept |= keys_with_old_defaults(

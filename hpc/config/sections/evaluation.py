@@ -6,6 +6,19 @@ from structlearn.arguments.used_values import IfNull
 from structlearn.methods.options import Count, NonNegative, section
 
 EVERY_STEPS_KEY: Final = "evaluation.every_steps"
+SAMPLES_KEY: Final = "evaluation.samples"
+SUBSET_KEY: Final = "evaluation.subset"
+MIN_SCORED_TOKENS: Final = 2048
+MAX_SCORED_TOKENS: Final = 10_485_760
+"""The validation tokens of llm.c and modded-nanogpt."""
+
+
+def default_text_samples(trained_samples: int, length: int) -> int:
+    """Return the default of ``evaluation.samples`` for text, given the samples between two evaluations.
+
+    Both splits together get half as many, so a short last interval cannot make a run score more than it trains on.
+    """
+    return max(-(-MIN_SCORED_TOKENS // length), min(trained_samples // 4, MAX_SCORED_TOKENS // length))
 
 
 def default_every_steps(steps: int) -> int:
@@ -29,6 +42,11 @@ class Evaluation:
     """Maximum number of validation samples, and of test samples, that the run uses; null: all. `subset` says which. All
     scores of the run use them, including the final ones, so that epochs are comparable. `structlearn evaluate` scores
     the trained model on all samples.
+
+    For `text` and `tokens` with `steps`, `tokens` or `data.train_size`, the default is a quarter of the samples that
+    one rank trains on between two evaluations, but from 2,048 to 10,485,760 tokens. With `tokens.per_parameter` and no
+    `every_steps`, it assumes 100 steps between them. A resumed run keeps its number. All runs of a sweep on text take
+    the smallest of their numbers, so that their scores can be compared, and keep it if you add runs to the file.
     """
     subset: Literal["random", "first"] = "random"
     """Which samples `samples` keeps. `random`: they are drawn once from the seed, stratified by class. `first`: those

@@ -17,6 +17,7 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_for_resume
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.evaluation import SAMPLES_KEY
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import has_results
 from structlearn.hpc.runtime.console import format_count
@@ -41,10 +42,23 @@ def load_defaults_version(folder: Path) -> int | None:
         raise ConfigError(f"{folder / DEFAULTS_FILE}: {VERSION_KEY}: got {version}; {error}") from None
 
 
-def save_defaults_version(folder: Path, version: int | None) -> None:
-    """Store the number of a sweep's set, unless it is None or the folder has one. The caller holds the sweep's lock."""
-    if version is not None and load_defaults_version(folder) is None:
-        write_atomically(folder / DEFAULTS_FILE, json.dumps({VERSION_KEY: version}) + "\n")
+def load_default_samples(folder: Path) -> int | None:
+    """Return the ``evaluation.samples`` that a sweep has last been given by default; None if there is none."""
+    try:
+        return int(json.loads((folder / DEFAULTS_FILE).read_text(encoding="utf-8"))[SAMPLES_KEY])
+    except (OSError, ValueError, LookupError, TypeError):
+        return None
+
+
+def save_defaults_version(folder: Path, version: int | None, samples: int | None = None) -> None:
+    """Store the number of a sweep's set, unless it is None or the folder has one. The caller holds the sweep's lock.
+
+    `samples` is stored with it: the ``evaluation.samples`` that the sweep's runs have been given by default, if any.
+    """
+    stored = load_defaults_version(folder)
+    if version is not None and (stored is None or samples not in {None, load_default_samples(folder)}):
+        content = {VERSION_KEY: stored or version} | ({SAMPLES_KEY: samples} if samples else {})
+        write_atomically(folder / DEFAULTS_FILE, json.dumps(content) + "\n")
 
 
 def keep_begun_defaults(config: Config, values: Mapping[str, Any], run_dir: Path) -> Config:

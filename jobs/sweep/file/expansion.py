@@ -21,6 +21,7 @@ from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, Code, script_has_code_key
 from structlearn.jobs.sweep.file.combinations import Combination, list_combinations
+from structlearn.jobs.sweep.file.common_samples import choose_common_samples, with_samples
 from structlearn.jobs.sweep.file.defaults import load_defaults_version
 from structlearn.jobs.sweep.file.exchange_in_label import show_exchange_options
 from structlearn.jobs.sweep.file.exclude_rules import expand_exclude_rule
@@ -34,7 +35,7 @@ from structlearn.jobs.sweep.file.resources import Resources, apply_site_preset
 from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run, RunKind, variant_name
 from structlearn.jobs.sweep.file.script_runs import ScriptKind, has_command
 from structlearn.jobs.sweep.file.sweep_section import Sweep, Tuning, check_size, check_sweep
-from structlearn.jobs.sweep.file.training_runs import TrainingKind
+from structlearn.jobs.sweep.file.training_runs import SweepRun, TrainingKind
 from structlearn.jobs.sweep.file.variant_links import link_variants
 from structlearn.jobs.sweep.file.variant_search import VariantSearch, join_zip, split_variants
 from structlearn.jobs.sweep.file.variants import (
@@ -75,6 +76,7 @@ class SweepSource(NamedTuple):
         file: these sections, validated.
         draws: the settings from `sweep.random`.
         searches: the variants' own searches, by their names.
+        default_samples: the ``evaluation.samples`` that has been added to `values` as a default, if any.
     """
 
     kind: RunKind[Any]
@@ -84,6 +86,7 @@ class SweepSource(NamedTuple):
     file: SweepFile
     draws: Sequence[dict[str, Any]]
     searches: Mapping[str, VariantSearch]
+    default_samples: int | None = None
 
     def with_kept_draws(self, draws: Mapping[str, Sequence[dict[str, Any]]]) -> Self:
         """Return a copy in which variants, by name, also try these earlier draws."""
@@ -144,7 +147,22 @@ def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
 def load_sweep_source(path: Path, overrides: Sequence[str] = (), *, defer_inputs: bool = False) -> SweepSource:
     """Load and check a sweep file with its overrides, but not yet its runs. Raises ConfigError."""
     kind: RunKind[Any] = ScriptKind() if has_command(path, overrides) else TrainingKind(defer_inputs=defer_inputs)
-    return parse_sweep(kind, *kind.load_values(path, overrides))
+    source = parse_sweep(kind, *kind.load_values(path, overrides))
+    return _with_common_samples(source) if isinstance(kind, TrainingKind) else source
+
+
+def _with_common_samples(source: SweepSource) -> SweepSource:
+    """Give all runs of a sweep on text one default of ``evaluation.samples``."""
+
+    def build_runs(values: dict[str, Any], version: int) -> list[SweepRun]:
+        unchecked, listed = source._replace(kind=TrainingKind(defer_inputs=True), values=values), source.combinations()
+        finals = [trial._replace(proxy={}) for trial in listed if trial.proxy]
+        return [cast("SweepRun", build_run(unchecked, combination, version)) for combination in (*listed, *finals)]
+
+    samples = choose_common_samples(source.values, source.sections, source.folder, build_runs)
+    if samples is None:
+        return source
+    return source._replace(values=with_samples(source.values, samples), default_samples=samples)
 
 
 def parse_sweep(

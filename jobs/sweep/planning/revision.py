@@ -13,6 +13,7 @@ from structlearn.jobs.sweep.file.defaults import save_defaults_version
 from structlearn.jobs.sweep.file.exchange_in_label import show_changed_exchanges
 from structlearn.jobs.sweep.file.run_kind import Run, variant_name
 from structlearn.jobs.sweep.file.training_runs import SweepRun
+from structlearn.jobs.sweep.planning.ladder import save_ladder
 from structlearn.jobs.sweep.planning.outdated_runs import CodeReview
 from structlearn.jobs.sweep.planning.proposal import Proposal
 from structlearn.jobs.sweep.planning.shared_beginnings import SharedBeginnings
@@ -220,10 +221,12 @@ class Revision:
         backlog.discard(state.id for state in self.states if state.id not in self._waiting)
         backlog.discard(run.id for run in listed.values() if run.obsolete)
         backlog.save()
-        save_defaults_version(folder.path, self.expanded.defaults_version)
+        save_defaults_version(folder.path, self.expanded.defaults_version, self._file.source.default_samples)
         for search in self._searches:
             search.save()
         folder.note_searches()
+        files = {run.file for run in listed.values() if not run.obsolete and not run.is_trial}
+        save_ladder(folder, self._file.source, files - {self._file.stored.hash})
         # This moves the folders of outdated runs away, so it comes before the new ones are written.
         self._code.apply()
         built, missing = {run.id: run for run in self.expanded.runs}, {run.id for run in self.missing}

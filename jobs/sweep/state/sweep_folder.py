@@ -8,7 +8,7 @@
 | `sweep/runs.json` | under `runs`, an entry for each run, by id; under `searches`, the files that its search has |
 | `sweep/files/` | each submitted file as `HASH.json`: its `values`, and the `directory` of its relative paths |
 | `sweep/submissions.jsonl` | a line for each submission |
-| `sweep/defaults.json` | the `defaults_version` that the sweep began with |
+| `sweep/defaults.json` | the `defaults_version` that the sweep began with, and its default of `evaluation.samples` |
 | `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
 | `sweep/code/outputs.jsonl` | the files of your project that runs have written |
 | `sweep/outdated/TIME/ID/` | the folder of a run that has started over, for `submit --outdated` or for a model |
@@ -20,6 +20,7 @@
 | `sweep/former_tuning.json` | takes its place once no search is left, and keeps their scores for a later `tune` |
 | `sweep/waiting.json` | exists while runs wait: the seeds of winners, longer runs, or what a full queue has refused |
 | `sweep/published.json` | the [published values](#published-values) |
+| `sweep/ladder.json` | the `length_keys` and `size_keys` that its files vary, by which tables compare like with like |
 | `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, drawn or chosen as a winner |
 | `sweep/reserve` | room that a job frees on a full disk, so that it can note why it ends; safe to delete |
 | `sweep/disk-full` | takes the reserve's place, with the error, until a job or `retry` finds room again |
