@@ -29,6 +29,7 @@ import torch
 from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 from structlearn.hpc.config.sections.data import TokenFiles
 from structlearn.hpc.data import build_loader, load_dataset
+from structlearn.hpc.startup.process_setup import keep_freed_memory
 
 LENGTH, SHARDS, SHARD_TOKENS, HEADER_BYTES = 1024, 20, 100_000_000, 1024
 DELAY_S = 0.008
@@ -129,4 +130,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    keep_freed_memory()  # as a rank does; for both sides
     main()

@@ -5,7 +5,9 @@ import gzip
 import io
 import json
 import lzma
+import re
 import struct
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -16,6 +18,7 @@ from structlearn.hpc.config.data_files.token_files import read_token_layout
 from structlearn.hpc.config.sections.data import TokenFiles
 from structlearn.hpc.data import load_dataset
 from structlearn.hpc.runtime.errors import ConfigError
+from tests.docs.fixtures import pretraining
 from tests.support.token_formats import write_datatrove, write_litdata, write_megatron
 
 
@@ -178,3 +181,13 @@ def test_a_compressed_chunk_of_litdata_is_refused_as_such(tmp_path):
     (tmp_path / "index.json").write_text(json.dumps({"chunks": [{"filename": path.name}]}))
     with pytest.raises(ConfigError, match="litdata"):
         read_token_layout(path, None)
+
+
+def test_the_guides_conversions_give_the_ids(tmp_path, monkeypatch):
+    guide = (Path(__file__).parents[5] / "docs/guides/pretraining.md").read_text(encoding="utf-8")
+    section = guide.partition("## Use tokens from other tools")[2].partition("\n## ")[0]
+    pretraining.prepare(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    for code in re.findall(r"```python\n(.*?)```", section, re.DOTALL):
+        exec(code, {})
+    pretraining.check_conversions(tmp_path)
