@@ -36,6 +36,7 @@ SOURCES: Final = (
     "structlearn/arguments/tuning_file.py:StoredCell",
     "structlearn/arguments/tuning_file.py:Trial",
     "structlearn/arguments/tuning_messages.py:Edge",
+    "structlearn/arguments/tuning_messages.py:FlatRange",
     "structlearn/arguments/tuning_file.py:RunScore",
     "structlearn/arguments/tuning_file.py:SourceModel",
     "jobs/sweep/state/attempts.py",

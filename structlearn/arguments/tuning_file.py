@@ -4,7 +4,8 @@
 
 `sweep/tuning.json` is a JSON object. Its key `cells` has an *entry* for each variant that is tuned or builds on
 another, at each point of the grid. The following tables have the file's keys, those of an entry that its sweep file
-decides, those that follow from results, those of a trial, and those of an item of `edge_facts`, `scores` and `models`.
+decides, those that follow from results, those of a trial, and those of an item of `edge_facts`, `flat_ranges`,
+`scores` and `models`.
 """
 
 import json
@@ -15,7 +16,7 @@ from typing import Annotated, Any, Final
 
 from structlearn._compat.edge_sentences import read_edge
 from structlearn.arguments.stored_json import from_json, to_json
-from structlearn.arguments.tuning_messages import Edge
+from structlearn.arguments.tuning_messages import Edge, FlatRange
 
 TUNING_FILE: Final = "tuning.json"
 
@@ -183,6 +184,7 @@ class StoredCell(CellDefinition):
         decided: whether the trials have ended, and the winner's runs exist. Until then, an earlier winner stays.
         final: the ids of the winner's runs.
         edge_facts: why better values may exist. The key `edges` has a sentence for each of these.
+        flat_ranges: where the keys of the winner's climb have no effect.
         error: why the winner's runs could not be created.
         inherited: the values that it takes from the variant that it extends.
         models: the runs whose models it may start from, each with the checksum of the code that has trained it.
@@ -197,6 +199,7 @@ class StoredCell(CellDefinition):
     decided: Annotated[bool, "decided"] = False
     final: Annotated[list[str], "final"] = field(default_factory=list)
     edge_facts: Annotated[list[Edge], "edge_facts"] = field(default_factory=list)
+    flat_ranges: Annotated[list[FlatRange], "flat_ranges"] = field(default_factory=list)
     error: Annotated[str, "error"] = ""
     inherited: Annotated[dict[str, Any], "inherited"] = field(default_factory=dict)
     models: Annotated[dict[str, str], "models"] = field(default_factory=dict)

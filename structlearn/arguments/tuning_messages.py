@@ -69,6 +69,36 @@ class Edge:
         return f"{self.name}={self.value:g} is at the edge, {reasons[self.kind]}"
 
 
+@dataclass(frozen=True)
+class FlatRange:
+    """Values of a key whose trials all tie with its best one. Each field has its key in ``tuning.json``.
+
+    Attributes:
+        name: the dotted key.
+        side: `below` if the range begins at the smallest value that was tried with the other keys' best values,
+            `above` if it ends at the largest, and `both` if it has them all.
+        low: the range's smallest value.
+        high: its largest value.
+    """
+
+    name: Annotated[str, "name"]
+    side: Annotated[str, "side"]
+    low: Annotated[float, "low"]
+    high: Annotated[float, "high"]
+
+    def covers(self, edge: Edge) -> bool:
+        """Return whether the key has no effect on the side of an edge."""
+        return edge.name == self.name and self.side in {"both", "below" if edge.is_low else "above"}
+
+    def describe(self) -> str:
+        """Return the sentence."""
+        if self.side == "below":
+            return f"{self.name} has no effect below {self.high:g} (tried down to {self.low:g})"
+        if self.side == "above":
+            return f"{self.name} has no effect above {self.low:g} (tried up to {self.high:g})"
+        return f"{self.name} has no effect from {self.low:g} to {self.high:g}"
+
+
 def describe_fraction_scale(key: str) -> str:
     """Return what a climb assumes of a key that stays below 1, and how to change that."""
     return (

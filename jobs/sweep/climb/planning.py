@@ -4,8 +4,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from structlearn.arguments.tuning_messages import Edge
+from structlearn.arguments.tuning_messages import Edge, FlatRange
 from structlearn.jobs.sweep.climb.axis import STEP, Axis
+from structlearn.jobs.sweep.climb.climber import SIDES, Climber
 from structlearn.jobs.sweep.climb.rounds import (
     Outcome,
     Point,
@@ -16,13 +17,14 @@ from structlearn.jobs.sweep.climb.rounds import (
     TrialLimitError,
     Tried,
 )
-from structlearn.jobs.sweep.climb.strategy import SIDES, Climber
+from structlearn.jobs.sweep.climb.strategy import NarrowClimber
+from structlearn.jobs.sweep.climb.wide_strategy import WideClimber
 from structlearn.jobs.sweep.trial_ranking import best_trial
 
 _BASE_TRIALS: Final = 5
 _TRIALS_PER_KEY: Final = 25
 
-CLIMBERS: Final = {1: Climber}
+CLIMBERS: Final[dict[int, Callable[[Rounds], Climber]]] = {1: NarrowClimber, 2: WideClimber}
 """The strategy of each version of the climb. A study keeps the version with which it began.
 
 Each `submit` replays its climbs, so other trials would reopen a finished study. Whatever changes them, also in `Axis`
@@ -47,13 +49,15 @@ class Climb:
         is_ended: whether all trials have a result, and no further one will follow.
         winner: once it has ended, the values of the best trial; None if no trial has a score.
         edges: once it has ended, one if it ended at the limit, one if nothing has learned, and one for each key whose
-            winner lies at a bound.
+            winner lies at a bound, unless the key has no effect there.
+        flat_ranges: once it has ended, where the keys have no effect.
     """
 
     trials: tuple[ClimbTrial, ...]
     is_ended: bool
     winner: dict[str, Any] | None = None
     edges: tuple[Edge, ...] = ()
+    flat_ranges: tuple[FlatRange, ...] = ()
 
 
 def trial_limit(keys: int, listed_count: int) -> int:
@@ -82,10 +86,11 @@ def plan_climb(
     """
     limit = trial_limit(len(axes), 1)
     climbs = [Rounds(axes, fixed, outcome, is_valid, limit) for fixed in listed]
+    climbers = {rounds: CLIMBERS[version](rounds) for rounds in climbs}
     is_ended, at_limit = True, 0
-    for rounds in climbs:
+    for climber in climbers.values():
         try:
-            CLIMBERS[version](rounds).climb()
+            climber.climb()
         except RoundOpenError:
             is_ended = False
         except TrialLimitError:
@@ -103,8 +108,9 @@ def plan_climb(
     rounds, point = best_trial({key: score.value for key, score in scored.items()}, lambda key: scored[key].tie_break)
     if all(score.at_chance for score in scored.values()):
         edges.append(Edge("chance"))
-    edges += _find_bounds(rounds, point)
-    return Climb(trials, is_ended=True, winner=rounds.values(point), edges=tuple(edges))
+    point, flats = climbers[rounds].conclude(point)
+    edges += [edge for edge in _find_bounds(rounds, point) if not any(flat.covers(edge) for flat in flats)]
+    return Climb(trials, is_ended=True, winner=rounds.values(point), edges=tuple(edges), flat_ranges=tuple(flats))
 
 
 def _find_bounds(rounds: Rounds, winner: Point) -> Iterator[Edge]:

@@ -112,7 +112,7 @@ class CellPlanner:
         has_models = all(run in models and cell.models.get(run) in {None, models[run]} for run in cell.sources.values())
         if not is_same or not has_models:
             cell.trials, cell.winner, cell.final, cell.decided = [], None, [], False
-            cell.edge_facts, cell.sources, cell.final_by_seed = [], {}, {}
+            cell.edge_facts, cell.flat_ranges, cell.sources, cell.final_by_seed = [], [], {}, {}
         if cell.waits_for and models != cell.models:
             cell.decided = False
         cell.inherited, cell.models = links.inherited if links else {}, models
@@ -200,6 +200,7 @@ class CellPlanner:
         cell.final = [] if cell.winner is None else cell.final
         runs = [run for trial in cell.trials for run in built.get(stored_text(trial.values), ())]
         winner = None if climb.winner is None else cell.trials.index(known[self._key(cell, climb.winner)])
+        cell.flat_ranges = list(climb.flat_ranges)
         return winner, runs, list(climb.edges)
 
     def _check_untried(

@@ -38,9 +38,9 @@ class Study:
 
     @classmethod
     def begin(cls, folder: SweepFolder) -> "Study":
-        """Return a study without cells, which remembers the scores and models of the folder's former one."""
+        """Return a study without cells, with the climb's version, the scores and the models of the former one."""
         former = cls._read_file(folder, folder.former_tuning_file) or cls(folder)
-        return cls(folder, scores=former.scores, models=former.models)
+        return cls(folder, climb_version=former.climb_version, scores=former.scores, models=former.models)
 
     @classmethod
     def _read_file(cls, folder: SweepFolder, file: Path) -> "Study | None":

@@ -50,6 +50,7 @@ def _summarize_cell(cell: Cell, study: Study, states: Mapping[str, RunStatus]) -
         "decided": cell.decided,
         "winner": winner and {"values": winner.values, "score": winner.score, "runs": cell.final},
         "edges": cell.edges,
+        "flat_ranges": [flat.describe() for flat in cell.flat_ranges],
         "error": cell.error,
         "tuned": list(cell.space),
         "round": max((trial.round for trial in cell.trials), default=0),

@@ -9,10 +9,11 @@ import pytest
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.climb import CLIMBERS, Score, make_axis, plan_climb, trial_limit
+from structlearn.jobs.sweep.climb.climber import Climber
 from structlearn.jobs.sweep.search.tuning.state import Study
 from tests.support.study_lab import Lab
 
-DIGESTS = {1: "d97f253eb2c17e5e"}
+DIGESTS = {1: "d97f253eb2c17e5e", 2: "2ad8ad8a41802ceb"}
 
 
 def trials(version, axes, outcome):
@@ -56,9 +57,9 @@ def test_a_version_keeps_its_trials_on_many_problems(version):
     assert hashlib.sha256(json.dumps(found).encode()).hexdigest()[:16] == DIGESTS[version]
 
 
-class OnlyTheStart:
-    def __init__(self, rounds):
-        self.climb = lambda: rounds.run([(0,)])
+class OnlyTheStart(Climber):
+    def climb(self):
+        self._rounds.run([(0,)])
 
 
 def finish_climb(lab):
@@ -82,3 +83,19 @@ def test_a_study_keeps_its_version_when_a_later_one_comes(tmp_path, monkeypatch)
     monkeypatch.delitem(CLIMBERS, later)
     with pytest.raises(ConfigError, match="climb_version"):
         Study.read(lab.folder)
+
+
+@pytest.mark.parametrize("edit", ["a further variant", "tune is removed and put back"])
+def test_a_begun_study_stays_at_version_1_through_edits(tmp_path, monkeypatch, edit):
+    lab = Lab(tmp_path, monkeypatch)
+    with monkeypatch.context() as earlier_release:
+        earlier_release.delitem(CLIMBERS, 2)
+        before = finish_climb(lab)
+    if edit == "a further variant":
+        lab.send(variants={"B": {"optimizer.lr": 0.3, "tune": ["optimizer.lr"]}})
+        assert [trial.values["optimizer.lr"] for trial in Study.read(lab.folder).cells[0].trials] == [0.3, 0.15, 0.6]
+    else:
+        lab.send(variants={"SGD": {"optimizer.lr": 0.1}})
+        assert Study.read(lab.folder) is None
+        assert finish_climb(lab) == before
+    assert Study.read(lab.folder).climb_version == 1

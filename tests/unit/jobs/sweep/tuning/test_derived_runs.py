@@ -42,7 +42,7 @@ def test_a_climb_finds_each_cells_best_value_in_any_order_of_jobs(tmp_path, monk
         (tmp_path / str(order)).mkdir()
         lab, chance = Lab(tmp_path / str(order), monkeypatch), random.Random(order)
         lab.send(variants={"SGD": CLIMB}, grid={"data.batch_size": [10, 40]})
-        assert len(lab.jobs) == 6
+        assert len(lab.jobs) == 10
         while lab.jobs:
             lab.step(chance.choice(list(lab.jobs)))
         assert lab.runs() == [*seeds_of(0.1), *seeds_of(0.4)]
@@ -77,7 +77,8 @@ def test_two_climbs_repeat_no_run_when_they_are_submitted_again_or_swap_their_na
 )
 def test_a_climb_starts_at_the_nearest_value_that_is_given(lab, variant, start):
     lab.send(variants={"A": variant})
-    assert sorted(trial.values["optimizer.lr"] for trial in cells(lab)["A"].trials) == [start / 2, start, start * 2]
+    rates = sorted(trial.values["optimizer.lr"] for trial in cells(lab)["A"].trials)
+    assert rates == [start * 2**steps for steps in range(-2, 3)]
 
 
 def test_a_climb_combines_with_a_list_and_says_that_it_has_ended_at_a_bound(lab, capsys):

@@ -56,10 +56,10 @@ def test_a_refused_value_is_a_reported_bound_in_any_order(lab, capsys, order):
     while lab.jobs:
         lab.step(choose(list(lab.jobs)))
     (edge,) = lab.cell.edge_facts
-    assert (edge.kind, edge.value, edge.numbers, edge.error) == ("refused", 0.025, [0.05], "no 0.05")
+    assert (edge.kind, edge.value, edge.numbers, edge.error) == ("refused", 0.025, [0.0354], "no 0.0354")
     assert lab.runs() == [("SGD", 0.025, 0)]
     (cell,) = lab.status(capsys, as_json=True)["tuning"]["cells"]
-    assert ([trial["error"] for trial in cell["refused"]], cell["failed"]) == (["no 0.05"], [])
+    assert ([trial["error"] for trial in cell["refused"]], cell["failed"]) == (["no 0.05", "no 0.0354"], [])
     assert "no 0.05" in lab.status(capsys)
     assert collect_sweep(lab.folder.path, None, as_json=True) == 0
 
@@ -92,8 +92,9 @@ def test_a_single_error_is_no_bound(lab):
 def test_a_bound_stays_until_a_retry_lifts_it(lab, is_purged):
     lab.send(**CLIMB)
     lab.finish()
-    before, (run,) = lab.cell, lab.failed()
-    if is_purged:
+    before, failed = lab.cell, lab.failed()
+    assert failed
+    for run in failed if is_purged else ():
         shutil.rmtree(lab.folder.run_dir(run))
     lab.retry()
     lab.send(**CLIMB)

@@ -1,0 +1,114 @@
+"""Version 2 of the climb takes few rounds, takes tiny gains for ties, and probes far only on plateaus."""
+
+import math
+from collections import Counter
+
+import pytest
+
+from structlearn.arguments.tuning_messages import FlatRange
+from structlearn.jobs.sweep.climb import Score, plan_climb
+from tests.unit.jobs.sweep.test_climb import axis, bowl, finish_climb, noise, octaves
+
+
+def first_round(*axes):
+    return [tuple(trial.values.values()) for trial in plan_climb(axes, [{}], lambda _: "open", lambda _: True).trials]
+
+
+def loss(function):
+    """As in a study that monitors its loss, the score also breaks ties."""
+    return lambda values: Score(function(*values.values()), function(*values.values()))
+
+
+def tried(result, key="x"):
+    return [trial.values[key] for trial in result.trials]
+
+
+def test_the_first_round_reaches_a_factor_of_about_4():
+    assert first_round(axis(0.01)) == [(0.01,), (0.005,), (0.02,), (0.0025,), (0.04,)]
+    assert first_round(axis(0.01), axis(32, "n")) == [(0.01, 32), (0.0025, 32), (0.04, 32), (0.01, 8), (0.01, 128)]
+    assert first_round(axis(0.01, factor=10)) == [(0.01,), (0.001,), (0.1,)]
+
+
+@pytest.mark.parametrize("start", [1.0, 64], ids=["real", "integer"])
+@pytest.mark.parametrize("cliff", [1.5, math.inf], ids=["cliff", "smooth"])
+def test_one_key_takes_at_most_three_rounds_from_within_a_factor_of_8(start, cliff):
+    for quarters in range(-12, 13):
+        best = start * 2 ** (quarters / 4)
+        if isinstance(start, int) and start > 4 * cliff * best:
+            continue  # no integer is scouted that far
+        result = finish_climb(
+            [axis(start)], loss(lambda x, best=best: 2 + octaves(x, best) ** 2 if x < cliff * best else math.inf)
+        )
+        assert result.trials[-1].round <= 3, best
+        assert octaves(result.winner["x"], best) < 0.35
+
+
+def test_two_keys_take_about_half_the_rounds_of_version_1():
+    rounds = Counter()
+    for version in (1, 2):
+        for x, y in [(0.15, 3), (6, 5), (1.2, 0.3), (2.5, 0.9), (0.2, 0.2)]:
+            result = finish_climb([axis(1.0), axis(1.0, "y")], bowl(x=x, y=y), version=version)
+            rounds[version] += result.trials[-1].round
+            assert max(octaves(result.winner["x"], x), octaves(result.winner["y"], y)) < 0.26
+    assert rounds[2] < 0.6 * rounds[1]
+
+
+@pytest.mark.parametrize("keys", [2, 4, 8])
+def test_a_round_grows_linearly_with_the_keys(keys):
+    best = {f"k{index}": 1.7 ** (index % 5 - 2) for index in range(keys)}
+    result = finish_climb([axis(1.0, key) for key in best], bowl(**best))
+    assert max(Counter(trial.round for trial in result.trials).values()) <= 3 * keys + 7
+    assert all(octaves(result.winner[key], best[key]) < 0.51 for key in best)
+
+
+def test_among_several_keys_an_integer_grows_by_single_steps_after_the_first_round():
+    result = finish_climb([axis(1.0), axis(8, "n")], bowl(x=1, n=256))
+    assert (result.winner["n"], max(tried(result, "n"))) == (256, 512)
+
+
+@pytest.mark.parametrize("offset", [4.7047777, -0.9], ids=["minimized", "maximized"])
+@pytest.mark.parametrize("low", [None, 1e-5])
+def test_a_key_whose_best_value_is_0_ends_where_its_gains_are_ties(offset, low):
+    result = finish_climb([axis(0.01, low=low)], loss(lambda x: offset + 1.5 * x))
+    (flat,) = result.flat_ranges
+    assert (flat.side, flat.low, result.edges) == ("below", min(tried(result)), ())
+    assert 1e-5 < 1.5 * flat.high / abs(offset) < 2e-4
+    assert flat.low < result.winner["x"] <= flat.high
+    assert len(result.trials) <= 16
+
+
+def test_a_flat_range_can_lie_above_or_in_one_of_two_keys():
+    result = finish_climb([axis(1.0), axis(1.0, "y")], loss(lambda x, y: 3 + octaves(x, 2) ** 2 + max(0, 4 - y)))
+    assert (result.winner, result.flat_ranges) == ({"x": 2, "y": 4}, (FlatRange("y", "above", 4, 2050),))
+
+
+def test_rounding_does_not_lead_away_from_the_start():
+    result = finish_climb([axis(0.01, high=1)], lambda values: Score(3 + 1e-6 * noise(0, values)))
+    assert (result.winner, result.edges) == ({"x": 0.01}, ())
+    assert result.flat_ranges == (FlatRange("x", "both", 1.95e-5, 1),)
+
+
+@pytest.mark.parametrize("scale", [1e-12, 1e6])
+def test_the_unit_of_the_score_changes_no_trial(scale):
+    plain, scaled = (
+        finish_climb([axis(1.0)], loss(lambda x, unit=unit: unit * (1 + octaves(x, 20) ** 2))) for unit in (1, scale)
+    )
+    assert plain == scaled
+
+
+def test_a_tie_with_a_bound_close_by_is_still_an_edge():
+    result = finish_climb([axis(1.0, low=0.249)], loss(lambda x: 100 + x))
+    assert (result.winner, [edge.kind for edge in result.edges], result.flat_ranges) == ({"x": 0.249}, ["bound"], ())
+
+
+@pytest.mark.parametrize("start", [0.0025, 0.01, 0.04])
+@pytest.mark.parametrize("erratic", [0, 0.03], ids=["level", "erratic"])
+def test_a_sharp_minimum_is_not_left_for_far_probes(start, erratic):
+    def sharp(x):
+        if x <= 0.01:
+            return 4.5 + 0.1 * octaves(x, 0.01)
+        return 4.5 + min(0.2, 0.17 * octaves(x, 0.01)) + erratic * (x == 0.04)
+
+    result = finish_climb([axis(start)], loss(sharp))
+    assert result.winner == {"x": 0.01}
+    assert max(octaves(value, 0.01) for value in tried(result)) <= 4
