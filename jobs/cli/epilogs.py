@@ -74,6 +74,10 @@ Clusters: `slurm` submits job arrays. `local` trains in the background on this m
 cores and GPUs for. `debug` trains them one after the other, in the foreground. It ends with their states, and exits
 with 1 if one that it has started is neither done nor paused, or if a run of the file has failed before.
 
+`debug` prints the plan, and then a line whenever a run ends or pauses. A terminal also shows the progress of the
+current run. Notes, warnings and errors go to standard error, and those that differ only in their numbers appear once.
+All output is in each run's log, which `structlearn logs` prints. A debugger's prompt brings it to the terminal.
+
 Each run's folder is named by a hash of every setting that affects its result. Resubmitting also resumes the runs that
 are stopped, lost or cancelled.
 
@@ -116,7 +120,11 @@ Columns: `train_loss` is the mean of the last epoch, or a recent step's within a
 monitor, or else the validation accuracy or loss: the latest one, and that of the selected model once the run is done.
 A script shows its last logged values. `epoch` counts finished epochs. `step` counts within the epoch that is under way,
 or within the run if its length is given in steps. `stops` counts preemptions and full disks. A narrow terminal omits
-some columns.
+some columns. The test score is that of the monitor, such as `test_loss` for a language model, or else the accuracy.
+Losses from 0.1 up have three decimals.
+
+Final runs come before trials. If there are more than 40 runs, those that have failed, stopped or are training get a row
+first, and `--all` shows every run.
 
 Below the table come each distinct error, the runs that failed to learn, the rungs of halving, and the state of a
 search. `--json` has these keys among others: `step`, `epoch_steps`, `latest`, `selected`, `curves`, `last_lines`,
