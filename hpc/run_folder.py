@@ -16,6 +16,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `zca.safetensors` | with `data.zca`: the `mean` and `matrix` of the whitening; needed to resume and evaluate |
 | `inherited.npz` | with `model.weights`: their split, scaling, columns and classes; needed to resume and evaluate |
 | `inputs.json` | checksums of the weights, teachers and masks that it began with, to recognize them after a move |
+| `read_files.json` | the data, weights and teachers that it has read, by key, and relative to that key's path |
 | `widths.json` | if `model.weights` were pruned to a size: their widths; needed to resume |
 | `initial_model.safetensors` | of a model given as an object: its first tensors and layers; needed to resume and load |
 | `analysis.safetensors` | with `compute.shard`: the results of trial passes on the host; safe to delete |
@@ -73,6 +74,7 @@ WIDTHS_FILE: Final = "widths.json"
 MODEL_OBJECT_FILE: Final = "initial_model.safetensors"
 ANALYSIS_FILE: Final = "analysis.safetensors"
 INPUTS_FILE: Final = "inputs.json"
+READ_FILES_FILE: Final = "read_files.json"
 EXCHANGE_FILE: Final = "exchange.json"
 CODE_FILE: Final = "code.json"
 VARIANT_FILE: Final = "variant.json"

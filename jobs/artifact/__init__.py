@@ -28,6 +28,7 @@ replaced runs and runs that halving has paused are only in the records.
 | a path in the project | relative to the working directory |
 | a path in the sweep's folder | below `runs/` |
 | any other path | `data/NAME`, or `data/2/NAME` for a second one with that name |
+| a file that a run has found beside such a path | beside its new place, below the folder that holds all splits |
 | a user, host or account in a warning or in such a name; an e-mail address | `anonymous` |
 | the value of a key, option or variable with a name such as `api_key`, `password` or `HF_TOKEN` | `anonymous` |
 """

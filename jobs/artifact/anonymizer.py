@@ -65,7 +65,7 @@ class Anonymizer:
         self._taken = self._code | {os.path.relpath(self._absolute(text), facts.projects[0]) for text in texts}
         self.text = lru_cache(maxsize=10_000)(self._rewrite_text)
         """Return a value or a label without paths, addresses and secrets."""
-        for text in sorted(paths):  # a folder comes before its files
+        for text in sorted([*paths, *_enclosing_folders(runs)]):  # a folder comes before its files
             self.text(text)
 
     def message(self, text: str) -> str:
@@ -87,6 +87,13 @@ class Anonymizer:
         if isinstance(value, list):
             return [self._rewrite_values(item, key) for item in value]
         return self.text(value) if isinstance(value, str) and not isinstance(value, UnquotedWord) else value
+
+    def place_of(self, given: str, path: str) -> str:
+        """Return where a run of the artifact finds a file that has this `path` relative to a `given` one."""
+        if not given or PurePath(path).is_absolute():
+            return self.text(path)
+        place = self.text(given)
+        return os.path.normpath(PurePath(place, path if place == given else self._names.sub(ANONYMOUS, path)))
 
     def code_name(self, file: str) -> str:
         """Return the name of a file of the code. The way to one outside the project may lead through a home folder."""
@@ -149,6 +156,17 @@ class Anonymizer:
         place = self._outside[str(path)] = next(place for place in places if place not in self._taken)
         self._taken.add(place)
         return place
+
+
+def _enclosing_folders(runs: Sequence[StoredRun]) -> set[str]:
+    """Return the folders that must move as a whole, such as that above `train/*.bin` if runs have read `val/` too."""
+    folders = set()
+    for run in runs:
+        for _, given, path in run.recorded_inputs():
+            levels = PurePath(path).parts.count(os.pardir)
+            if levels > 1 and re.match(_PATH, given):
+                folders.add(os.path.normpath(PurePath(given, *[os.pardir] * levels)))
+    return folders
 
 
 def _anonymous(_secret: str) -> str:

@@ -2,7 +2,7 @@
 
 import itertools
 import os
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -61,7 +61,7 @@ class Contents:
         later_files: the entries of their code, which are as they are today.
         left_out: the reason for each submitted file that is no entry.
         studies: the sweep files, by their entries.
-        inputs: the key that names each path which the reviewer must provide.
+        inputs: the key that leads to each path which the reviewer must provide.
         gaps: a sentence on each thing that keeps a run from being repeated.
 
     Raises:
@@ -141,7 +141,12 @@ class Contents:
     def _find_inputs(self, runs: Sequence[StoredRun], project: str, run_ids: Collection[str]) -> dict[str, str]:
         present = {str(path) for entry in self.own_files for path in (entry, *Path(entry).parents)}
         inputs = {}
-        for key, text in dict.fromkeys(item for run in runs for item in run.texts()):
+        for key, given, path in dict.fromkeys(item for run in runs for item in run.recorded_inputs()):
+            place = self.anonymizer.place_of(given, path)
+            is_provided = self.folders[0].entry(place) in present or Path(given).name in run_ids
+            if key in _PATH_KEYS or not is_provided:
+                inputs[place] = key
+        for key, text in dict.fromkeys(item for run in runs for item in _unrecorded_texts(run)):
             place = self.anonymizer.values(text, key)
             is_moved = place != text and os.sep in place
             is_in_project = not Path(text).is_absolute() and os.path.lexists(Path(project, text))
@@ -165,3 +170,13 @@ class Contents:
         if finder.mixed:
             gaps.append(f"The first models of {', '.join(finder.mixed)} have trained with another version of the code.")
         return gaps
+
+
+def _unrecorded_texts(run: StoredRun) -> Iterator[tuple[str, str]]:
+    """Yield the texts that may be inputs of which the run knows nothing: those that only the user's code interprets.
+
+    Of a script, and of a run that has not recorded its files, that is every text.
+    """
+    for key, text in run.texts():
+        if run.read_files is None or (".options." in key and key not in run.read_files):
+            yield key, text

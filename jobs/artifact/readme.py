@@ -59,7 +59,7 @@ def _describe_data(contents: Contents) -> Iterator[str]:
         return
     yield (
         "The artifact holds no data. Copy or link them to these paths, or edit the paths in the study. You need only "
-        "those of the rows that you train."
+        "those of the rows that you train, but all of a row's: without one of its files, a run may report other scores."
     )
     yield _block(
         f"{folder.entry(path)}  ({key})" for folder in contents.folders for path, key in contents.inputs.items()

@@ -2,7 +2,7 @@
 
 import json
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +12,7 @@ from structlearn.hpc.code_copy.run_code import RunCode
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.loading import config_to_dict
+from structlearn.hpc.config.read_files import load_read_files
 from structlearn.hpc.config.yaml_io import load_yaml
 from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
@@ -32,6 +33,7 @@ class StoredRun:
         snapshot: the id of its snapshot of the code; empty if it has none.
         files: the last checksum of each file that has trained it; None if that is not known.
         file: the last sweep file that has wanted it; None if that is not stored, as up to version 0.4.
+        read_files: the content of its `read_files.json`; None for a script, and up to version 0.5.
     """
 
     planned: PlannedRun
@@ -40,6 +42,7 @@ class StoredRun:
     snapshot: str
     files: Mapping[str, str] | None
     file: StoredFile | None
+    read_files: Mapping[str, Sequence[str]] | None = None
 
     def texts(self) -> Iterator[tuple[str, str]]:
         """Yield each text that may be the path of an input, with its dotted key. A command counts word by word."""
@@ -52,6 +55,13 @@ class StoredRun:
                 yield from ((section, word.rpartition("=")[2]) for word in words)
             elif self.launch or not key.endswith(".name"):
                 yield key, value
+
+    def recorded_inputs(self) -> Iterator[tuple[str, str, str]]:
+        """Yield (a key, its value or an empty text, a path relative to that) for each file that the run has read."""
+        values = dict(self.texts())
+        for key, paths in (self.read_files or {}).items():
+            for path in paths:
+                yield key, values.get(key, ""), path
 
 
 def read_stored_runs(folder: SweepFolder) -> list[StoredRun]:
@@ -67,7 +77,8 @@ def read_stored_runs(folder: SweepFolder) -> list[StoredRun]:
         if code := RunCode.read(run_dir):
             snapshot = code.snapshot or snapshot
             files = {file: checksums[-1] for file, checksums in code.files.items() if checksums}
-        runs.append(StoredRun(planned, *_read_config(run_dir), snapshot, files, stored.get(planned.file)))
+        file = stored.get(planned.file)
+        runs.append(StoredRun(planned, *_read_config(run_dir), snapshot, files, file, load_read_files(run_dir)))
     return runs
 
 
