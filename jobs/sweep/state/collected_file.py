@@ -17,7 +17,7 @@ login node would wait for it.
 | `/ID/variant.json`, `/ID/warnings.json`, `/ID/scores.json` | likewise |
 | `/sweep/runs` | a table of all runs, in order |
 | `/sweep/runs.json`, `/sweep/submissions.jsonl` | these files |
-| `/sweep/published.json`, `/sweep/tuning.json`, `/sweep/files/` | those of the files that exist |
+| `/sweep/published.json`, `/sweep/ladder.json`, `/sweep/tuning.json`, `/sweep/files/` | those of the files that exist |
 
 The columns of `/sweep/runs` are `id`, `label`, `state`, `record`, `reason`, `epoch` (finished), `epochs` (planned),
 `starts` and `stops`. A text file is a dataset of bytes with an element per line, so
@@ -56,6 +56,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final, Literal
 
+from structlearn.arguments.ladder_file import LADDER_FILE
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, SCORES_FILE, STATUS_FILE, VARIANT_FILE, WARNINGS_FILE
@@ -172,7 +173,7 @@ def _write_contents(
             ]
     sweep_group = file.create_group(METADATA_DIR)
     stored = sorted(str(path.relative_to(folder.metadata)) for path in folder.stored_files.glob("*.json"))
-    for name in (RUNS_FILE, SUBMISSIONS_FILE, PUBLISHED_FILE, folder.tuning_file.name, *stored):
+    for name in (RUNS_FILE, SUBMISSIONS_FILE, PUBLISHED_FILE, LADDER_FILE, folder.tuning_file.name, *stored):
         try:
             _write_lines(sweep_group, name, _read_regular_file(folder.metadata / name))
         except OSError:  # never submitted, or the sweep has no such file
