@@ -19,12 +19,12 @@ def describe_evaluated_scores(records: Records, runs: pd.DataFrame) -> list[str]
 
 
 def find_evaluation_doubts(records: Records, runs: pd.DataFrame) -> list[tuple[str, str]]:
-    """Return each sentence of `describe_evaluated_scores` with its brief form."""
+    """Return each sentence of `describe_evaluated_scores` with a clause for a caption."""
     if records.evaluations.empty:
         return []
     runs = runs[(runs["state"] == "done") & runs["averaged"]]
     selected = dict(zip(runs["run"], runs[SELECTED_EPOCH], strict=True))
-    found: dict[tuple[str, str], list[str]] = {}
+    found: dict[tuple[str, str, str], list[str]] = {}
     for score, rows in records.evaluations.groupby("score", sort=False):
         current = rows[rows["epoch"] == rows["run"].map(selected)]
         is_current, was_evaluated = runs["run"].isin(current["run"]), runs["run"].isin(rows["run"])
@@ -32,17 +32,21 @@ def find_evaluation_doubts(records: Records, runs: pd.DataFrame) -> list[tuple[s
         remedy = f"; repeat structlearn evaluate FOLDER{_answer_flag(runs[lacks])} with those metrics or data"
         is_mixed = len(set(current["definition"])) > 1
         is_trained_on = runs["run"].isin(current.loc[current["trained_on"] > 0, "run"])
-        for brief, advice, mask in (
-            ("Runs that were not evaluated for {}", remedy, lacks & ~was_evaluated),
-            ("Runs that have {} only of another model than they show", remedy, lacks & was_evaluated),
-            ("Runs that were evaluated for {} with different options or data", "", is_current & is_mixed),
-            ("Runs that were evaluated for {} partly on their training samples", "", is_trained_on),
-        ):
+        for text, clause, advice, mask in (
+            ("were not evaluated for {}", "lack a score", remedy, lacks & ~was_evaluated),
+            ("have {} only of another model than they show", "lack a score", remedy, lacks & was_evaluated),
+            ("were evaluated for {} with different options or data", "were scored in different ways", "",
+             is_current & is_mixed),
+            ("were evaluated for {} partly on their training samples", "were scored partly on their training samples",
+             "", is_trained_on),
+        ):  # fmt: skip
             if mask.any():
                 details = f"{mask.sum()} ({list_names(runs.loc[mask, 'group'].tolist())}){advice}"
-                found.setdefault((brief, details), []).append(str(score))
-    briefs = [(brief.format(list_names(names)), details) for (brief, details), names in found.items()]
-    return [(f"{brief}: {details}.", brief) for brief, details in briefs]
+                found.setdefault((text, clause, details), []).append(str(score))
+    return [
+        (f"Runs that {text.format(list_names(names))}: {details}.", f"some runs {clause}")
+        for (text, clause, details), names in found.items()
+    ]
 
 
 def advise_on_absent_score(records: Records, runs: pd.DataFrame, score: str) -> str:

@@ -14,7 +14,6 @@ import jinja2
 from structlearn.analysis import exports, tables
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.grouping import is_trial
-from structlearn.analysis.hidden_secrets import hide_secrets
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections, curves_caption
 from structlearn.analysis.html_report.page_content import (
     best_rows_and_note,
@@ -30,13 +29,14 @@ from structlearn.analysis.html_report.provenance import (
     write_provenance,
 )
 from structlearn.analysis.load import load
-from structlearn.analysis.other_answer import select_answer
 from structlearn.analysis.output_folder import renew_files
+from structlearn.analysis.paper.comparison import read_comparison
+from structlearn.analysis.paper.notes import split_warnings
 from structlearn.analysis.paper.planned_names import name_missing_runs
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import LOGGED, RecordError
 from structlearn.analysis.report_options import read_options
-from structlearn.analysis.run_selection import arrange_records, select_records
+from structlearn.analysis.run_selection import select_records
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.study_sections import build_study_sections
 from structlearn.analysis.style import save
@@ -150,20 +150,20 @@ def write_report(
     """
     for kind in options.export:
         exports.check_export_kind(kind)
-    loaded = hide_secrets(load(source, strict=options.strict))
-    loaded = replace(loaded, problems=[_relative_to_source(problem, source) for problem in loaded.problems])
-    loaded, advice = select_answer(loaded, options.answer)
-    study = ReportData(*arrange_records(loaded, options), options, loaded)
+    given = load(source, strict=options.strict)
+    given = replace(given, problems=[_relative_to_source(problem, source) for problem in given.problems])
+    comparison = read_comparison(given, options)
+    study, loaded = ReportData.of(comparison), comparison.loaded
     compare, listed = _compares_runs(loaded, study), _with_trials(loaded, study)
-    ready, study_notes = build_study_sections(loaded, study)
-    study_notes += advice
-    doubts = study.name_doubts(*map(study.claim_best, study.tasks)) if compare and study.results else ""
+    ready, notes = build_study_sections(study)
+    claims = [claim for task in study.tasks for claim in study.claim_best(task)] if compare and study.results else []
+    doubts = study.name_doubts(*claims) if claims else ""
     found = build_sections(study, ready, compare=compare)
     out = expand_path(out)
     page, before = out / "index.html", ReportFolder.read(out)
     context = template_context(study.records, study.names, listed, compare=compare, doubts=doubts)
-    study_notes = [note for note in study_notes if note not in context["summary"]]
-    context["study_notes"] = study_notes
+    caveats, remarks = ([text for text in texts if text not in context["summary"]] for texts in split_warnings(notes))
+    context |= {"caveats": caveats, "remarks": remarks}
     try:
         out.mkdir(parents=True, exist_ok=True)
         exported = [exports.write(select_records(loaded, options.only), kind, out) for kind in options.export]
@@ -181,8 +181,8 @@ def write_report(
     except OSError as error:
         raise OutputError(out, error) from error
     figures = [out / f"{name}.png" for name, section in found.items() if section.draw]
-    messages = [*_first_messages(context["warnings"], "warning"), *_first_messages(context["notes"], "note")]
-    messages += [f"note: {note}" for note in [*study_notes, *folder_notes]]
+    messages = [*(f"warning: {text}" for text in caveats), *_first_messages(context["warnings"], "warning")]
+    messages += [*_first_messages(context["notes"], "note"), *(f"note: {text}" for text in [*remarks, *folder_notes])]
     for line in filter(None, (context["summary"], *messages, describe_replacement(before, ReportFolder.read(out)))):
         notify("".join(each if each.isprintable() else " " for each in line))
     return {"report": [page], "figure": figures, "export": exported}
@@ -220,7 +220,7 @@ def _relative_to_source(problem: RecordError, source: Path | str | Sequence[Path
 
 def _write_settings(study: ReportData, out: Path, doubts: str) -> None:
     records, runs = name_missing_runs(study.records, study.records, study.names), study.records.runs
-    bold, note = best_rows_and_note(runs, study.tasks)
+    bold, note = best_rows_and_note(runs, study.columns)
     sentences = [note, doubts, *describe_irregular_runs(records, runs), *describe_evaluated_scores(records, runs)]
     note = " ".join(filter(None, sentences))
     if study.options.only:
@@ -261,6 +261,7 @@ def _write_section(section: Section, names: SettingLabels, out: Path, name: str)
         "name": name,
         "title": section.title,
         "caption": section.caption,
+        "details": section.details,
         "repeats": section.repeats,
         "data": "",
         "table": None,

@@ -68,7 +68,7 @@ def describe_compared_scores(runs: pd.DataFrame) -> str:
         if (selected == "last").any():
             answers |= set(selected.dropna())
     if answers >= {"best", "last"}:
-        return " Some runs count with their best epoch, and others with their last values."
+        return " Some runs are scored at their best epoch, and others at the end of training."
     if "best" in answers:
-        return " Each run counts with its best epoch."
-    return " Each run counts with its last values." if "last" in answers else ""
+        return " Each run is scored at its best epoch."
+    return " Each run is scored at the end of training." if "last" in answers else ""

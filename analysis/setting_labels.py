@@ -32,7 +32,7 @@ _SPELLINGS: Final = (
     "MLP", "CNN", "CVNN", "LSTM", "LeNet", "AlexNet", "VGG-11", "VGG-16", "VGG-19", "GoogLeNet", "MobileNetV1",
     "MobileNetV2", "ResNet-18", "ResNet-50", "ResNet-101", "WideResNet-28-10", "DenseNet-121", "ViT", "GPT",
     "Llama", "Small Inception",
-    "MNIST", "MNIST-M", "Fashion-MNIST", "CIFAR-10", "CIFAR-100", "SVHN", "ImageNet",
+    "MNIST", "MNIST-M", "Fashion-MNIST", "CIFAR-10", "CIFAR-100", "SVHN", "ImageNet", "FineWeb",
     "ReLU", "leaky ReLU", "ELU", "SELU", "GELU", "SiLU", "MaxMin",
 )  # fmt: skip
 
@@ -57,7 +57,7 @@ class SettingLabels:
         compared_keys: The columns that `--rows` and `--baseline` name. The user compares their values.
         local_sgd: The name that all runs of that exchange share, such as DiLoCo.
         has_scripts: Whether any run is a script, whose key `tokens` may mean anything.
-        size_keys: In a paper's ladder, the columns that tell its sizes apart. Each size is a task of its own.
+        size_keys: In a ladder, the columns that tell its sizes apart. Each size is a task of its own.
         length_key: In a ladder, the column with the runs' lengths. Each length is a task of its own.
     """
 

@@ -162,17 +162,19 @@ def describe_warnings(runs: pd.DataFrame) -> list[str]:
     return _group_messages(runs, WARNINGS)
 
 
-def describe_notes(runs: pd.DataFrame) -> list[str]:
+def describe_notes(runs: pd.DataFrame, *, join_shared: bool = False) -> list[str]:
     """Return what the runs have found, left out or assumed at their start, like `describe_warnings`.
 
-    A note that is also a warning is left out.
+    A note that is also a warning is left out. With `join_shared`, those of all runs are one, as they favor no row.
     """
-    warnings = set(describe_warnings(runs))
-    return [note for note in _group_messages(runs, NOTES) if note not in warnings]
+    warnings, start = set(describe_warnings(runs)), f"all {len(runs)} runs: "
+    notes = [note for note in _group_messages(runs, NOTES) if note not in warnings]
+    shared = [note.removeprefix(start) for note in notes if join_shared and note.startswith(start)]
+    return [start + "; ".join(shared), *notes[len(shared) :]] if shared else notes
 
 
 def describe_dropped_samples(runs: pd.DataFrame) -> list[str]:
-    """Return a sentence for a caption with those parts of the runs' notes that count samples which were left out."""
+    """Return a sentence with those parts of the runs' notes that count samples which were left out."""
     notes = "\n".join(runs[NOTES].unique()) if NOTES in runs else ""
     dropped = _DROPPED_SAMPLES.findall(notes)
     return [f"Left out of the data: {list_names(dropped)}."] if dropped else []
@@ -195,12 +197,13 @@ def _group_messages(runs: pd.DataFrame, column: str) -> list[str]:
 
 def describe_irregular_runs(records: Records, runs: pd.DataFrame) -> list[str]:
     """Return sentences on the missing runs, and on those of `runs` whose label or mean does not tell what happened."""
-    return [f"{text}: {count_with_names(settings)}." for text, settings in find_irregular_runs(records, runs).items()]
-
-
-def find_irregular_runs(records: Records, runs: pd.DataFrame) -> dict[str, list[str]]:
-    """Return the setting of each run that `describe_irregular_runs` counts, by what is irregular."""
     found = {MISSING_RUNS: records.missing["label"].tolist()} if len(records.missing) else {}
+    found |= {text: settings for text, _, settings in find_irregular_runs(records, runs)}
+    return [f"{text}: {count_with_names(settings)}." for text, settings in found.items()]
+
+
+def find_irregular_runs(records: Records, runs: pd.DataFrame) -> list[tuple[str, str, list[str]]]:
+    """Return for each way in which runs are irregular its words, a caption's sentence, and each run's setting."""
     changes = records.changes[~records.changes["key"].isin(["epochs", "steps", "tokens", "tokens.per_parameter"])]
     is_edit = changes["key"].astype(str).str.startswith("code of ")
     edits, changes = changes[is_edit], changes[~is_edit]
@@ -209,20 +212,21 @@ def find_irregular_runs(records: Records, runs: pd.DataFrame) -> dict[str, list[
     mixed = mixed_files({file: checksums[-1:] for file, checksums in files.items()} for files in codes.values())
     has_mixed_file = texts.isin([text for text, files in codes.items() if mixed & files.keys()])
     has_two_versions = texts.isin([text for text, files in codes.items() if mixed_files([files])])
-    masks = {
-        f"Runs that trained with different versions of the code in {list_files(mixed)}": has_mixed_file,
-        "Runs that resumed after their code had changed": has_two_versions | runs["run"].isin(edits["run"]),
-        "Runs that failed to learn, and are in the means": (runs["failed"] != "") & runs["averaged"],
-        "Runs that resumed with other settings, and are shown with the last ones": runs["run"].isin(changes["run"]),
-        "Runs that minimized a monitor which other runs maximized": _has_minimized(runs),
-        "Runs that lost a rank": runs["run"].isin(records.lost["run"]),
-    }
+    two_codes = "The runs trained with different versions of the code."
+    two_rules = "The runs' results were selected by different rules."
+    found = [
+        (f"trained with different versions of the code in {list_files(mixed)}", two_codes, has_mixed_file),
+        ("resumed after their code had changed", two_codes, has_two_versions | runs["run"].isin(edits["run"])),
+        ("failed to learn, and are in the means", "The means include runs that failed to learn.",
+         (runs["failed"] != "") & runs["averaged"]),
+        ("resumed with other settings, and are shown with the last ones",
+         "The settings of some runs changed during their training.", runs["run"].isin(changes["run"])),
+        ("minimized a monitor which other runs maximized", two_rules, _has_minimized(runs)),
+        ("lost a rank", "Some runs lost a process during their training.", runs["run"].isin(records.lost["run"])),
+    ]  # fmt: skip
     for rule, names in find_mixed_rules(runs).items():
-        masks[f"Runs that count with {rule}, unlike others"] = runs["run"].isin(names)
-    for text, mask in masks.items():
-        if mask.any():
-            found[text] = runs.loc[mask, "group"].tolist()
-    return found
+        found.append((f"count with {rule}, unlike others", two_rules, runs["run"].isin(names)))
+    return [(f"Runs that {text}", doubt, runs.loc[mask, "group"].tolist()) for text, doubt, mask in found if mask.any()]
 
 
 def _has_minimized(runs: pd.DataFrame) -> pd.Series[bool]:

@@ -27,14 +27,16 @@ def name_cost(cost: str) -> str:
     return "training FLOPs" if cost == "compute" else cost.replace("_", " ")
 
 
-def describe_unequal_counts(runs: pd.DataFrame, cost: str) -> list[str]:
-    """Return sentences if a cost does not mean the same for all of some runs, which have a `group`."""
+def describe_unequal_counts(runs: pd.DataFrame, cost: str) -> list[tuple[str, str]]:
+    """Return a sentence and a caption's clause if a cost does not mean the same for all of some runs with a `group`."""
     if cost == "bytes_sent" and _mixes_all_reduces_and_messages(runs):
-        return ["An all-reduce sends up to twice its counted bytes; other messages count in full."]
+        text = "An all-reduce sends up to twice its counted bytes; other messages count in full."
+        return [(text, "an all-reduce sends up to twice the bytes that are counted for it")]
     series = zip(runs["group"], runs.get(SERIES_COLUMN, ()), strict=False)
     groups = [group for group, names in series if cost in names.splitlines()]
     if groups:
-        return [f"Runs whose {name_cost(cost)} are a custom method's own series: {count_with_names(groups)}."]
+        text = f"Runs whose {name_cost(cost)} are a custom method's own series: {count_with_names(groups)}."
+        return [(text, f"some methods count their {name_cost(cost)} in their own way")]
     return []
 
 

@@ -38,7 +38,7 @@ class _Origin(NamedTuple):
 
 
 def describe_unlike_scores(records: Records, runs: pd.DataFrame, score: str) -> list[tuple[str, str]]:
-    """Return a whole and a brief sentence for each reason why the values of a score cannot be compared.
+    """Return a sentence and a caption's clause for each reason why the values of a score cannot be compared.
 
     Args:
         records: The records that contain the runs.
@@ -89,7 +89,7 @@ def _describe_code(origins: Sequence[_Origin], score: str) -> list[tuple[str, st
         what = f"different code ({list_names(paths)})"
     first, *others = (list_names([origin.row for origin in version]) for version in versions.values())
     whose = "".join(f"; another for {rows}" for rows in others)
-    return [(f"{score} was computed by {what}: one for {first}{whose}.", f"The code of {score} differs between runs.")]
+    return [(f"{score} was computed by {what}: one for {first}{whose}.", "the scores were computed by different code")]
 
 
 def _describe_samples(origins: Sequence[_Origin], runs: pd.DataFrame, score: str) -> list[tuple[str, str]]:
@@ -120,7 +120,7 @@ def _describe_samples(origins: Sequence[_Origin], runs: pd.DataFrame, score: str
     whole = f"The rows were scored on different {subject}{of_score}: {counts}."
     if causes := _find_causes(groups, runs, split):
         whole += f" They differ in {', and in '.join(causes)}."
-    return [(whole, f"Rows were scored on different {subject}.")]
+    return [(whole, f"the methods were scored on different {subject}")]
 
 
 def _rows_differ(ours: Sequence[_Origin], theirs: Sequence[_Origin]) -> bool:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis import formatting, grouping
 from structlearn.analysis.compare import noise_scale, paired_differences
-from structlearn.analysis.compare.comparable_runs import ComparableRuns, describe_unranked
+from structlearn.analysis.compare.comparable_runs import ComparableRuns, describe_unranked, split_by_task
 from structlearn.analysis.compare.importance import is_continuous
 from structlearn.analysis.compare.pareto_fronts import front_figure, front_table
 from structlearn.analysis.compare.run_sizes import split_by_size
@@ -30,7 +30,7 @@ from structlearn.analysis.paper.baseline.difference_table import claim_differenc
 from structlearn.analysis.paper.baseline.tables import BaselineTables, compare_with_baseline
 from structlearn.analysis.paper.claims import Claim, claim_curves, claim_front, describe_doubts, leads_of_best
 from structlearn.analysis.paper.comparison import ROW, Comparison, compare_records
-from structlearn.analysis.paper.notes import Place, texts_for
+from structlearn.analysis.paper.notes import compose_caption
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
@@ -49,7 +49,7 @@ from structlearn.analysis.what_ran import common_axis, describe_loss, is_script
 from structlearn.arguments.figure_table import FIGURE_NAMES, OUTPUTS, find_output
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     import pandas as pd
     from matplotlib.figure import Figure
@@ -64,6 +64,7 @@ if TYPE_CHECKING:
 
 _MAX_FIGURES_PER_KIND: Final = 8  # figures of one kind; further data sets and devices have only their tables
 _MAX_METRIC_PANELS: Final = 12  # in the learning curves, unless --panel chooses
+FURTHER_DOUBTS: Final = "The top of the page lists further limitations."
 _STEP_PANELS: Final = ("loss", "gradient_norm")
 
 
@@ -79,6 +80,7 @@ class Section:
         shown: The table formatted for display.
         repeats: The title of a section that shows nearly the same. The page folds this one below it.
         text: A table that is formatted already, in place of `shown`.
+        details: What a paper's appendix would say of it. The page folds these sentences.
     """
 
     title: str
@@ -88,6 +90,7 @@ class Section:
     shown: pd.DataFrame | None = None
     repeats: str = ""
     text: TextTable | None = None
+    details: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -98,17 +101,23 @@ class ReportData:
     names: SettingLabels
     options: ReportOptions
     loaded: Records | None = None
+    compared: Comparison | None = None
+
+    @classmethod
+    def of(cls, comparison: Comparison) -> ReportData:
+        """Return the data for the report of a comparison."""
+        return cls(comparison.records, comparison.names, comparison.options, comparison.loaded, comparison)
 
     @cached_property
     def comparison(self) -> Comparison:
         """The comparison that `paper` makes with the same options."""
-        return compare_records(self.loaded or self.records, self.records, self.names, self.options)
+        return self.compared or compare_records(self.loaded or self.records, self.records, self.names, self.options)
 
     @cached_property
     def results(self) -> ScoreTable | None:
         """The comparison's table of scores; None unless a run has finished with a score."""
         finished = self.comparison.finished
-        has_default = any(finished[task.tested].notna().any() for task in self.tasks)
+        has_default = any(finished[task.tested].notna().any() for task in self.columns)
         if has_default or (self.options.score and len(finished)):
             return build_table(self.comparison, self.options.score)
         return None
@@ -121,17 +130,30 @@ class ReportData:
         return compare_with_baseline(self.comparison, self.results, self.options.baseline, or_best=True)
 
     @property
-    def tasks(self) -> list[ComparableRuns]:
-        """The runs of each column of the comparison."""
+    def columns(self) -> list[ComparableRuns]:
+        """The runs of each column of the comparison. Only these are ranked, and compared with a baseline."""
         return list(self.comparison.tasks.values())
 
-    def name_doubts(self, *claims: Claim) -> str:
-        """Return the sentences on the doubts that may favor a leader of some claims."""
-        return " ".join(texts_for(Place.CAPTION, describe_doubts(self.comparison, claims)))
+    @cached_property
+    def tasks(self) -> list[ComparableRuns]:
+        """The runs that share a figure: a column, or all sizes and lengths of a ladder on one data set."""
+        if not self.comparison.is_ladder:
+            return self.columns
+        return split_by_task(self.comparison.records.runs, replace(self.names, size_keys=(), length_key=""))
 
-    def claim_best(self, task: ComparableRuns) -> Claim:
-        """Return the claim that a task's first setting by validation is the best."""
-        return Claim(task.label, task.tested, leads=leads_of_best(self.comparison, task.label))
+    def columns_of(self, task: ComparableRuns) -> list[str]:
+        """Return the labels of a task's columns."""
+        return [column.label for column in self.columns if column.runs["run"].isin(task.runs["run"]).any()]
+
+    def name_doubts(self, *claims: Claim) -> str:
+        """Return a caption's sentences on the doubts that may favor a leader of some claims."""
+        return compose_caption(describe_doubts(self.comparison, claims), FURTHER_DOUBTS)
+
+    def claim_best(self, task: ComparableRuns) -> list[Claim]:
+        """Return the claims that the first setting by validation is the best, in each column of a task."""
+        return [
+            Claim(label, task.tested, leads=leads_of_best(self.comparison, label)) for label in self.columns_of(task)
+        ]
 
     @cached_property
     def searches(self) -> dict[str, SearchResults]:
@@ -192,12 +214,14 @@ def build_sections(
 def _sections_of_kind(study: ReportData, kind: str) -> list[Section]:
     """Return a kind of section for each task. Raises OptionError if `--x` or `--baseline` leaves nothing to show."""
     options, make = study.options, globals()[find_output("report", kind).builder]
-    made = [_with_score_notes(study, section, kind, task) for task in study.tasks for section in make(study, task)]
+    tasks = study.columns if kind == "differences" else study.tasks
+    made = [_with_score_notes(study, section, kind, task) for task in tasks for section in make(study, task)]
     if kind == "learning_curves" and options.x and made and not any(section.draw for section in made):
         raise OptionError(f"--x {options.x}: nothing to draw; it needs {COLUMNS[options.x].needs}")
     if kind == "differences":  # each task's first score keeps the number of its task
-        made += [section for task in study.tasks for section in difference_sections(study, task, slice(1, None))]
-    if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
+        made += [section for task in tasks for section in difference_sections(study, task, slice(1, None))]
+    is_empty = all(section.numbers is None for section in made) and not study.comparison.is_ladder
+    if kind == "differences" and options.baseline and is_empty:
         raise OptionError(
             "--baseline: no other setting has finished with the same seed and data, or it matches several "
             "settings without a score to choose by; choose another"
@@ -212,7 +236,7 @@ def _with_score_notes(study: ReportData, section: Section, kind: str, task: Comp
     if ranks_settings:
         sentences.append(describe_unranked(task))
     if kind in {"rungs", "effects", "sparsity"}:
-        sentences.append(study.name_doubts(study.claim_best(task)))
+        sentences.append(study.name_doubts(*study.claim_best(task)))
     shows_score = ranks_settings or kind in {"differences", "sparsity"}
     if kind == "learning_curves" or (shows_score and task.score_name == "loss"):
         sentences.append(describe_loss(task.runs))
@@ -312,7 +336,7 @@ def _pareto_sections(
     caption = (
         f"The table has the Pareto front of {len(table)} settings: no other is as cheap and has a better"
         f" {metric_name(task.chosen_by)}; {formatting.describe_spread(table['seeds'])}.{note}"
-        f" {study.name_doubts(claim_front(study.comparison, task, models, table))}"
+        f" {study.name_doubts(*claim_front(study.comparison, task.tested, models, table))}"
     ).strip()
     shown = table[table["front"]].drop(columns="front").sort_values(cost, kind="stable")
     names = _labels_in_color_order(study, task)
@@ -447,9 +471,10 @@ def _curve_section(
     draw = partial(draw, names=names, panels=panels, ranked=ranked, title=title, width=study.width)
     notes += [*describe_spikes(points, panels), *curve_notes(points, runs, panels)]
     uses = dict.fromkeys(runs["run"], table)
-    claim = claim_curves(study.comparison, task.label, task.chosen_by, cost or table.removesuffix("s"), uses)
+    along = cost or table.removesuffix("s")
+    claims = [claim_curves(study.comparison, label, task.chosen_by, along, uses) for label in study.columns_of(task)]
     unit = "logged step" if table == "steps" else "epoch" if axis == "epochs" else "evaluation"
-    sentences = [curves_caption(task.runs, unit), *notes, study.name_doubts(claim)]
+    sentences = [curves_caption(task.runs, unit), *notes, study.name_doubts(*claims)]
     return Section(title, " ".join(filter(None, sentences)), draw)
 
 

@@ -177,7 +177,9 @@ def best_rows_and_note(runs: pd.DataFrame, found: Sequence[ComparableRuns]) -> t
     note += describe_compared_scores(runs)
     if contested:
         measures = " or ".join(dict.fromkeys(metric_name(task.chosen_by) for task in contested))
-        note += f" Bold: the best setting by {measures}{' on each data set' * (len(found) > 1)}."
+        place = " on each data set" if len({task.data for task in found}) == len(found) else " for each task"
+        place = " for each size and length" if any(task.length for task in found) else place
+        note += f" The best setting by {measures}{place * (len(found) > 1)} is bold."
     sentences = [note, *map(describe_unranked, found), describe_shared_exchange(runs), *describe_custom_methods(runs)]
     if "test_loss" not in loss_headings(runs):
         sentences.append(describe_loss(runs))
@@ -239,7 +241,7 @@ def template_context(
     runs, names = group_runs(records.runs), names or SettingLabels()
     trials = int(is_trial(distinct_trainings(listed.runs)).sum())
     if compare:
-        summary = f"{summary_line(records, names)} {doubts}".strip()
+        summary = summary_line(records, names)
         settings = _settings_tables(runs, split_by_task(runs, names), names, doubts)
     else:
         summary, settings = f"There is no final run yet, only trials: {_count_outcomes(runs)}.", {"settings": None}
@@ -322,6 +324,8 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     text = " ".join([text, *irregular, *describe_evaluated_scores(records, runs)])
     found = split_by_task(runs, names)
     scored = [task for task in found if len(task.ranked)]
+    if names.length_key:  # the largest size at its longest length stands for a ladder
+        scored = list({task.data: task for task in scored}.values())
     if len(set(loss_identities(runs))) > 1 and any(task.score_name == "loss" for task in scored):
         text += " The runs minimize different losses, whose values cannot be compared."
     text += "".join(

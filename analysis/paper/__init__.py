@@ -19,25 +19,25 @@ from typing import TYPE_CHECKING, Any
 
 from structlearn.analysis.output_folder import renew_files
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
-from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.paper.comparison import ROW, load_comparison
 from structlearn.analysis.paper.curve_figure import build_figure, curve_frame
 from structlearn.analysis.paper.latex_floats import comment_lines, figure_files
-from structlearn.analysis.paper.notes import Place, texts_for
+from structlearn.analysis.paper.notes import Note, Place, texts_for
 from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.stacked_sizes import stack_sizes
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.report_options import OptionError
-from structlearn.analysis.what_ran import describe_custom_methods
+from structlearn.analysis.what_ran import describe_custom_methods, list_names
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
     from pathlib import Path
 
     import pandas as pd
     from matplotlib.figure import Figure
 
-    from structlearn.analysis.paper.comparison import Source
+    from structlearn.analysis.paper.comparison import Comparison, Source
     from structlearn.analysis.paper.text_table import ScoreTable
     from structlearn.analysis.report_options import OptionValues
 
@@ -57,7 +57,7 @@ def table(
 
     Args:
         source: What `load` takes, or its result.
-        out: A `.tex` file for the table with its caption, and in comments what the caption has no room for.
+        out: A `.tex` file for the table with its caption, and in comments what an appendix would add.
             A `.csv` file beside it gets the numbers.
         score: Columns of `Records.runs`, such as `test_accuracy`, `flops` or `train_seconds`. By default the test
             score and, if they differ, the parameters. Published values stand beside them. `DATA=NAME` is a score for
@@ -84,12 +84,14 @@ def table(
     fitted = stack_sizes(comparison, fit_published_values(built))
     if out is not None:
         file = _output_file(out, ".tex")
-        files = _files_with_comments(fitted, file, *describe_custom_methods(comparison.runs))
+        files = _files_with_comments(
+            fitted, file, *_describe_optimizers(comparison), *describe_custom_methods(comparison.runs)
+        )
         for name, added in compared.tables.items():
             files |= _files_with_comments(added, file.with_stem(f"{file.stem}_{name}"))
         optional = rf"{re.escape(file.stem)}_(differences|speedup)\.(tex|csv)"
-        _log(renew_files(file.parent, files, f"paper.table {file.name}", optional))
-    _log([*comparison.warnings, *fitted.warnings, *compared.notes])
+        _log(map(Note.advice, renew_files(file.parent, files, f"paper.table {file.name}", optional)))
+    _log([*fitted.notes, *fitted.advice, *compared.terminal_notes()])
     return built.as_text().assign(**compared.columns)
 
 
@@ -123,8 +125,8 @@ def figure(
     if out is not None:
         file = _output_file(out, ".pdf")
         files = figure_files(file, built.figure, built.caption, built.numbers)
-        _log(renew_files(file.parent, files, f"paper.figure {file.name}"))
-    _log([*comparison.warnings, *built.warnings])
+        _log(map(Note.advice, renew_files(file.parent, files, f"paper.figure {file.name}")))
+    _log([*comparison.notes, *built.notes])
     return built.figure
 
 
@@ -136,8 +138,19 @@ def curves(source: Source, *, curve: str = "", zoom: float | None = None, **sele
     """
     comparison = load_comparison(source, **selection)
     frame, notes = curve_frame(comparison, curve, zoom)
-    _log([*comparison.warnings, *notes])
+    _log([*comparison.notes, *notes])
     return frame
+
+
+def _describe_optimizers(comparison: Comparison) -> list[str]:
+    """Name each row's optimizer, and any of its parameter groups. A variant's name does not show them."""
+    names, sentences = comparison.names, []
+    for row, runs in comparison.runs.groupby(ROW, sort=False):
+        values = runs.filter(regex=r"^config\.optimizer\.(groups\.\d+\.)?name$")
+        used = [names.value(str(key), name) for key, column in values.items() for name in column.dropna().unique()]
+        if used:
+            sentences.append(f"{row} trains with {list_names(used)}.")
+    return sentences
 
 
 def _files_with_comments(table: ScoreTable, file: Path, *details: str) -> dict[str, bytes]:
@@ -155,6 +168,6 @@ def _output_file(out: Path | str, suffix: str) -> Path:
     return file
 
 
-def _log(warnings: Sequence[str]) -> None:
-    for warning in dict.fromkeys(warnings):
+def _log(notes: Iterable[Note]) -> None:
+    for warning in texts_for(Place.TERMINAL, notes):
         logging.getLogger(__name__).warning("%s", warning)

@@ -8,6 +8,7 @@ from structlearn.analysis.output_folder import files_of_other_writers, renew_fil
 from structlearn.analysis.paper import float_builders
 from structlearn.analysis.paper.appendix.section import appendix_path, appendix_text
 from structlearn.analysis.paper.latex_floats import figure_files
+from structlearn.analysis.paper.notes import Note, split_warnings
 from structlearn.arguments.figure_table import OUTPUTS
 
 if TYPE_CHECKING:
@@ -36,7 +37,6 @@ def write_paper(
     paper = float_builders.PaperData(comparison, scores, curve, width_cm, against, zoom, baseline)
     tables: dict[str, ScoreTable] = _build_floats(paper, "table")
     figures: dict[str, CurveFigure] = _build_floats(paper, "figure")
-    notes = [*comparison.warnings, *paper.against_baseline.notes, *paper.omissions]
     files: dict[str, bytes] = {}
     for name, table in tables.items():
         files |= table.files(out / f"{name}.tex")
@@ -45,13 +45,22 @@ def write_paper(
     floats: dict[str, ScoreTable | CurveFigure] = {**tables, **figures}
     all_notes = [note for built in floats.values() for note in built.notes]
     appendix = appendix_path(out)
-    files[appendix.name] = appendix_text(appendix, comparison, paper.study, all_notes).encode()
-    notes += [warning for built in floats.values() for warning in built.warnings]
-    notes += _advise_on_names(comparison)
+    files[appendix.name] = appendix_text(appendix, comparison, paper.searches, all_notes).encode()
+    advice = [*paper.against_baseline.omissions, *paper.omissions, *_advise_on_names(comparison)]
     if appendix.name != "appendix.tex":
-        notes.append(f"your own appendix.tex is kept, and the study's is {appendix}")
-    notes += [*renew_files(out, files, _WRITER, _optional_files()), *_describe_other_files(out)]
-    return [out / name for name in files], [_join_tables(tables), *(f"note: {note}" for note in dict.fromkeys(notes))]
+        advice.append(f"your own appendix.tex is kept, and the study's is {appendix}")
+    advice += [*renew_files(out, files, _WRITER, _optional_files()), *_describe_other_files(out)]
+    notes = [note for table in tables.values() for note in table.advice]
+    if "speedup_finished" in tables:  # the curves give other speed-ups, which such a study does not report
+        notes += [
+            note for name in tables.keys() & {"differences"} for note in floats.pop(name).notes if note.is_warning
+        ]
+        floats.pop("speedup", None)
+        tables = {"speedup_finished": tables["speedup_finished"]}
+    notes = [*(note for built in floats.values() for note in built.notes), *notes, *map(Note.advice, advice)]
+    warnings, others = split_warnings(notes)
+    lines = [_join_tables(tables), *(f"warning: {text}" for text in warnings), *(f"note: {text}" for text in others)]
+    return [out / name for name in files], lines
 
 
 def _join_tables(tables: Mapping[str, ScoreTable]) -> str:

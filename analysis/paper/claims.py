@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
 from structlearn.analysis.metric_columns import find_column
-from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
-from structlearn.analysis.paper.doubts.doubt import FINAL_SCORE, PACE, Doubt, Kind, in_column
+from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell, name_columns
+from structlearn.analysis.paper.doubts.doubt import FINAL_SCORE, PACE, SCORE_WITHOUT_SIZE, Doubt, Kind
 from structlearn.analysis.paper.doubts.of_measures import find_cost_doubts, find_device_doubts, find_score_doubts
-from structlearn.analysis.paper.notes import Note, Place
+from structlearn.analysis.paper.latex_floats import capitalize_first
+from structlearn.analysis.paper.notes import Note
+from structlearn.analysis.paper.wording import join_names
 from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
 
-    import pandas as pd
-
-    from structlearn.analysis.compare.comparable_runs import ComparableRuns
     from structlearn.analysis.paper.comparison import Comparison
     from structlearn.analysis.run_costs import Table
 
@@ -39,6 +39,7 @@ class Claim:
         cost: The name of the cost, if any.
         leads: The rows that are shown as better than others.
         tables: The table along which each run's cost is used. By default, the finished runs' totals are.
+        shows_size: Whether the reader sees the models' sizes beside it.
     """
 
     column: str
@@ -46,15 +47,18 @@ class Claim:
     cost: str = ""
     leads: Sequence[Lead] = ()
     tables: Mapping[str, Table | None] | None = None
+    shows_size: bool = False
 
-    def is_favored_by(self, doubt: Doubt) -> bool:
-        """Return whether a doubt favors one of its leaders."""
+    def leads_favored_by(self, doubt: Doubt) -> list[Lead]:
+        """Return those of its leads that a doubt favors."""
         measures = {self.cost}
         if self.score:
             measures.add(PACE if self.cost else FINAL_SCORE)
+        if self.score and not self.cost and not self.shows_size:
+            measures.add(SCORE_WITHOUT_SIZE)
         if doubt.column != self.column or measures.isdisjoint(doubt.measures):
-            return False
-        return any(leader in doubt.favored and other in doubt.harmed for leader, other in self.leads)
+            return []
+        return [lead for lead in self.leads if doubt.favors(*lead)]
 
 
 def claim_value(comparison: Comparison, column: str, name: str, leads: Sequence[Lead] = ()) -> Claim:
@@ -67,7 +71,7 @@ def claim_value(comparison: Comparison, column: str, name: str, leads: Sequence[
 
 def leads_of(comparison: Comparison, column: str, leaders: Iterable[str]) -> list[Lead]:
     """Return the leads of some rows over all other finished rows of their column."""
-    ahead = set(leaders)
+    ahead = dict.fromkeys(leaders)
     rows = comparison.finished.loc[comparison.finished[COLUMN] == column, ROW].unique()
     return [(leader, row) for leader in ahead for row in rows if row not in ahead]
 
@@ -82,14 +86,16 @@ def leads_of_best(comparison: Comparison, column: str, among: Collection[str] = 
     return [(best, row) for best in ranked[:1] for row in row_of.values() if row != best]
 
 
-def claim_front(comparison: Comparison, task: ComparableRuns, models: pd.DataFrame, table: pd.DataFrame) -> Claim:
-    """Return the claim of the `front_table` of some `models`: each row on the front is the best at its cost."""
+def claim_front(comparison: Comparison, score: str, models: pd.DataFrame, table: pd.DataFrame) -> list[Claim]:
+    """Return the claims of the `front_table` of some `models`: each row on the front is the best at its cost."""
     on_front = models.loc[models["group"].isin(table.loc[table["front"], "group"]), "run"]
-    leaders = {
-        row for runs in (comparison.runs, comparison.rivals) for row in runs.loc[runs["run"].isin(on_front), ROW]
-    }
-    leads = [lead for leader in leaders for lead in leads_of(comparison, task.label, [leader])]
-    return Claim(task.label, task.tested, leads=leads)
+    placed = pd.concat([runs[["run", ROW, COLUMN]] for runs in (comparison.runs, comparison.rivals)])
+    claims = []
+    for column, runs in placed[placed["run"].isin(models["run"])].groupby(COLUMN, sort=False):
+        leaders = runs.loc[runs["run"].isin(on_front), ROW].unique()
+        leads = [lead for leader in leaders for lead in leads_of(comparison, str(column), [leader])]
+        claims.append(Claim(str(column), score, leads=leads, shows_size=True))
+    return claims
 
 
 def claim_curves(comparison: Comparison, column: str, score: str, unit: str, tables: Mapping[str, Table]) -> Claim:
@@ -106,7 +112,7 @@ def find_doubts(comparison: Comparison, claims: Sequence[Claim], *, with_unknown
     for claim in claims:
         own = finished[finished[COLUMN] == claim.column]
         if claim.score in own and len(own):
-            doubts += find_score_doubts(comparison.loaded, own, claim.score)
+            doubts += find_score_doubts(comparison.loaded, claim.column, own.assign(group=own[ROW]), claim.score)
         if claim.cost in COLUMNS and (COLUMNS[claim.cost].axis or COLUMNS[claim.cost].is_timed):
             costs.setdefault(claim.cost, []).append(dict.fromkeys(own["run"]) if claim.tables is None else claim.tables)
     for cost, uses in costs.items():
@@ -121,7 +127,7 @@ def find_doubts(comparison: Comparison, claims: Sequence[Claim], *, with_unknown
     if any(COLUMNS[cost].is_timed for cost in costs):
         columns = [of_column for _, of_column in finished.groupby(COLUMN)]
         doubts += find_device_doubts(comparison.records, columns, with_unknown=with_unknown_devices)
-    return list({doubt.text: doubt for doubt in doubts}.values())
+    return sorted(doubts, key=lambda doubt: doubt.kind)
 
 
 def describe_doubts(
@@ -129,7 +135,10 @@ def describe_doubts(
 ) -> list[Note]:
     """Return all doubts for the appendix and the terminal, and for the caption those that may favor a leader."""
     doubts = find_doubts(comparison, claims, with_unknown_devices=with_unknown_devices)
-    notes = note_doubts(_join_columns(comparison, doubts) if comparison.is_ladder else doubts, claims)
+    alike: dict[tuple[Kind, str], list[Doubt]] = {}
+    for doubt in doubts:
+        alike.setdefault((doubt.kind, doubt.clause), []).append(doubt)
+    notes = [note for same in alike.values() for note in _note_doubts(comparison, same, claims)]
     kinds = {doubt.kind for doubt in doubts}
     if Kind.TASKS in kinds:
         notes.append(Note.advice("if a key of the script names its task, give --columns with that key"))
@@ -138,26 +147,79 @@ def describe_doubts(
     return notes
 
 
-def _join_columns(comparison: Comparison, doubts: Sequence[Doubt]) -> list[Doubt]:
-    """Return the doubts without naming the column of those that hold wherever rows are compared."""
-    texts = [doubt.text.replace(in_column(doubt.column), "") for doubt in doubts]
-    counts = Counter(texts)
-    compared = sum(grouping.differs(rows) for _, rows in comparison.finished.groupby(COLUMN)[ROW])
-    return [
-        replace(doubt, text=text) if counts[text] == compared else doubt
-        for doubt, text in zip(doubts, texts, strict=True)
-    ]
+def note_estimate(doubt: Doubt) -> list[Note]:
+    """Return the notes on an estimated cost. That is what the numbers are, so every caption says it."""
+    note = Note.detail if doubt.is_expected else Note.remark
+    return [Note.legend(f"{capitalize_first(doubt.clause)}."), note(doubt.text)]
 
 
-def note_doubts(doubts: Sequence[Doubt], claims: Sequence[Claim] = ()) -> list[Note]:
-    """Return the notes of `describe_doubts`. In a caption, the doubts that several columns have alike are one note."""
-    alike: dict[tuple[Kind, str], list[Doubt]] = {}
-    for doubt in doubts:
-        if not doubt.favored or any(claim.is_favored_by(doubt) for claim in claims):
-            alike.setdefault((doubt.kind, doubt.brief), []).append(doubt)
+def _note_doubts(comparison: Comparison, doubts: Sequence[Doubt], claims: Sequence[Claim]) -> list[Note]:
+    """Return the notes on doubts with the same clause: one for all columns in which they are about the same rows."""
+    if doubts[0].kind in {Kind.ESTIMATE, Kind.COMPUTE}:
+        return [note for doubt in doubts for note in note_estimate(doubt)]
+    leads = [[lead for claim in claims for lead in claim.leads_favored_by(doubt)] for doubt in doubts]
+    sentence = _write_for_caption(comparison, doubts, leads)
+    facts: dict[object, list[int]] = {}
+    for position, doubt in enumerate(doubts):
+        rows = (tuple(doubt.favored), tuple(doubt.harmed), bool(doubt.text)) if doubt.favored else doubt.text
+        facts.setdefault(rows, []).append(position)
     notes = []
-    for (kind, brief), found in alike.items():
-        rows = [row for doubt in found for row in doubt.rows]
-        short = f"{brief}: {list_names(rows)}." if rows else f"{brief}."
-        notes.append(Note(" ".join(dict.fromkeys(doubt.text for doubt in found)), Place.CAPTION, short, kind.value))
-    return [*notes, *(Note(doubt.text, Place.APPENDIX | Place.TERMINAL) for doubt in doubts)]
+    for positions in facts.values():
+        first, text = doubts[positions[0]], _write_for_appendix(comparison, [doubts[each] for each in positions])
+        if not first.favored or any(leads[position] for position in positions):
+            notes.append(Note.caveat(text, sentence))
+        else:
+            notes.append(Note.detail(text) if first.is_expected else Note.remark(text))
+    return notes
+
+
+def _name_places(comparison: Comparison, columns: Sequence[str]) -> list[str]:
+    return name_columns(comparison, columns, comparison.compared_columns) if all(columns) else []
+
+
+def _write_for_appendix(comparison: Comparison, doubts: Sequence[Doubt]) -> str:
+    """Say a fact once, with the columns in which it holds. If its numbers differ, they are those of the first."""
+    first, places = doubts[0], _name_places(comparison, [doubt.column for doubt in doubts])
+    where = list_names(places, len(places))
+    if any(doubt.text != first.text for doubt in doubts):
+        return f"{first.text} These numbers are for {first.column}; it is similar for {where or 'all columns'}."
+    return f"{first.text} This holds for {where}." if first.text and places else first.text
+
+
+def _write_for_caption(comparison: Comparison, doubts: Sequence[Doubt], leads: Sequence[Sequence[Lead]]) -> str:
+    """Return one sentence on doubts with the same clause, given the leads that each favors; nothing without any."""
+    clause, columns, conjunction = doubts[0].clause, [doubt.column for doubt in doubts], "and"
+    start = ""
+    if doubts[0].favored:
+        found = [(doubt, *lead) for doubt, own in zip(doubts, leads, strict=True) for lead in own]
+        if not found:
+            return ""
+        leaders, others = (list(dict.fromkeys(entry[side] for entry in found)) for side in (1, 2))
+        columns = [doubt.column for doubt in doubts if _holds_for_all(doubt, leaders, others)]
+        if not {doubt.column for doubt, *_ in found} <= set(columns):
+            start, conjunction = "In some cases, ", "or"
+        least, *_, most = sorted(2 * [doubt.favored[leader] / doubt.harmed[other] for doubt, leader, other in found])
+        clause = clause.format(
+            leaders=join_names(leaders, conjunction, "the leading methods"),
+            others=join_names(others, conjunction, "several other methods"),
+            factor=f"{'' if _name_factor(least) == _name_factor(most) else 'up to '}{_name_factor(most)}",
+        )
+    places = [] if start else _name_places(comparison, columns)
+    if places:
+        start = f"For {join_names(places)}, " if join_names(places) else "In some cases, "
+    begins_with_name = doubts[0].clause.startswith("{") and not clause.startswith("the leading methods")
+    return f"{start}{clause}." if start or begins_with_name else f"{capitalize_first(clause)}."
+
+
+def _holds_for_all(doubt: Doubt, leaders: Sequence[str], others: Sequence[str]) -> bool:
+    """Return whether a doubt's clause is true with all these rows in its fields."""
+    if "{leaders}" not in doubt.clause:
+        return "{others}" not in doubt.clause or doubt.harmed.keys() >= set(others)
+    if "{others}" not in doubt.clause:
+        return doubt.favored.keys() >= set(leaders)
+    return all(doubt.favors(leader, other) for leader in leaders for other in others)
+
+
+def _name_factor(ratio: float) -> str:
+    rounded = float(f"{ratio:.2g}")
+    return "twice" if rounded == 2 else f"{rounded:,.12g} times"

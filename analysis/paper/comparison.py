@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,10 +19,11 @@ from structlearn.analysis.other_answer import select_answer
 from structlearn.analysis.paper.doubts.of_training import find_mixed_tasks, find_training_doubts
 from structlearn.analysis.paper.doubts.of_tuning import find_tuning_doubts
 from structlearn.analysis.paper.ladder import find_ladder
-from structlearn.analysis.paper.notes import LEFT_OUT, Note, Place, texts_for
+from structlearn.analysis.paper.notes import Note, Place, texts_for
 from structlearn.analysis.paper.planned_names import cell_name, name_missing_runs
 from structlearn.analysis.paper.tuning_notes import advise_on_final_runs, describe_tuning, select_cells
 from structlearn.analysis.paper.unit_counts import add_unit_counts
+from structlearn.analysis.paper.wording import count_runs, name_scores, note_left_out
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.cost_estimates import METHODS
 from structlearn.analysis.records.record_schema import VARIANT
@@ -51,7 +53,8 @@ Source = Records | Path | str | Sequence[Path | str]
 ROW = "config:row"
 COLUMN = "config:column"
 """The columns of `Comparison.runs` with the labels of a run's cell. A script may log `row`, but hardly these."""
-_MAX_NAME_WORDS = 20
+_SHARD_WORDS = re.compile(r"\[.*?\]|[*?]|(?<![^\W_])(train|training|shards?|chunks?|part|0\d*)(?![^\W_])")
+"""The parts of a file's name that say nothing of the data."""
 
 
 @dataclass(frozen=True)
@@ -70,6 +73,7 @@ class Comparison:
         cells: The selected cells of a sweep whose variants have `tune` or build on others.
         rivals: The runs of all settings that fall into a cell with others, with `ROW` and `COLUMN`.
         doubts: The reasons to doubt a row's lead. `claims.find_doubts` adds those on the scores and costs of a table.
+        advice: Those of the `notes` that are about reading the records.
     """
 
     records: Records
@@ -83,6 +87,7 @@ class Comparison:
     cells: list[TunedCell]
     rivals: pd.DataFrame
     doubts: list[Doubt]
+    advice: list[Note] = field(default_factory=list)
 
     @property
     def column_key(self) -> str:
@@ -109,6 +114,11 @@ class Comparison:
         """The runs that enter means."""
         return self.runs[grouping.is_averaged(self.runs)]
 
+    @cached_property
+    def compared_columns(self) -> list[str]:
+        """The labels of the columns with several finished rows."""
+        return [str(label) for label, rows in self.finished.groupby(COLUMN, sort=False)[ROW] if grouping.differs(rows)]
+
     @property
     def seeds(self) -> pd.Series[int]:
         """The number of finished runs in each cell that has any."""
@@ -117,26 +127,22 @@ class Comparison:
     @property
     def subject(self) -> str:
         """The model and the data as far as all runs share them, to follow a noun: " of MLP on digits"."""
-        text = ""
-        for word, key in zip(("of", "on"), grouping.MODEL_AND_DATA_COLUMNS, strict=True):
-            if key in self.runs and not grouping.differs(self.runs[key]) and not self.has_import_path(key):
-                text += f" {word} {self._shared_name(key)}"
-        return text
-
-    def has_import_path(self, key: str) -> bool:
-        """Return whether a column has a value such as `nets:build` without a label, which no caption should print."""
-        values = [value for value in self.runs[key].dropna().unique() if not str(value).startswith("torch.optim:")]
-        return any(":" in str(value) and (key, value) not in self.names.texts for value in values)
+        names = zip(("of", "on"), map(self._shared_name, grouping.MODEL_AND_DATA_COLUMNS), strict=True)
+        return "".join(f" {word} {name}" for word, name in names if name)
 
     def _shared_name(self, key: str) -> str:
-        """Name the model or the data. The user's data go by their file, as `tabular` is only a format."""
+        """Name the model or the data, if a caption can. The user's data go by their file, as `tabular` is a format."""
+        if key not in self.runs or grouping.differs(self.runs[key]):
+            return ""
         value = self.runs[key].iloc[0]
-        name = self.names.value(key, value)
-        if key == "config.data.name" and name == value and "config.data.root" in self.runs:  # a label comes first
+        if (key, value) in self.names.texts:
+            return self.names.texts[key, value]
+        if key == "config.data.name" and "config.data.root" in self.runs and has_user_root(self.runs).all():
             roots = self.runs["config.data.root"]
-            if has_user_root(self.runs).all() and not grouping.differs(roots):
-                return Path(str(roots.iloc[0])).stem or name
-        return name
+            stem = "" if grouping.differs(roots) else Path(str(roots.iloc[0])).stem
+            value = _SHARD_WORDS.sub("", stem).strip("_-. ")
+            return self.names.value(key, value).replace("_", " ")
+        return "" if ":" in str(value) else self.names.value(key, value)  # an import path
 
 
 def load_comparison(
@@ -163,16 +169,19 @@ def load_comparison(
         only=only, label=label, order=order, metric=metric, with_failed=with_failed, x=x, reach=reach, rows=rows,
         columns=columns, answer=answer, baseline=baseline,
     )  # fmt: skip
-    given = source if isinstance(source, Records) else load(source)
+    comparison = read_comparison(source if isinstance(source, Records) else load(source), options, against)
+    _check_results(comparison.loaded, comparison.records, comparison.names, options)
+    return comparison
+
+
+def read_comparison(given: Records, options: ReportOptions, against: str = "") -> Comparison:
+    """Return the comparison that `paper`, `report` and their functions show. It may be empty. Raises OptionError."""
     hidden = hide_secrets(given)
-    loaded, advice = select_answer(hidden, answer)
-    advice += describe_hidden_keys(given, hidden)
-    records, names = arrange_records(loaded, options)
-    _check_results(loaded, records, names, options)
-    names = find_ladder(records.runs, names, options, against)
-    comparison = compare_records(loaded, records, names, options)
-    advice += describe_evaluated_scores(loaded, group_by_cell(comparison.runs))
-    return replace(comparison, notes=[*comparison.notes, *map(Note.advice, advice)])
+    loaded, texts = select_answer(hidden, options.answer)
+    advice = list(map(Note.advice, [*texts, *describe_hidden_keys(given, hidden)]))
+    comparison = compare_records(loaded, *arrange_records(loaded, options), options, against)
+    evaluated = map(Note.advice, describe_evaluated_scores(loaded, group_by_cell(comparison.runs)))
+    return replace(comparison, notes=[*comparison.notes, *advice, *evaluated], advice=advice)
 
 
 def _check_results(loaded: Records, records: Records, names: SettingLabels, options: ReportOptions) -> None:
@@ -194,8 +203,11 @@ def _check_results(loaded: Records, records: Records, names: SettingLabels, opti
         raise OptionError(". ".join([problem, " ".join(remedies)]) if remedies else problem)
 
 
-def compare_records(loaded: Records, records: Records, names: SettingLabels, options: ReportOptions) -> Comparison:
+def compare_records(
+    loaded: Records, records: Records, names: SettingLabels, options: ReportOptions, against: str = ""
+) -> Comparison:
     """Put the result of `arrange_records` into rows and columns. Raises OptionError."""
+    names = find_ladder(records, names, options, against)
     cells = select_cells(loaded, options.only, names)
     runs, tasks = assign_columns(records.runs, names)
     for cost in METHODS:  # `claims.py` says which of these totals are estimates
@@ -210,30 +222,47 @@ def compare_records(loaded: Records, records: Records, names: SettingLabels, opt
     notes += describe_unaveraged(shown)
     if count := _count_deselected(loaded.runs, shown):
         text = f"Runs of these settings left out by the selection {' and '.join(options.only)}: {count}."
-        notes.append(Note.caveat(text, f"Runs left out by selection: {count}.", LEFT_OUT))
+        notes += [Note.remark(text), Note.legend(f"{count_runs(count, kind='further')} not included.")]
     notes += [*_describe_irregular(loaded, records, names, shown), *describe_tuning(loaded, cells, names)]
-    notes += [Note.fact(text, "Some samples were left out.") for text in describe_dropped_samples(shown)]
+    notes += map(Note.detail, describe_dropped_samples(shown))
     notes += [Note.advice(str(problem)) for problem in records.problems]
     if find_mixed_rules(shown):
         notes.append(Note.advice(MIXED_RULES_ADVICE))
-    notes += map(Note.advice, [*describe_warnings(shown), *describe_notes(shown)])
-    doubts = _find_doubts(loaded, names, runs, shown)
+    notes += [Note.advice(text, is_warning=True) for text in describe_warnings(shown)]
+    notes += map(Note.advice, describe_notes(shown, join_shared=True))
+    doubts = _find_doubts(loaded, names, runs, shown, row_keys)
     return Comparison(records, names, shown, tasks, row_keys, notes, loaded, options, cells, runs[is_contested], doubts)
 
 
-def _find_doubts(loaded: Records, names: SettingLabels, runs: pd.DataFrame, shown: pd.DataFrame) -> list[Doubt]:
+def _find_doubts(
+    loaded: Records, names: SettingLabels, runs: pd.DataFrame, shown: pd.DataFrame, row_keys: Sequence[str]
+) -> list[Doubt]:
     """Return the doubts of all columns. The `runs` include the settings that have lost to the `shown` ones."""
     doubts, untouched = [], loaded.runs.set_index("run", drop=False)
+    rows_name_size = any(key.startswith("config.model.") for key in row_keys)
     for label, finished in shown[grouping.is_averaged(shown)].groupby(COLUMN, sort=False):
-        column, candidates = str(label), runs[runs[COLUMN] == label]
+        candidates = runs[runs[COLUMN] == label]
         contested = candidates[candidates.groupby(ROW)["group"].transform("nunique") > 1]
         rivals = {str(row): settings for row, settings in contested.groupby(ROW)}
         # These have the values that tuning has chosen, such as a batch size.
         trained = untouched.loc[finished["run"]].assign(group=finished[ROW].to_numpy()).reset_index(drop=True)
-        doubts += find_mixed_tasks(names, column, candidates[grouping.is_averaged(candidates)])
-        doubts += find_tuning_doubts(loaded.study, column, trained, rivals)
-        doubts += find_training_doubts(loaded, column, trained)
+        found = find_mixed_tasks(names, candidates[grouping.is_averaged(candidates)])
+        found += find_tuning_doubts(loaded.study, trained, rivals)
+        found += find_training_doubts(loaded, trained, rows_name_size=rows_name_size)
+        doubts += [replace(doubt, column=str(label)) for doubt in found]
     return doubts
+
+
+def name_columns(comparison: Comparison, columns: Collection[str], among: Collection[str]) -> list[str]:
+    """Name some columns by their sizes or their lengths if that tells them from the others; none if they are all."""
+    if set(columns).issuperset(among):
+        return []
+    for part in ("size", "length"):
+        name_of = {label: getattr(comparison.tasks[label], part) for label in (*among, *columns)}
+        names = dict.fromkeys(name_of[label] for label in columns)
+        if all(names) and {label for label in name_of if name_of[label] in names} == set(columns):
+            return list(names)
+    return list(dict.fromkeys(columns))
 
 
 def group_by_cell(runs: pd.DataFrame) -> pd.DataFrame:
@@ -249,24 +278,19 @@ def describe_unaveraged(shown: pd.DataFrame) -> list[Note]:
     sentences = [
         f"Runs left out of {name}: {_count_outcomes(cell)}." for name, cell in runs.groupby("group", sort=False)
     ]
-    rows = list_names(runs[ROW].tolist(), len(runs))
-    if len(rows.split()) > _MAX_NAME_WORDS:
-        rows = list_names(runs[ROW].tolist())
-    brief = f"Runs left out: {_count_outcomes(runs)} ({rows})."
-    return [Note.caveat(" ".join(sentences), brief, LEFT_OUT)]
+    return [Note.caveat(" ".join(sentences)), note_left_out(runs[ROW].tolist(), grouping.run_outcomes(runs))]
 
 
 def _describe_irregular(loaded: Records, records: Records, names: SettingLabels, shown: pd.DataFrame) -> list[Note]:
     """Return notes on the runs without a record, and on those whose label or mean does not tell what happened."""
-    notes = []
-    for text, settings in find_irregular_runs(name_missing_runs(records, loaded, names), group_by_cell(shown)).items():
-        brief = f"{text}: {count_with_names(settings)}."
-        whole = f"{text}: {count_with_names(settings, len(settings))}."
-        if text == MISSING_RUNS:
-            notes.append(Note.fact(whole, f"Missing runs: {count_with_names(settings)}.", LEFT_OUT))
-        else:
-            notes.append(Note.fact(whole, brief, "irregular runs"))
-        notes.append(Note.advice(brief))
+    found, notes = find_irregular_runs(records, group_by_cell(shown)), []
+    missing = name_missing_runs(records, loaded, names).missing["label"].tolist()
+    if missing:
+        found.insert(0, (MISSING_RUNS, "", missing))
+        notes.append(Note.legend(f"{count_runs(len(missing), kind='planned')} missing."))
+    for text, doubt, settings in found:
+        notes.append(Note(f"{text}: {count_with_names(settings)}.", Place.TERMINAL, is_warning=True, doubt=doubt))
+        notes.append(Note.detail(f"{text}: {count_with_names(settings, len(settings))}."))
     return notes
 
 
@@ -303,7 +327,7 @@ def _keep_best_settings(
     """Return the runs of the best setting in each cell, and notes on the choices. Raises OptionError."""
     kept: list[str] = runs.loc[~is_contested, "group"].tolist()
     choices: dict[str, list[str]] = {}
-    omissions, omitted_rows = [], []
+    omissions = []
     for (row, column), cell in runs[is_contested].groupby([ROW, COLUMN], sort=False):
         task, settings = tasks[str(column)], set(cell["group"])
         finished = list(cell.loc[grouping.is_averaged(cell), "group"].unique())
@@ -326,17 +350,14 @@ def _keep_best_settings(
         if len(others):
             reasons = grouping.run_outcomes(others).mask(grouping.is_averaged(others), f"without {measure}")
             omissions.append(f"Runs of other settings that were not compared with {best}: {_count_values(reasons)}.")
-            omitted_rows += others[ROW].tolist()
-    notes = [
-        Note.caveat(f"Settings chosen by {measure}: {'; '.join(chosen)}.", f"Settings were chosen by {measure}.")
-        for measure, chosen in choices.items()
-    ]
+    notes = [Note.remark(f"Settings chosen by {measure}: {'; '.join(chosen)}.") for measure, chosen in choices.items()]
+    if choices:
+        notes.append(Note.legend(f"Of a method's settings, the best by {name_scores(choices, 'or')} is shown."))
     if any(measure.startswith("test") for measure in choices):
         text = "A choice by the test, for lack of a validation score, makes the test scores too good."
-        notes.append(Note.caveat(text, keyword="chosen by test"))
+        notes.append(Note.caveat(text, "Choosing on the test data makes these scores optimistic."))
     if omissions:
-        brief = f"Runs of other settings left out: {count_with_names(omitted_rows)}."
-        notes.append(Note.caveat(" ".join(omissions), brief, LEFT_OUT))
+        notes.append(Note.remark(" ".join(omissions)))
     positions = {row: position for position, row in enumerate(runs[ROW].unique())}
     shown = runs[runs["group"].isin(kept)].sort_values(ROW, key=lambda rows: rows.map(positions), kind="stable")
     return shown, notes

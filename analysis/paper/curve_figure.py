@@ -12,13 +12,13 @@ from matplotlib.ticker import LogLocator, MaxNLocator
 
 from structlearn.analysis.compare.training_costs import against_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
-from structlearn.analysis.formatting import describe_spread
 from structlearn.analysis.metric_columns import series_columns
 from structlearn.analysis.paper.claims import claim_curves, describe_doubts
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import WIDE_INCHES, capitalize_first
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, essential, texts_for
+from structlearn.analysis.paper.wording import name_scores, note_loss, note_means
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.learning_curves import measured, step_columns
 from structlearn.analysis.plots.mean_curves import (
@@ -36,7 +36,7 @@ from structlearn.analysis.records.record_schema import STEP_COLUMNS
 from structlearn.analysis.report_options import OptionError, read_options, split_words, unknown_value_error
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.style import figure_style
-from structlearn.analysis.what_ran import common_axis, describe_loss
+from structlearn.analysis.what_ran import common_axis
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -147,25 +147,26 @@ def build_figure(comparison: Comparison, score: str, width_cm: float | None, zoo
         if len({(comparison.tasks[panel.label].data, panel.score, panel.is_logarithmic) for panel in panels}) == 1:
             _use_one_scale(cells)
         drawing.draw_legend(figure, None, LegendStyles(styles, list(styles.items())), cells)
-    scores = " and ".join(dict.fromkeys(drawing.metric_name(panel.score) for panel in panels))
     when = "toward the end of training" if panels[0].is_zoomed else "during training"
-    title = f"{capitalize_first(scores)}{comparison.subject} {when}"
-    sentences = [Note.legend(f"{title}: {describe_spread(comparison.seeds)}.")]
-    if comparison.seeds.max() > 1 and any(panel.is_logarithmic for panel in panels):
-        sentences.append(Note.legend("On a logarithmic axis, bands span the seeds instead."))
+    title = f"{capitalize_first(name_scores(panel.score for panel in panels))}{comparison.subject} {when}."
+    spread = "bands show one standard deviation"
+    if any(panel.is_logarithmic for panel in panels):
+        is_mixed = not all(panel.is_logarithmic for panel in panels)
+        spread = f"{spread}, or their range on a logarithmic axis" if is_mixed else "bands show their range"
+    sentences = [Note.legend(title), note_means(comparison.seeds, "line", spread)]
     explanations = [text for panel in panels for text in describe_spikes(panel.points, [panel.score])]
     sentences += map(Note.legend, dict.fromkeys(explanations))
     if any(panel.score in drawing.LOSS_TITLES for panel in panels):
-        sentences.append(Note.fact(describe_loss(group_by_cell(comparison.finished))))
+        sentences.append(note_loss(group_by_cell(comparison.finished)))
     if any(panel.with_first_training for panel in panels):
-        sentences.append(Note.fact(FIRST_TRAINING_NOTE))
+        sentences.append(Note.legend(FIRST_TRAINING_NOTE))
     if len(styles) > max(MAX_DISTINCT_STYLES, len({style.colour for style in styles.values()})):
         text = f"the figure's {len(styles)} lines share colors; choose fewer with --rows, --columns or --only"
         notes.append(Note.advice(text))
-    return CurveFigure(figure, [*sentences, *essential(comparison.notes), *notes])
+    return CurveFigure(figure, [*sentences, *notes, *essential(comparison.notes)])
 
 
-def curve_frame(comparison: Comparison, score: str, zoom: float | None = None) -> tuple[pd.DataFrame, list[str]]:
+def curve_frame(comparison: Comparison, score: str, zoom: float | None = None) -> tuple[pd.DataFrame, list[Note]]:
     """Return the points of the figure's lines, and the notes on them. Raises OptionError."""
     panels, notes = _find_panels(comparison, score)
     panels = [_zoom_to_end(panel, zoom) for panel in panels]
@@ -176,7 +177,7 @@ def curve_frame(comparison: Comparison, score: str, zoom: float | None = None) -
                 spread = curve.high - curve.middle if curve.runs > 1 else float("nan")
                 points = {panel.unit: curve.epoch, "mean": curve.middle, "std": spread, "seeds": curve.runs}
                 parts.append(pd.DataFrame({"setting": row, "panel": panel.title, **points}))
-    return pd.concat(parts, ignore_index=True), texts_for(Place.TERMINAL, notes)
+    return pd.concat(parts, ignore_index=True), notes
 
 
 def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list[Note]]:
@@ -196,9 +197,9 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
         if panel is None and candidates and asked[label] != [score]:  # it was meant for this column
             raise unknown_value_error(f"--curve {label}".strip(), wanted[0], list(candidates))
         if panel is None:
-            notes.append(Note.caveat(f"There is no curve for {label}."))
+            notes.append(Note.caveat(f"There is no curve for {label}.", "Tasks without such a curve have no panel."))
             continue
-        named = group_by_cell(runs)
+        named = runs.assign(group=runs[ROW]) if comparison.is_ladder else group_by_cell(runs)
         if not cost:
             panels.append(panel)
             notes += _describe_curves(panel.points, named, panel.score)
@@ -206,7 +207,7 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
         costs = spent(comparison.records, panel.table, cost)
         for is_total in (False, True) if has_first_training(runs) else (False,):
             points, left_out = against_cost(named, panel.points, costs, cost, with_first_training=is_total)
-            notes += map(Note.caveat, left_out)
+            notes += [Note.caveat(text, "Runs whose cost is unknown or zero are not drawn.") for text in left_out]
             if points[panel.score].isna().all():
                 lacks_cost = True
                 continue
@@ -223,7 +224,7 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
         claim_curves(comparison, panel.label, panel.score, panel.unit, dict.fromkeys(panel.runs["run"], panel.table))
         for panel in panels
     ]
-    return panels, list(dict.fromkeys([*notes, *describe_doubts(comparison, claims)]))
+    return panels, list(dict.fromkeys([*describe_doubts(comparison, claims), *notes]))
 
 
 def _unknown_curve_error(score: str, known: list[str]) -> OptionError:
@@ -260,11 +261,12 @@ def _zoom_to_end(panel: _Panel, share: float | None) -> _Panel:
 
 
 def _describe_curves(points: pd.DataFrame, runs: pd.DataFrame, score: str) -> list[Note]:
-    """Return the `curve_notes`. A caption names the runs that are left out, and the appendix how seeds are averaged."""
+    """Return the `curve_notes`. A caption says that runs are left out, and the appendix how seeds are averaged."""
     has_values = runs["run"].isin(points.loc[points[score].notna(), "run"].unique())
     texts = curve_notes(points, runs, [score])
     averaging = texts if has_values.all() else curve_notes(points, runs[has_values], [score])
-    return [Note(text, Place.APPENDIX | Place.TERMINAL) if text in averaging else Note.caveat(text) for text in texts]
+    doubt = "Runs that did not record this value are not drawn."
+    return [Note.remark(text) if text in averaging else Note.caveat(text, doubt) for text in texts]
 
 
 def _candidate_panels(comparison: Comparison, label: str, runs: pd.DataFrame) -> dict[str, _Panel]:

@@ -17,7 +17,7 @@ from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table, compared_scores
 from structlearn.analysis.paper.size_figure import build_size_figure
 from structlearn.analysis.paper.stacked_sizes import stack_sizes
-from structlearn.analysis.paper.tuned_methods import TunedMethods, arrange_methods, merge_shared_searches
+from structlearn.analysis.paper.tuned_methods import TunedMethods, arrange_searches
 from structlearn.analysis.paper.tuning_figures import TuningFigure, build_tuning_figures
 from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.paper.tuning_table import build_tuning_table
@@ -73,14 +73,9 @@ class PaperData:
         return compare_with_baseline(self.comparison, self.results, self.baseline, length=self.ladder_cost)
 
     @cached_property
-    def study(self) -> TunedMethods | None:
-        """The methods and their searches; None without `tune`."""
-        return arrange_methods(self.comparison.loaded, self.comparison.options, self.comparison.column_key)
-
-    @cached_property
     def searches(self) -> TunedMethods | None:
-        """The `study`, in which a search that several columns share appears once."""
-        return merge_shared_searches(self.study, self.comparison) if self.study else None
+        """The methods and their searches; None without `tune`."""
+        return arrange_searches(self.comparison)
 
     @cached_property
     def tuning_figures(self) -> dict[str, list[TuningFigure]]:
@@ -108,7 +103,7 @@ def finished_speedup_table(paper: PaperData) -> list[ScoreTable]:
     if paper.lacks_lengths:
         paper.omissions.append(
             "there are no speed-ups between finished runs, which need a method with several lengths at one size; vary "
-            "tokens or steps in the grid, and keep that key out of --rows and --baseline"
+            "tokens, steps or epochs in the grid, and keep that key out of --rows and --baseline"
         )
     return _baseline_table(paper, "speedup_finished")
 
@@ -170,9 +165,9 @@ def expected_best_figures(paper: PaperData) -> list[CurveFigure]:
 
 
 def _draw_tuning(paper: PaperData, kind: str) -> list[CurveFigure]:
-    if not paper.study:
+    if not paper.searches:
         return []
-    caveats = essential(describe_tuning(paper.study.loaded, paper.study.cells, paper.study.names))
+    caveats = essential(describe_tuning(paper.searches.loaded, paper.searches.cells, paper.searches.names))
     figures = []
     for part in paper.tuning_figures[kind]:
         width = figure_inches(paper.width_cm, wide=part.panels > 2)

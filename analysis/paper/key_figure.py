@@ -10,19 +10,19 @@ import pandas as pd
 from matplotlib.ticker import NullLocator
 
 from structlearn.analysis import grouping
-from structlearn.analysis.formatting import describe_spread
 from structlearn.analysis.paper.claims import claim_value, describe_doubts, leads_of_best
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
+from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.paper.time_to_score import claim_goal, parse_goals
+from structlearn.analysis.paper.wording import name_scores, note_loss, note_means, spell_out
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_selection import label_runs, resolve_column
 from structlearn.analysis.setting_labels import format_tokens
 from structlearn.analysis.style import figure_style
-from structlearn.analysis.what_ran import describe_loss
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,12 +64,9 @@ def build_key_figure(comparison: Comparison, means: pd.DataFrame, key: str, widt
             axes.set_xlabel(drawing.escape_math(heading))
             set_panel_title(axes, str(label))
         drawing.draw_legend(figure, None, LegendStyles({}, list(styles.items())), all_axes)
-    sentences = [f"Results{comparison.subject} against {heading}: {describe_spread(comparison.seeds)}."]
+    notes = describe_points(comparison, numbers, spell_out(heading))
     if positions.isna().any():
-        sentences.append("A setting without a number for this key is a horizontal line.")
-    notes = list(map(Note.legend, sentences))
-    if numbers["score"].isin(list(drawing.LOSS_TITLES)).any():
-        notes.append(Note.fact(describe_loss(group_by_cell(comparison.finished))))
+        notes.append(Note.legend("A method without such a value is a horizontal line."))
     leads = {label: leads_of_best(comparison, label) for label in comparison.tasks}
     for (label, _), points in places.groupby(["column", "x"]):  # each value of the key has its own leader
         leads[str(label)] += leads_of_best(comparison, str(label), points["setting"].tolist())
@@ -77,6 +74,17 @@ def build_key_figure(comparison: Comparison, means: pd.DataFrame, key: str, widt
     claims += [claim_goal(comparison, label, goal, leads[label]) for label, goal in parse_goals(comparison).items()]
     notes += describe_doubts(comparison, claims)
     return CurveFigure(figure, [*notes, *essential(comparison.notes)], numbers)
+
+
+def describe_points(comparison: Comparison, numbers: pd.DataFrame, axis: str) -> list[Note]:
+    """Return the legend of a figure that draws some of the table's numbers with `draw_scores`."""
+    scores = list(numbers["score"].unique())
+    title = name_scores(scores) if len(scores) <= 2 and set(scores) <= set(comparison.runs) else "results"
+    notes = [Note.legend(f"{capitalize_first(title)}{comparison.subject} against {axis}.")]
+    notes.append(note_means(comparison.seeds, "point", "bars show one standard deviation"))
+    if not drawing.LOSS_TITLES.keys().isdisjoint(scores):
+        notes.append(note_loss(group_by_cell(comparison.finished)))
+    return notes
 
 
 def check_panel_count(count: int) -> None:

@@ -7,13 +7,11 @@ from typing import TYPE_CHECKING
 import pandas as pd
 
 from structlearn.analysis import grouping
-from structlearn.analysis.formatting import describe_spread
 from structlearn.analysis.paper.claims import Claim, claim_value, describe_doubts, leads_of_best
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
-from structlearn.analysis.paper.key_figure import check_panel_count, draw_scores, scale_x_axis
+from structlearn.analysis.paper.key_figure import check_panel_count, describe_points, draw_scores, scale_x_axis
 from structlearn.analysis.paper.ladder import length_cost
-from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.paper.run_lengths import read_lengths, with_first_training
 from structlearn.analysis.plots import drawing
@@ -22,7 +20,7 @@ from structlearn.analysis.plots.pareto import format_spent_axis
 from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.setting_labels import format_tokens
 from structlearn.analysis.style import GREY, figure_style
-from structlearn.analysis.what_ran import describe_loss, list_names
+from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -56,8 +54,8 @@ def build_length_figure(comparison: Comparison, means: pd.DataFrame, key: str, w
             axes.set_xlabel(drawing.escape_math(heading))
             set_panel_title(axes, str(size))
         drawing.draw_legend(figure, None, LegendStyles({}, list(styles.items())), all_axes)
-    title = f"Results of finished runs{comparison.subject} against {heading}: {describe_spread(comparison.seeds)}."
-    return CurveFigure(figure, [Note.legend(title), *_describe_points(comparison, numbers, cost)], numbers)
+    notes = describe_points(comparison, numbers, heading)
+    return CurveFigure(figure, [*notes, *_describe_caveats(comparison, numbers, cost)], numbers)
 
 
 def build_compute_figure(
@@ -84,12 +82,10 @@ def build_compute_figure(
             format_spent_axis(axes, own.assign(run=own.index, epoch=own["x"]), COLUMNS["compute"].axis, "compute")
             set_panel_title(axes, str(data) if grouping.differs(points["data"]) else "")
         drawing.draw_legend(figure, None, LegendStyles({}, list(styles.items())), all_axes)
-    shown = " and ".join(map(drawing.metric_name, numbers["score"].unique()))
-    title = f"{capitalize_first(shown)} of finished runs{comparison.subject} against compute"
-    notes = [Note.legend(f"{title}: {describe_spread(comparison.seeds)}.")]
+    notes = describe_points(comparison, numbers, "training compute")
     if grouping.differs(points["size"]):
-        notes.append(Note.legend("A line joins the lengths of one size."))
-    return CurveFigure(figure, [*notes, *_describe_points(comparison, numbers, "compute", flops)], numbers)
+        notes.append(Note.legend("Each line joins the finished runs of one model size."))
+    return CurveFigure(figure, [*notes, *_describe_caveats(comparison, numbers, "compute", flops)], numbers)
 
 
 def _place_means(comparison: Comparison, means: pd.DataFrame, positions: pd.Series[float]) -> pd.DataFrame:
@@ -109,18 +105,17 @@ def _name_size(axes: Axes, size: str, points: pd.DataFrame, score: str) -> None:
     axes.margins(y=0.1)
 
 
-def _describe_points(
+def _describe_caveats(
     comparison: Comparison, numbers: pd.DataFrame, cost: str, costs: pd.Series[float] | None = None
 ) -> list[Note]:
     """Return the notes that both figures share. Runs whose `costs` are unknown are named."""
     named, notes = group_by_cell(comparison.finished), []
-    if numbers["score"].isin(list(drawing.LOSS_TITLES)).any():
-        notes.append(Note.fact(describe_loss(named)))
     if costs is not None and not (costs > 0).all():
         unknown = list_names(named.loc[~(costs > 0), "group"].tolist())
-        notes.append(Note.caveat(f"Runs whose training FLOPs are unknown are left out ({unknown})."))
+        text = "Runs whose training FLOPs are unknown are left out"
+        notes.append(Note.caveat(f"{text} ({unknown}).", f"{text}."))
     claims = []
     for label, score in numbers[["column", "score"]].drop_duplicates().to_numpy():
         leads = leads_of_best(comparison, label)
         claims += [claim_value(comparison, label, score, leads), Claim(label, cost=cost, leads=leads)]
-    return [*notes, *describe_doubts(comparison, claims), *essential(comparison.notes)]
+    return [*describe_doubts(comparison, claims), *notes, *essential(comparison.notes)]

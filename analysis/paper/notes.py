@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Flag, auto
 from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis.paper.private_paths import hide_folders
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
-CAPTION_WORDS: Final = 60
-LEFT_OUT: Final = "omitted runs"
-"""The keyword of all notes on runs that are in no result."""
+_MAX_DOUBTS: Final = 2  # in a caption
 
 
 class Place(Flag):
@@ -29,92 +27,67 @@ class Note:
     """A sentence and its places.
 
     Attributes:
-        text: The whole sentence. An empty one appears nowhere.
+        text: The sentence. An empty one appears nowhere.
         places: Where it appears.
-        brief: What a caption says if it has no room for the text. That may be nothing. With None, the text stays.
-        keyword: What a caption says, in a list of caveats, if it has no room for the brief forms either.
+        is_warning: Whether it can change a conclusion.
+        doubt: What a caption says of it, unless two other doubts come first. It has no keys and no lists.
     """
 
     text: str
     places: Place
-    brief: str | None = None
-    keyword: str = ""
-
-    @property
-    def short(self) -> str:
-        """The shortest sentence for a caption."""
-        return self.text if self.brief is None else self.brief
+    is_warning: bool = False
+    doubt: str = ""
 
     @classmethod
     def legend(cls, text: str) -> Note:
-        """Say what a table or a figure shows, in its caption."""
+        """Say in a caption what the numbers are, which seeds they have, or what a mark means."""
         return cls(text, Place.CAPTION)
 
     @classmethod
-    def fact(cls, text: str, brief: str | None = "", keyword: str = "") -> Note:
-        """Say how the results came about: in the appendix, and in a caption that has room."""
-        return cls(text, Place.CAPTION | Place.APPENDIX, brief, keyword)
+    def caveat(cls, text: str, doubt: str = "") -> Note:
+        """Warn the author of what can change a conclusion, and tell the reader in the appendix."""
+        return cls(text, Place.APPENDIX | Place.TERMINAL, is_warning=True, doubt=doubt)
 
     @classmethod
-    def caveat(cls, text: str, brief: str | None = None, keyword: str = "") -> Note:
-        """Say everywhere what is missing or doubtful."""
-        return cls(text, Place.CAPTION | Place.APPENDIX | Place.TERMINAL, brief, keyword)
+    def remark(cls, text: str) -> Note:
+        """Tell the author, and the reader in the appendix, of something that favors no row."""
+        return cls(text, Place.APPENDIX | Place.TERMINAL)
 
     @classmethod
     def detail(cls, text: str) -> Note:
-        """Say in the appendix what is too technical for a caption."""
+        """Say in the appendix how the results came about."""
         return cls(text, Place.APPENDIX)
 
     @classmethod
-    def advice(cls, text: str) -> Note:
+    def advice(cls, text: str, *, is_warning: bool = False) -> Note:
         """Tell the author, and no reader."""
-        return cls(text, Place.TERMINAL)
+        return cls(text, Place.TERMINAL, is_warning)
 
 
 def texts_for(places: Place, notes: Iterable[Note]) -> list[str]:
-    """Return the distinct whole sentences that go to any of these places."""
-    return list(dict.fromkeys(note.text.strip() for note in notes if note.places & places and note.text))
+    """Return the distinct sentences that go to any of these places, the warnings first."""
+    ordered = sorted(notes, key=lambda note: not note.is_warning)
+    return list(dict.fromkeys(note.text.strip() for note in ordered if note.places & places and note.text))
+
+
+def split_warnings(notes: Sequence[Note]) -> tuple[list[str], list[str]]:
+    """Return the author's warnings, and the other sentences for the author. A warning on any table is one."""
+    warnings = texts_for(Place.TERMINAL, [note for note in notes if note.is_warning])
+    return warnings, texts_for(Place.TERMINAL, notes)[len(warnings) :]
 
 
 def essential(notes: Iterable[Note]) -> list[Note]:
-    """Return the notes that no caption may omit. Figures repeat only these from the table."""
-    return [note for note in notes if Place.CAPTION in note.places and note.brief != ""]
+    """Return what a caption takes from some notes, for a further table or figure of the same runs."""
+    return [
+        replace(note, places=note.places & Place.CAPTION)
+        for note in notes
+        if Place.CAPTION in note.places or note.doubt
+    ]
 
 
-def compose_caption(notes: Iterable[Note]) -> str:
-    """Join the notes of a caption in their order, in at most `CAPTION_WORDS` if its legend leaves room for that.
-
-    Each note begins as its brief form. While the caption is too long, caveats shrink to their keywords, the longest
-    first. Those without a keyword come last, and are left to the appendix. Any room goes to whole sentences.
-    """
-    sentences = {note: note.short for note in notes if Place.CAPTION in note.places and note.text}
-    caveats = [note for note in sentences if note.keyword or Place.TERMINAL in note.places]
-    foldable = sorted(filter(sentences.get, caveats), key=lambda note: (not note.keyword, -len(note.short.split())))
-    attempts = []
-    for count in range(len(foldable) + 1):
-        attempts.append(_join_caption(sentences, foldable[:count]))
-        if len(attempts[-1].split()) <= CAPTION_WORDS:
-            break
-    if len(attempts) > 1:
-        return min(attempts, key=lambda text: len(text.split()))
-    for note in dict.fromkeys([*caveats, *sentences]):
-        if len(_join_caption(sentences | {note: note.text}).split()) <= CAPTION_WORDS:
-            sentences[note] = note.text
-    return _join_caption(sentences)
-
-
-def _join_caption(sentences: Mapping[Note, str], folded: Sequence[Note] = ()) -> str:
-    texts = [text.strip() for note, text in sentences.items() if text and note not in folded]
-    if folded:
-        keywords = dict.fromkeys(note.keyword or "see the appendix" for note in folded)
-        texts.append(f"Caveats: {'; '.join(keywords)}.")
-    return hide_folders(" ".join(dict.fromkeys(texts)))
-
-
-def full_caption(notes: Iterable[Note]) -> str:
-    """Return a caption for the report, which has no appendix and no limit of words."""
-    caption = ""
-    for text in texts_for(Place.CAPTION | Place.APPENDIX, notes):
-        if f" {text}" not in caption:  # one note of a caption may hold several of the appendix
-            caption += f" {text}"
-    return caption.strip()
+def compose_caption(notes: Sequence[Note], further: str = "The appendix lists further limitations.") -> str:
+    """Return a caption: the legend, the first two doubts, and the sentence `further` if there are more."""
+    doubts = list(dict.fromkeys(note.doubt for note in notes if note.doubt))
+    if len(doubts) > _MAX_DOUBTS:
+        doubts[_MAX_DOUBTS:] = [further]
+    return hide_folders(" ".join([*texts_for(Place.CAPTION, notes), *doubts]).strip())

@@ -14,15 +14,27 @@ from structlearn.analysis.digits import format_difference, hides_difference
 MAX_DECIMALS: Final = 6
 
 
+def least_decimals_of(runs: pd.DataFrame, score: str) -> int:
+    """Return the decimals that a score has at least. Papers on language models give three of a loss."""
+    has_tokens = runs.filter(["tokens", grouping.TOKENS_COLUMN]).notna().any(axis=None)
+    return 3 if has_tokens and score.lower().endswith("loss") else 0
+
+
 def format_means(
-    summary: pd.DataFrame, factor: float, direction: str, *, is_count: bool, rivals: pd.Series[bool] | None = None
+    summary: pd.DataFrame,
+    factor: float,
+    direction: str,
+    *,
+    is_count: bool,
+    rivals: pd.Series[bool] | None = None,
+    least_decimals: int = 0,
 ) -> tuple[list[str], list[int]]:
     """Format the `mean` and `std` of each row, and return the bold rows, which are the best of the `rivals`.
 
     Means that look equal are all bold, unless no row is worse.
     """
     means, spreads = factor * summary["mean"].to_numpy(), factor * summary["std"].to_numpy()
-    style = number_style(means, spreads, is_count=is_count)
+    style = number_style(means, spreads, is_count=is_count, least_decimals=least_decimals)
     cells = []
     for mean, spread in zip(means, spreads, strict=True):
         text = formatting.MISSING if math.isnan(mean) else format(mean, f"z{style}").replace("-", "−")
@@ -38,20 +50,20 @@ def format_means(
     return cells, bold
 
 
-def format_differences(values: np.ndarray) -> list[list[str]]:
+def format_differences(values: np.ndarray, least_decimals: int = 0) -> list[list[str]]:
     """Format the difference, the lower limit and the upper limit of each row of `values`, with their signs."""
     widths = values[:, 2] - values[:, 0]
-    decimals = max(_decimals_for(np.nanmax(abs(values), axis=1), 2), _decimals_for(widths, 1))
+    decimals = max(_decimals_for(np.nanmax(abs(values), axis=1), 2), _decimals_for(widths, 1), least_decimals)
     style = _separating_style(values[:, 0], widths / 2, decimals)
     return [format_difference(row, style) for row in values]
 
 
-def number_style(means: np.ndarray, spreads: np.ndarray, *, is_count: bool) -> str:
+def number_style(means: np.ndarray, spreads: np.ndarray, *, is_count: bool, least_decimals: int = 0) -> str:
     """Return one format for a column: three digits of its typical mean, and at least one of its typical spread.
 
     It has more digits if it needs them to tell two rows apart.
     """
-    decimals = _decimals_for(means, 3)
+    decimals = max(_decimals_for(means, 3), least_decimals)
     if not is_count:
         decimals = max(decimals, _decimals_for(spreads, 1))
     return _separating_style(means, spreads, decimals)

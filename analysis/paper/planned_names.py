@@ -13,6 +13,7 @@ from structlearn.analysis.records.config_columns import column_of_key, flatten_c
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_selection import resolve_column
+from structlearn.arguments.ladder_file import LENGTH_KEYS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -31,18 +32,42 @@ def cell_name(row: str, column: str) -> str:
     return f"{row} with {column}" if column else row
 
 
-def name_cells(loaded: Records, names: SettingLabels) -> list[TunedCell]:
-    """Return the study's cells, each labeled by its variant and the fewest values that tell it from its siblings."""
-    points = [_point_by_column(loaded.runs, cell) for cell in loaded.study.cells]
+def name_cells(loaded: Records, names: SettingLabels, given: Sequence[TunedCell] = ()) -> list[TunedCell]:
+    """Label the given cells, or the study's, by their variant and the fewest values that tell it from its siblings."""
+    given = given or loaded.study.cells
+    points = [_point_by_column(loaded.runs, cell) for cell in given]
     siblings: dict[str, list[dict[str, Any]]] = {}
-    for cell, point in zip(loaded.study.cells, points, strict=True):
+    for cell, point in zip(given, points, strict=True):
         siblings.setdefault(cell.variant, []).append(point)
     columns = {variant: _distinguishing_columns(alike) for variant, alike in siblings.items()}
     cells = []
-    for cell, point in zip(loaded.study.cells, points, strict=True):
+    for cell, point in zip(given, points, strict=True):
         phrases = [_phrase(names, column, point[column]) for column in columns[cell.variant] if column in point]
         cells.append(replace(cell, label=cell_name(names.value(VARIANT, cell.variant), ", ".join(phrases))))
     return cells
+
+
+def name_searches(loaded: Records, cells: Sequence[TunedCell], names: SettingLabels) -> list[TunedCell]:
+    """Return one cell for all that share their trials, with their final runs, and named by the values they share.
+
+    Cells without trials are one search if they differ only in their length.
+    """
+    alike: dict[str, list[TunedCell]] = {}
+    for cell in cells:
+        point = {key: value for key, value in flatten_config(cell.point).items() if key not in LENGTH_KEYS}
+        search = [cell.prefix, cell.variant, cell.trial_runs or point, cell.inherited, cell.decided, cell.is_waiting]
+        alike.setdefault(repr(search), []).append(cell)
+    if len(alike) == len(cells):
+        return list(cells)
+    searches = []
+    for same in alike.values():
+        first, *others = (flatten_config(cell.point) for cell in same)
+        point = {key: value for key, value in first.items() if all(other.get(key) == value for other in others)}
+        sources = {run: source for cell in same for run, source in cell.sources.items()}
+        searches.append(
+            replace(same[0], point=point, final=[run for cell in same for run in cell.final], sources=sources)
+        )
+    return name_cells(loaded, names, searches)
 
 
 def _point_by_column(runs: pd.DataFrame, cell: TunedCell) -> dict[str, Any]:

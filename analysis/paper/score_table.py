@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -15,7 +14,6 @@ from structlearn.analysis import formatting, grouping
 from structlearn.analysis.evaluated_scores import advise_on_absent_score
 from structlearn.analysis.first_training import (
     FIRST_TRAINING_COLUMNS,
-    FIRST_TRAINING_NOTE,
     has_first_training,
     total_column,
 )
@@ -24,20 +22,21 @@ from structlearn.analysis.paper.claims import Claim, Lead, claim_value, describe
 from structlearn.analysis.paper.column_scores import assign_scores
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first
-from structlearn.analysis.paper.notes import Note
-from structlearn.analysis.paper.number_cells import MAX_DECIMALS, format_means
+from structlearn.analysis.paper.notes import Note, Place
+from structlearn.analysis.paper.number_cells import MAX_DECIMALS, format_means, least_decimals_of
 from structlearn.analysis.paper.planned_names import cell_name
 from structlearn.analysis.paper.published_values import PlacedValues, place_published, source_marks
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
 from structlearn.analysis.paper.time_to_score import Goal, claim_goal, goal_cost, parse_goals, spent_until
 from structlearn.analysis.paper.unit_counts import UNIT_COUNTS, expand_widths
+from structlearn.analysis.paper.wording import count_runs, name_scores, note_loss, note_means, spell_out
 from structlearn.analysis.plots.drawing import metric_name
-from structlearn.analysis.records.column_table import COLUMNS, Column, Role, names_of
+from structlearn.analysis.records.column_table import COLUMNS, Column, Role, model_sizes, names_of
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 from structlearn.analysis.report_options import OptionError, split_words, unknown_value_error
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.seed_statistics import summarize_by_setting
-from structlearn.analysis.what_ran import OPTIMIZER_COLUMN, count_with_names, describe_loss, list_names, loss_headings
+from structlearn.analysis.what_ran import count_with_names, list_names, loss_headings
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
 
 if TYPE_CHECKING:
@@ -47,7 +46,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.records.sweep_files import PublishedRow
 
 _LOSSES: Final = ("train_loss", "valid_loss", "test_loss")
-_GROUP_OPTIMIZER: Final = re.compile(r"config\.optimizer\.groups\.\d+\.name")
+_MAX_NAMED_SCORES: Final = 3  # in a caption's title
 _HEADINGS: Final = {
     "test_rmse": "test RMSE",
     "valid_rmse": "valid RMSE",
@@ -64,7 +63,7 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
     placed, unshown = place_published(comparison)
     scores_of = {block: asked[block] or _default_scores(comparison, block, placed) for block in comparison.tasks}
     unshown += _describe_unshown_scores(placed, scores_of)
-    notes = [Note.caveat(text, "") for text in unshown]
+    notes = list(map(Note.remark, unshown))
     placed = [values for values in placed if values.published.scores.keys() & scores_of[values.column]]
     rows, marks = _table_rows(comparison, placed), source_marks(placed)
     columns, numbers, gaps, claims = [], [], [], []
@@ -79,8 +78,9 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
                 notes.append(Note.advice(f"{block} has no {score}, and so no such column; {advice}"))
                 continue
             heading, factor = heading_and_factor(comparison, block, score, comparison.finished[score])
-            is_count = _is_scaled(find_column(runs, score))
-            cells, bold = format_means(summary, factor, score_direction(runs, score), is_count=is_count)
+            is_count, decimals = _is_scaled(find_column(runs, score)), least_decimals_of(runs, score)
+            direction = score_direction(runs, score)
+            cells, bold = format_means(summary, factor, direction, is_count=is_count, least_decimals=decimals)
             columns.append(TableColumn(block, capitalize_first(heading), cells, bold, is_score=True))
             claims.append(claim_value(comparison, block, score, _bold_leads(comparison, block, rows, bold)))
             if beside:
@@ -104,12 +104,15 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
                 columns.append(column)
                 numbers.append(summary)
                 claims.append(claim)
-    title, columns = _share_heading(comparison, columns)
-    sentences = _describe_means(comparison, title, columns, placed)
     long = pd.concat(numbers, ignore_index=True).rename(columns={"count": "seeds"})
-    sentences += _describe_columns(comparison, list(long["score"].unique()), marks, goals)
-    sentences += [Note.fact(describe_compared_scores(comparison.runs), None), *_describe_what_ran(comparison)]
-    sentences += [*describe_doubts(comparison, claims), *comparison.notes, *gaps]
+    shown = list(dict.fromkeys(score for block_scores in scores_of.values() for score in block_scores))
+    title, columns = _share_heading(comparison, columns, shown)
+    sentences = [
+        *_describe_means(comparison, title, columns, placed),
+        *_describe_columns(comparison, shown, marks, goals),
+    ]
+    claims = [replace(claim, shows_size=not set(shown).isdisjoint(model_sizes())) for claim in claims]
+    sentences += [*_describe_ranks(comparison), *describe_doubts(comparison, claims), *comparison.notes, *gaps]
     long = long[list(dict.fromkeys(["setting", "column", "score", "mean", "std", "seeds", *long.columns]))]
     return ScoreTable([*_label_columns(comparison, rows), *columns], long, [*sentences, *notes])
 
@@ -118,22 +121,29 @@ def _bold_leads(comparison: Comparison, block: str, rows: Sequence[str], bold: S
     return leads_of(comparison, block, [rows[position] for position in bold])
 
 
-def _share_heading(comparison: Comparison, columns: list[TableColumn]) -> tuple[str, list[TableColumn]]:
+def _share_heading(
+    comparison: Comparison, columns: list[TableColumn], scores: Sequence[str]
+) -> tuple[str, list[TableColumn]]:
     """Return the caption's title and the columns. A heading that all data sets share is said once, as the title."""
     if len(comparison.tasks) > 1 and len({column.heading for column in columns}) == 1:
-        return columns[0].heading, [replace(column, block="", heading=column.block) for column in columns]
-    return "Results", columns
+        return spell_out(columns[0].heading), [replace(column, block="", heading=column.block) for column in columns]
+    return name_scores(scores) if len(scores) <= _MAX_NAMED_SCORES else "results", columns
 
 
 def _describe_means(
     comparison: Comparison, title: str, columns: Sequence[TableColumn], placed: Sequence[PlacedValues]
 ) -> list[Note]:
     """Return the sentences with which the caption begins."""
-    sentences = [Note.legend(f"{title}{comparison.subject}: {formatting.describe_spread(comparison.seeds)}.")]
+    sentences = [
+        Note.legend(f"{capitalize_first(title)}{comparison.subject}."),
+        Note.legend(describe_compared_scores(comparison.runs)),
+        note_means(comparison.seeds, "cell"),
+    ]
     if any(column.bold for column in columns):
-        sentences.append(Note.legend(f"{'Our best' if placed else 'Best'} means are bold."))
-    if any(cell.space or cell.inherited for cell in comparison.cells):
-        sentences.append(Note.fact("Tuned values were chosen by validation, with other seeds."))
+        has_blocks = len({task.size for task in comparison.tasks.values() if task.length}) > 1
+        place = "for each size and length" if has_blocks else "in each column"
+        place = f" {place}" if sum(bool(column.bold) for column in columns) > 1 else ""
+        sentences.append(Note.legend(f"{'Our' if placed else 'The'} best result{place} is bold."))
     return sentences
 
 
@@ -146,25 +156,24 @@ def _describe_columns(
         sources = "; ".join(
             f"{source.removesuffix('.') or 'an unnamed source'}{mark}" for source, mark in marks.items()
         )
-        sentences.append(Note.fact(f"Published values are from {sources}.", None))
+        sentences.append(Note.legend(f"Published values are from {sources}."))
     if goals:
-        reached = " or ".join(dict.fromkeys(map(str, goals.values())))
-        text = f"The cost to {reached} is that until the first evaluation which is at least as good."
-        sentences.append(Note.fact(text, f"The goal is {reached}."))
+        reached = " or ".join(dict.fromkeys(f"a {name_scores([goal.score])} of {goal.text}" for goal in goals.values()))
+        sentences.append(Note.legend(f"Costs to a goal are counted until the first evaluation with {reached}."))
     runs = comparison.finished
     if any(score in _LOSSES for score in scores):
-        sentences.append(Note.fact(describe_loss(group_by_cell(runs))))
-    sentences += [Note.fact(column.meaning) for column in map(partial(find_column, runs), scores) if column]
+        sentences.append(note_loss(group_by_cell(runs)))
+    sentences += [Note.legend(column.meaning) for column in map(partial(find_column, runs), scores) if column]
     costs = [score for score in scores if score in FIRST_TRAINING_COLUMNS] + [goal_cost(comparison)] * bool(goals)
     if has_first_training(runs) and costs:
-        sentences.append(Note.fact(f"{FIRST_TRAINING_NOTE} A total includes it.", "Totals include the starting model."))
+        sentences.append(Note.legend("Totals include the training of the model from which a run starts."))
         unknown = runs[runs[[FIRST_TRAINING_COLUMNS[cost] for cost in costs]].isna().any(axis="columns")]
         if len(unknown):
             names = list_names(list(map(cell_name, unknown[ROW], unknown[COLUMN])))
             text = (
                 f"Runs in no total, because the cost of their first training has no record: {len(unknown)} ({names})."
             )
-            sentences.append(Note.caveat(text))
+            sentences.append(Note.caveat(text, "The totals omit runs whose first training has no known cost."))
     return sentences
 
 
@@ -189,7 +198,7 @@ def _describe_gaps(runs: pd.DataFrame, block: str, score: str) -> list[Note]:
         return []
     counts = rows.value_counts(sort=False).items()
     text = " ".join(f"Runs of {cell_name(str(row), block)} without {name}: {count}." for row, count in counts)
-    return [Note.fact(text, f"{cell_name('Runs', block)} lacking {name}: {count_with_names(rows.tolist())}.")]
+    return [Note(text, Place.APPENDIX, doubt=f"{count_runs(len(rows), of=rows)} without {name_scores([score])}.")]
 
 
 def _describe_unshown_scores(placed: Sequence[PlacedValues], scores_of: dict[str, list[str]]) -> list[str]:
@@ -270,16 +279,17 @@ def _goal_column(
     for position, (reached, never) in enumerate(zip(summary["count"], summary["never"], strict=True)):
         if never:
             cells[position] = f"{cells[position]} ({reached:.0f} of {reached + never:.0f})" if reached else "never"
-    notes = []
-    reasons = [
-        (f"that never reached {goal}", costs == math.inf, "Costs omit seeds that never reached the goal."),
-        (f"that have no known cost to {goal}", costs.isna(), None),
-    ]
-    for reason, applies, brief in reasons:
+    notes, unknown = [], "Runs without a known cost to the goal are left out."
+    if any(" of " in cell for cell in cells):
+        notes.append(Note.legend("Parentheses count the seeds that reached the goal; the means omit the others."))
+    for reason, applies, doubt in (
+        (f"that never reached {goal}", costs == math.inf, ""),
+        (f"that have no known cost to {goal}", costs.isna(), unknown),
+    ):
         names = [cell_name(row, block) for row in runs.loc[applies, ROW]]
         if names:
             notes.append(
-                Note.caveat(f"Runs {reason}, and are in no mean of its cost: {count_with_names(names)}.", brief)
+                Note.caveat(f"Runs {reason}, and are in no mean of its cost: {count_with_names(names)}.", doubt)
             )
     heading = f"Total {heading}" if is_total else capitalize_first(heading)
     return TableColumn(block, f"{heading} to {goal.text}", cells, bold), summary, notes
@@ -407,8 +417,8 @@ def _has_rank_column(comparison: Comparison) -> bool:
     return grouping.differs(runs["world_size"]) and not grouping.varies_within(runs, "world_size", [ROW])
 
 
-def _describe_what_ran(comparison: Comparison) -> list[Note]:
-    """Return a note on the optimizers, and one on ranks and exchanges. Half of either would mislead."""
+def _describe_ranks(comparison: Comparison) -> list[Note]:
+    """Return the appendix's notes on the ranks, and on the exchanges as they have run."""
     runs, sentences = comparison.runs, []
     if runs["world_size"].max() > 1 and not _has_rank_column(comparison):
         sentences.append(f"Ranks: {_describe_values(runs, runs['world_size'].astype(str))}.")
@@ -416,25 +426,7 @@ def _describe_what_ran(comparison: Comparison) -> list[Note]:
         exchanges = runs[COMMUNICATION].mask((runs[COMMUNICATION] == NO_EXCHANGE) & (runs["world_size"] == 1))
         if exchanges.notna().any():
             sentences.append(f"Communication: {_describe_values(runs, exchanges)}.")
-    return [_describe_optimizers(comparison), Note.fact(" ".join(sentences))]
-
-
-def _describe_optimizers(comparison: Comparison) -> Note:
-    """Name the optimizers that the labels do not show. A caption has none if a custom one has no label."""
-    runs, sentences, is_private = comparison.runs, [], False
-    keys = list(filter(_GROUP_OPTIMIZER.fullmatch, map(str, runs.columns)))
-    if OPTIMIZER_COLUMN in runs and OPTIMIZER_COLUMN not in comparison.row_keys:
-        keys.insert(0, OPTIMIZER_COLUMN)
-    for key in keys:
-        names = pd.Series([comparison.names.value(key, name) for name in runs[key]], index=runs.index)
-        names = names.str.removeprefix("torch.optim:").mask(runs[key].isna())
-        if key == OPTIMIZER_COLUMN and grouping.differs(names):
-            names = names.mask((names == runs[ROW]) | (names == runs.get(VARIANT, runs[ROW]).astype(str)))
-        if names.notna().any():
-            subject = "Optimizer" if key == OPTIMIZER_COLUMN else "Optimizer of some parameters"
-            sentences.append(f"{subject}: {_describe_values(runs, names)}.")
-            is_private |= comparison.has_import_path(key)
-    return Note.detail(" ".join(sentences)) if is_private else Note.fact(" ".join(sentences))
+    return list(map(Note.detail, sentences))
 
 
 def _describe_values(runs: pd.DataFrame, values: pd.Series[str]) -> str:

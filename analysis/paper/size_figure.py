@@ -10,19 +10,20 @@ import pandas as pd
 from structlearn.analysis.compare.comparable_runs import describe_unranked
 from structlearn.analysis.compare.pareto_fronts import draw_settings, front_table, with_own_fronts
 from structlearn.analysis.compare.run_sizes import split_by_size
-from structlearn.analysis.formatting import column_format, describe_spread
+from structlearn.analysis.formatting import column_format
 from structlearn.analysis.grouping import differs
 from structlearn.analysis.paper.claims import claim_front, describe_doubts
-from structlearn.analysis.paper.comparison import COLUMN, group_by_cell
+from structlearn.analysis.paper.comparison import group_by_cell
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note, essential
+from structlearn.analysis.paper.wording import name_scores, note_loss, note_means
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.plots.pareto import format_cost_axis
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.style import figure_style
-from structlearn.analysis.what_ran import describe_loss, list_names
+from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -54,11 +55,7 @@ def build_size_figure(
         variants = [comparison.names.value(VARIANT, variant_of[group]) for group in table["group"]]
         if len(table):
             tables[label] = with_own_fronts(table, variants, task, size).assign(column=label)
-            columns = models[COLUMN].unique()
-            claims += [
-                claim_front(comparison, replace(task, label=column), models[models[COLUMN] == column], table)
-                for column in columns
-            ]
+            claims += claim_front(comparison, task.tested, models, table)
     if not any(differs(table[size]) for table in tables.values()):
         return None
     numbers = pd.concat(tables.values(), ignore_index=True).rename(columns={"group": "setting", "entry": VARIANT})
@@ -75,22 +72,29 @@ def build_size_figure(
             set_panel_title(axes, label)
         legend = [(entry, style) for entry, style in styles.items() if (numbers[VARIANT] == entry).any()]
         drawing.draw_legend(figure, None, LegendStyles({}, legend), cells)
-    shown = " and ".join(dict.fromkeys(drawing.metric_name(task.tested) for task in tasks))
-    sentences = [
-        f"{capitalize_first(shown)}{comparison.subject} against {heading}: {describe_spread(numbers['seeds'])}."
-    ]
-    if numbers.duplicated([VARIANT, "column"]).any():
-        chosen_by = " or ".join(dict.fromkeys(drawing.metric_name(task.chosen_by) for task in tasks))
-        sentences.append(f"A line joins each variant's Pareto front by {chosen_by}; its other settings are hollow.")
-    notes, named = list(map(Note.legend, sentences)), group_by_cell(runs)
-    if any(task.score_name == "loss" for task in tasks):
-        notes.append(Note.fact(describe_loss(named)))
+    named = group_by_cell(runs)
+    notes = _describe_points(comparison, tasks, numbers, heading if size == "flops" else f"number of {heading}")
+    notes += describe_doubts(comparison, claims)
     unsized = named.loc[named[size].isna(), "group"].tolist()
     if unsized:
-        notes.append(Note.caveat(f"Runs without {heading} are left out ({list_names(unsized)})."))
-    notes += [Note.fact(describe_unranked(comparison.tasks[claim.column]), None) for claim in claims]
-    notes += describe_doubts(comparison, claims)
+        text = f"Runs without {heading} are left out ({list_names(unsized)})."
+        notes.append(Note.caveat(text, "Runs whose size is unknown are left out."))
+    notes += [Note.detail(describe_unranked(comparison.tasks[claim.column])) for claim in claims]
     return CurveFigure(figure, [*notes, *essential(comparison.notes)], numbers)
+
+
+def _describe_points(
+    comparison: Comparison, tasks: list[ComparableRuns], numbers: pd.DataFrame, axis: str
+) -> list[Note]:
+    title = f"{capitalize_first(name_scores(task.tested for task in tasks))}{comparison.subject} against the {axis}."
+    notes = [Note.legend(title), note_means(numbers["seeds"], "point", "bars show one standard deviation")]
+    if numbers.duplicated([VARIANT, "column"]).any():
+        chosen_by = name_scores((task.chosen_by for task in tasks), "or")
+        hollow = "" if numbers["front"].all() else ", and its other points are hollow"
+        notes.append(Note.legend(f"Each line joins a method's Pareto front by {chosen_by}{hollow}."))
+    if any(task.score_name == "loss" for task in tasks):
+        notes.append(note_loss(group_by_cell(comparison.finished)))
+    return notes
 
 
 def _draw_variant(axes: Axes, rows: pd.DataFrame, size: str, score: str, style: LineStyle, *, is_ladder: bool) -> None:

@@ -78,16 +78,21 @@ class ScoreTable:
         return self._width() <= _PAGE_CHARS
 
     @property
-    def warnings(self) -> list[str]:
-        """The notes for a terminal, and a warning if it will not fit a page."""
-        warnings = texts_for(Place.TERMINAL, self.notes)
+    def advice(self) -> list[Note]:
+        """What to do if it will not fit a page."""
+        texts = []
         if not self.fits_page:
-            warnings.append(
+            texts.append(
                 "the table is probably wider than a page; choose fewer with --score or --only, or shorten with --label"
             )
         if len(self.columns[0].cells) > _PAGE_ROWS:
-            warnings.append("the table is probably longer than a page; choose fewer rows with --only")
-        return warnings
+            texts.append("the table is probably longer than a page; choose fewer rows with --only")
+        return list(map(Note.advice, texts))
+
+    @property
+    def warnings(self) -> list[str]:
+        """The notes for a terminal."""
+        return texts_for(Place.TERMINAL, [*self.notes, *self.advice])
 
     def as_text(self) -> pd.DataFrame:
         """Return the cells under their headings."""

@@ -11,7 +11,8 @@ import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.logged_values import logged_column
-from structlearn.analysis.paper.comparison import COLUMN, ROW, assign_columns, find_row_keys
+from structlearn.analysis.paper.comparison import COLUMN, ROW, assign_columns, find_row_keys, name_columns
+from structlearn.analysis.paper.planned_names import name_searches
 from structlearn.analysis.paper.private_paths import without_folders
 from structlearn.analysis.paper.tuning_notes import select_cells
 from structlearn.analysis.records.config_columns import column_of_key
@@ -72,9 +73,8 @@ class TunedMethods:
         return self.names.value(column, value, digits)
 
 
-def arrange_methods(loaded: Records, options: ReportOptions, columns: str = "") -> TunedMethods | None:
+def arrange_methods(loaded: Records, options: ReportOptions) -> TunedMethods | None:
     """Return the selected methods, also those without a final run; None if none is tuned. Raises OptionError."""
-    options = replace(options, columns=columns or options.columns)
     cells = select_cells(loaded, options.only, parse_labels(name_adamw(loaded.runs), options.label))
     if not cells:
         return None
@@ -103,43 +103,39 @@ def arrange_methods(loaded: Records, options: ReportOptions, columns: str = "") 
     return TunedMethods(loaded, names, runs, methods)
 
 
-def merge_shared_searches(study: TunedMethods, comparison: Comparison) -> TunedMethods:
-    """Return the methods in the rows of a ladder, with one entry for all sizes and lengths that share their trials.
+def arrange_searches(comparison: Comparison) -> TunedMethods | None:
+    """Return the methods of a comparison. In a ladder, all sizes and lengths that share their trials are one entry."""
+    study = arrange_methods(comparison.loaded, comparison.options)
+    if study is None or not comparison.is_ladder:
+        return study
+    runs, methods = comparison.runs, []
+    for search in name_searches(comparison.loaded, comparison.cells, comparison.names):
+        finals = runs[runs["run"].isin(search.final)]
+        methods.append(
+            _place_method(comparison, finals, search, {}) if len(finals) else Method(search.label, "", search, {})
+        )
+    untuned = runs[~runs["run"].isin([run for cell in comparison.cells for run in cell.final])]
+    objectives = {cell.objective: logged_column(runs.columns, cell.objective) for cell in comparison.cells}
+    # Only without a proxy are untuned scores drawn beside the trials.
+    has_only_proxies = all(cell.proxy for cell in comparison.cells if cell.space)
+    for _, own in untuned.groupby([ROW] if has_only_proxies else [ROW, COLUMN], sort=False):
+        finished = own[grouping.is_averaged(own)]
+        scores = {
+            objective: float(finished[column].mean()) for objective, column in objectives.items() if column in own
+        }
+        methods.append(_place_method(comparison, own, None, scores))
+    positions = {row: position for position, row in enumerate(comparison.rows)}
+    methods.sort(key=lambda method: positions.get(method.row, len(positions)))
+    return replace(study, names=comparison.names, runs=runs, methods=methods)
 
-    Any other study stays as it is, and so does a ladder until each of its methods has a run in the table.
-    """
-    runs = comparison.runs
-    place_of = dict(zip(runs["run"], zip(runs[ROW], runs[COLUMN], strict=True), strict=True))
-    path_of = dict(zip(study.loaded.runs["run"], study.loaded.runs["path"], strict=True))
-    has_only_proxies = all(cell.proxy for cell in study.cells if cell.space)
-    alike: dict[tuple[str, str], list[Method]] = {}
-    for method in study.methods:
-        cell, own = method.cell, (study.runs[ROW] == method.row) & (study.runs[COLUMN] == method.column)
-        places = [place_of[run] for run in (cell.final if cell else study.runs.loc[own, "run"]) if run in place_of]
-        if not comparison.is_ladder or not places:
-            return study
-        row, column = places[0]
-        search = "" if has_only_proxies else column  # only without a proxy are untuned scores drawn beside trials
-        if cell:
-            search = repr([[path_of.get(run, run) for run in cell.trial_runs], cell.inherited, cell.sources])
-        alike.setdefault((row, search), []).append(replace(method, row=row, column=column))
-    methods = [replace(same[0], column=_name_columns(comparison, same)) for same in alike.values()]
-    return replace(study, runs=runs, methods=methods)
 
-
-def _name_columns(comparison: Comparison, methods: Sequence[Method]) -> str:
-    """Return what the columns of some methods of one row have in common; nothing if the row has no others."""
-    columns = list(dict.fromkeys(method.column for method in methods))
-    tasks = [comparison.tasks[column] for column in comparison.runs.loc[comparison.runs[ROW] == methods[0].row, COLUMN]]
-    first = comparison.tasks[columns[0]]
-    candidates = {
-        first.label: [first],
-        first.length: [task for task in tasks if task.length == first.length],
-        first.size: [task for task in tasks if task.size == first.size],
-        "": tasks,
-    }
-    fitting = (name for name, named in candidates.items() if {task.label for task in named} == set(columns))
-    return next(fitting, "; ".join(columns))
+def _place_method(
+    comparison: Comparison, runs: pd.DataFrame, cell: TunedCell | None, scores: dict[str, float]
+) -> Method:
+    """Return the method of some runs of one row. Its column is what theirs have in common, and empty for all."""
+    row = runs[ROW].iloc[0]
+    of_row = comparison.runs.loc[comparison.runs[ROW] == row, COLUMN].tolist()
+    return Method(row, "; ".join(name_columns(comparison, runs[COLUMN].tolist(), of_row)), cell, scores)
 
 
 def _label_rows(runs: pd.DataFrame, names: SettingLabels, cells: Sequence[TunedCell]) -> pd.Series[str]:

@@ -20,12 +20,14 @@ from structlearn.analysis.paper.comparison import ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.planned_names import cell_name
+from structlearn.analysis.paper.tuning_notes import note_proxy
+from structlearn.analysis.paper.wording import join_names, name_scores, note_loss
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.style import figure_style, variant_style
-from structlearn.analysis.what_ran import describe_loss, list_names
+from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -118,18 +120,17 @@ def _value_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
                     | {"runs": " ".join(trial.runs), "round": trial.round}
                 )
     cells = [cell for panel in panels for _, cell in panel.cells]
-    marks = ["Rings mark winners"]
+    title = f"{capitalize_first(_name_scores(panels))} of each trial against the tuned hyperparameters."
+    notes = [Note.legend(title), Note.legend("Rings mark the chosen values.")]
     if any(cell.count("diverged") for cell in cells):
-        marks.append("crosses diverged trials")
+        notes.append(Note.legend("Crosses mark trials that diverged."))
     if any(_limits_without_outliers(panel) for panel in panels):
-        marks.append("hollow triangles trials beyond the axis")
-    title = f"{capitalize_first(_name_scores(panels))} of each trial against the tuned values."
-    notes = [Note.legend(title), Note.legend(f"{', '.join(marks)}.")]
+        notes.append(Note.legend("Hollow triangles mark trials that lie beyond the axis."))
     of_several = [(panel.key, cell) for panel in panels for _, cell in panel.cells if len(cell.space) > 1]
     if any(key not in cell.climbed_keys for key, cell in of_several):
-        notes.append(Note.legend("For a grid, lines follow each value's best trial."))
+        notes.append(Note.legend("In a grid search, lines follow the best trial at each value."))
     if any(key in cell.climbed_keys for key, cell in of_several):
-        notes.append(Note.legend("For a climb, lines keep the winner's other values."))
+        notes.append(Note.legend("In a local search, lines join the trials whose other values are the chosen ones."))
     notes += _describe_panels(study, panels)
     draw = partial(_draw_panels, study, panels, partial(_draw_values, study))
     return TuningFigure(draw, notes, pd.DataFrame(rows), len(panels))
@@ -147,17 +148,16 @@ def _expected_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
     drawn = [cell for panel in panels for _, cell in panel.cells if not cell.climbed_keys]
     notes = []
     if drawn:
-        text = f"Expected best {_name_scores(panels)} among trials drawn with replacement (Dodge et al. 2019)."
-        notes.append(Note.legend(text))
+        text = f"Expected best {_name_scores(panels)} against the number of trials, which are drawn with replacement"
+        notes.append(Note.legend(f"{text} (Dodge et al. 2019)."))
     if any(cell.count("diverged") for cell in drawn):
-        text = (
-            "A trial that diverged uses up a draw, and counts as its method's worst score, which flatters that method."
-        )
-        notes.append(Note.fact(text, "Diverged trials count as the worst."))
+        notes.append(Note.legend("A trial that diverged counts as the worst one of its method."))
     if climbs:
         columns += ["round", "best_so_far"]
-        subject = f"For {list_names(climbs)}, steps show the best" if drawn else f"Best {_name_scores(panels)}"
-        notes.append(Note.legend(f"{subject} so far in one climb, not an expected value."))
+        if not drawn:
+            notes.append(Note.legend(f"Best {_name_scores(panels)} so far against the number of trials."))
+        subject = f"For {join_names(climbs, too_many='some methods')}, the" if drawn else "Each"
+        notes.append(Note.legend(f"{subject} line follows a single local search, and is not an expected value."))
     notes += _describe_panels(study, panels)
     numbers = pd.DataFrame(rows, columns=columns)
     return TuningFigure(partial(_draw_panels, study, panels, _draw_expected), notes, numbers, len(panels))
@@ -173,29 +173,22 @@ def _best_scores(cell: TunedCell) -> pd.DataFrame:
 
 
 def _name_scores(panels: Sequence[_Panel]) -> str:
-    return " or ".join(dict.fromkeys(drawing.metric_name(panel.score) for panel in panels))
+    return name_scores((panel.score for panel in panels), "or")
 
 
 def _describe_panels(study: TunedMethods, panels: Sequence[_Panel]) -> list[Note]:
     """Return the sentences that both kinds of figure share."""
     untuned = {cell_name(row, panel.column): score for panel in panels for row, score in panel.untuned.items()}
     lacking = [name for name, score in untuned.items() if not math.isfinite(score)]
-    sentences = []
+    sentences = note_proxy([cell for panel in panels for _, cell in panel.cells])
     if len(lacking) < len(untuned):
-        sentences.append(Note.legend("Horizontal lines are the means of untuned methods."))
-    has_untuned = any(method.cell is None for method in study.methods)
-    if any(cell.proxy for panel in panels for _, cell in panel.cells) and has_untuned:
-        sentences.append(Note.fact("Untuned methods are not drawn beside trials on a proxy."))
+        sentences.append(Note.legend("Horizontal lines show the means of untuned methods."))
     if lacking:
-        sentences.append(Note.fact(f"Untuned methods without such a score: {list_names(lacking)}.", None))
+        sentences.append(Note.detail(f"Untuned methods without a score to draw beside trials: {list_names(lacking)}."))
     if any(len(cell.ended_trials) < len(cell.trials) for cell in study.cells):
-        sentences.append(
-            Note.fact(
-                "Trials that are open, have failed or were cancelled are left out.", "Unfinished trials are left out."
-            )
-        )
+        sentences.append(Note.legend("Unfinished trials are left out."))
     if any(panel.score in drawing.LOSS_TITLES for panel in panels):
-        sentences.append(Note.fact(describe_loss(group_by_cell(study.runs))))
+        sentences.append(note_loss(group_by_cell(study.runs)))
     return sentences
 
 

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis.grouping import SEED_COLUMN, has_diverged, is_trial, value_text
 from structlearn.analysis.mixed_runs import find_mixed_cells
-from structlearn.analysis.paper.notes import LEFT_OUT, Note, Place
-from structlearn.analysis.paper.planned_names import name_cells
+from structlearn.analysis.paper.notes import Note
+from structlearn.analysis.paper.planned_names import name_cells, name_searches
 from structlearn.analysis.paper.private_paths import without_folders
+from structlearn.analysis.paper.wording import join_names
 from structlearn.analysis.records.config_columns import column_of_key, flatten_config
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import one_line
 from structlearn.analysis.run_selection import select_records
+from structlearn.analysis.setting_labels import format_tokens
 from structlearn.analysis.what_ran import list_names
 from structlearn.arguments.conditions import parse_condition
 from structlearn.arguments.tuning_messages import advise_on_diverged_seeds
@@ -25,7 +28,6 @@ if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
 
 _MAX_CELLS: Final = 16  # that get advice
-_MAX_PROXY_KEYS: Final = 3  # that a caption lists
 
 
 def select_cells(loaded: Records, conditions: Sequence[str], names: SettingLabels) -> list[TunedCell]:
@@ -47,53 +49,72 @@ def select_cells(loaded: Records, conditions: Sequence[str], names: SettingLabel
 
 
 def describe_tuning(loaded: Records, cells: Sequence[TunedCell], names: SettingLabels) -> list[Note]:
-    """Return a note for each way in which the tuning of some cells is incomplete or doubtful, and the remedies."""
-    notes = [*_describe_proxies(loaded, cells, names), *_describe_open_cells(cells, names)]
-    for text, labels in find_mixed_cells(loaded.runs, cells).items():
-        notes.append(Note.caveat(_list_cells(text, labels), f"{text}: {list_names(labels)}."))
-    losses = {
-        # A caption that has no room for these seeds still counts them among the runs that are left out.
-        "Final runs that diverged with the chosen values": [
-            f"{cell.label} (seed{'s' if len(seeds) > 1 else ''} {', '.join(seeds)})"
-            for cell, seeds in _find_diverged_seeds(loaded, cells)
-        ],
-        "Trials that diverged": _count_trials(cells, "diverged"),
-        "Trials whose values the code refused": _count_trials([cell for cell in cells if cell.decided], "failed"),
-        "Trials that were cancelled": _count_trials(cells, "cancelled"),
-    }
-    notes += [Note.caveat(_list_cells(text, labels), "") for text, labels in losses.items() if labels]
+    """Return a note for each way in which the searches of some cells are incomplete or doubtful, and the remedies."""
+    searches = name_searches(loaded, cells, names)
+    notes = [*_describe_proxies(loaded, searches, names), *_describe_open_cells(searches, names)]
+    for text, labels in find_mixed_cells(loaded.runs, searches).items():
+        doubt = "The trials and the final runs did not all have the same code and selection rule."
+        notes.append(Note.caveat(_list_cells(text, labels), doubt))
+    diverged = [
+        f"{cell.label} (seed{'s' if len(seeds) > 1 else ''} {', '.join(seeds)})"
+        for cell, seeds in _find_diverged_seeds(loaded, cells)
+    ]
+    refused = _count_trials([cell for cell in searches if cell.decided], "failed")
+    # The terminal has remedies in place of the details.
+    facts = [
+        (Note.detail, "Winners at the edge of their range", [cell.label for cell in searches if cell.value_edges]),
+        (Note.detail, "Searches that ended at their limit", [cell.label for cell in searches if cell.ended_at_limit]),
+        (Note.detail, "Searches in which no trial beat chance", [cell.label for cell in searches if cell.is_at_chance]),
+        (Note.detail, "Final runs that diverged with the chosen values", diverged),
+        (Note.detail, "Trials that diverged", _count_trials(searches, "diverged")),
+        (Note.remark, "Trials whose values the code refused", refused),
+        (Note.remark, "Trials that were cancelled", _count_trials(searches, "cancelled")),
+    ]
+    notes += [note(_list_cells(text, labels)) for note, text, labels in facts if labels]
     if loaded.study.replaced:
-        count = len(loaded.study.replaced)
-        text = f"Runs left out because the study has replaced them: {count}."
-        notes.append(Note.caveat(text, f"Replaced runs left out: {count}.", LEFT_OUT))
+        notes.append(Note.remark(f"Runs left out because the study has replaced them: {len(loaded.study.replaced)}."))
     if loaded.study.unreadable:
-        files = ", ".join(loaded.study.unreadable)
-        notes.append(Note.fact("Unreadable tuning results or published values are left out.", None))
-        notes.append(Note.advice(f"Left out as unreadable: {files}; copy or submit the sweep again."))
+        text = f"Left out as unreadable: {', '.join(loaded.study.unreadable)}; copy or submit the sweep again."
+        notes += [Note.detail("Unreadable files of the study are left out."), Note.advice(text, is_warning=True)]
     if not loaded.study.cells and is_trial(loaded.runs).any():
-        notes.append(Note.fact("The tuning is not shown."))
-        notes.append(
-            Note.advice("The tuning is not shown; that needs the sweep's whole folder, or its collected file.")
-        )
-    return [*notes, *map(Note.advice, [*_describe_edges(cells), *advise_on_final_runs(loaded, cells)])]
+        text = "The tuning is not shown; that needs the sweep's whole folder, or its collected file."
+        notes += [Note.detail("The tuning is not shown."), Note.advice(text)]
+    return [*notes, *_describe_edges(searches, names), *map(Note.advice, advise_on_final_runs(loaded, searches))]
+
+
+def note_proxy(cells: Sequence[TunedCell]) -> list[Note]:
+    """Return the sentence on a proxy for a table or a figure of the trials."""
+    proxies = [cell.proxy for cell in cells if cell.space]
+    if not any(proxies):
+        return []
+    (key, length), *others = dict.fromkeys((key, repr(value)) for proxy in proxies for key, value in proxy.items())
+    deed = "ran on a proxy of the final training"
+    if not others and key in {"tokens", "steps", "epochs"} and re.fullmatch(r"[\d.]+", length):
+        unit = key.removesuffix("s") if float(length) == 1 else key
+        deed = f"trained for {format_tokens(float(length))} {unit}, as a proxy for the final runs"
+    return [Note.legend(f"{'The' if all(proxies) else 'Some'} trials {deed}.")]
 
 
 def _describe_open_cells(cells: Sequence[TunedCell], names: SettingLabels) -> list[Note]:
-    """Return notes on the cells that have no final result. Their brief forms give no reasons."""
-    found: dict[str, dict[str, str]] = {}
+    """Return notes on the cells that have no final result."""
+    found: dict[tuple[str, str], dict[str, str]] = {}
     for cell in cells:
         if cell.is_waiting:
-            text, reason = "Missing, because they wait for another variant", f" ({describe_origins(cell, names)})"
+            texts = "Missing, because they wait for another variant", "Some results of {} are missing."
+            reason = f" ({describe_origins(cell, names)})"
         elif not cell.decided:
-            text, reason = "Tuning is undecided", f" ({_why_undecided(cell)})"
+            texts, reason = ("Tuning is undecided", "The tuning of {} has not finished."), f" ({_why_undecided(cell)})"
         elif cell.space and not cell.winner:
-            text, reason = "No winner, because no trial has a score", ""
+            texts, reason = (
+                ("No winner, because no trial has a score", "A search of {} found no value that trains."),
+                "",
+            )
         else:
             continue
-        found.setdefault(text, {})[cell.label] = cell.label + reason
+        found.setdefault(texts, {})[cell.label + reason] = names.value(VARIANT, cell.variant)
     return [
-        Note.caveat(_list_cells(text, list(explained.values())), f"{text}: {list_names(list(explained))}.")
-        for text, explained in found.items()
+        Note.caveat(_list_cells(text, list(rows)), doubt.format(join_names(rows.values(), too_many="several methods")))
+        for (text, doubt), rows in found.items()
     ]
 
 
@@ -134,23 +155,29 @@ def _describe_proxies(loaded: Records, cells: Sequence[TunedCell], names: Settin
                     for key, value in flatten_config(without_folders(origin.proxy)).items()
                 )
                 variants.setdefault(proxy, []).append(names.value(VARIANT, cell.variant))
-    notes, brief = [], "Some tuning used a proxy." if () in variants else "Tuning used a proxy."
+    notes = []
     for proxy, labels in variants.items():
         whose = f" of {list_names(labels, len(labels))}" if len(variants) > 1 else ""
-        text = f"Tuning{whose} used a proxy with {one_line(', '.join(proxy))}."
-        if len(proxy) > _MAX_PROXY_KEYS:
-            notes += [Note.legend(brief), Note(text, Place.APPENDIX | Place.TERMINAL)]
-        elif proxy:
-            notes.append(Note.caveat(text, brief, "a proxy"))
+        if proxy:
+            notes.append(Note.detail(f"Tuning{whose} used a proxy with {one_line(', '.join(proxy))}."))
     return notes
 
 
-def _describe_edges(cells: Sequence[TunedCell]) -> list[str]:
-    at_edge = [cell for cell in cells if cell.edges]
-    sentences = [f"{cell.label}: {edge.removesuffix('.')}." for cell in at_edge[:_MAX_CELLS] for edge in cell.edges]
-    if len(at_edge) > _MAX_CELLS:
-        sentences.append(f"tuning.csv has the values to add for all {len(at_edge)} winners at an edge.")
-    return sentences
+def _describe_edges(cells: Sequence[TunedCell], names: SettingLabels) -> list[Note]:
+    """Return each remedy once for a variant, with the searches that need it."""
+    found: dict[tuple[str, str, bool], list[str]] = {}
+    for cell in cells:
+        for edge, text in zip(cell.edge_facts, cell.edges, strict=True):
+            is_warning = text in cell.value_edges or edge.kind in {"limit", "chance"}
+            found.setdefault((cell.variant, text.removesuffix("."), is_warning), []).append(cell.label)
+    notes = []
+    for (variant, text, is_warning), labels in list(found.items())[:_MAX_CELLS]:
+        is_all = 1 < len(labels) == sum(cell.variant == variant for cell in cells)
+        whose = names.value(VARIANT, variant) if is_all else list_names(labels)
+        notes.append(Note.advice(f"{whose}: {text}.", is_warning=is_warning))
+    if len(found) > _MAX_CELLS:
+        notes.append(Note.advice(f"tuning.csv has the values to add for all {len(found)} values at an edge."))
+    return notes
 
 
 def _why_undecided(cell: TunedCell) -> str:

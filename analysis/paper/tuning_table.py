@@ -12,7 +12,7 @@ from structlearn.analysis.compare.training_costs import name_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.grouping import distinct_trainings, is_number, is_trial
-from structlearn.analysis.paper.claims import note_doubts
+from structlearn.analysis.paper.claims import note_estimate
 from structlearn.analysis.paper.comparison import ROW
 from structlearn.analysis.paper.doubts.of_measures import doubt_estimate
 from structlearn.analysis.paper.latex_floats import capitalize_first
@@ -20,8 +20,8 @@ from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.paper.number_cells import number_style
 from structlearn.analysis.paper.score_table import heading_with_unit
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
-from structlearn.analysis.paper.tuning_notes import describe_origins, describe_tuning
-from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.paper.tuning_notes import describe_origins, describe_tuning, note_proxy
+from structlearn.analysis.paper.wording import name_scores
 from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import TRIAL_STATES
@@ -51,24 +51,25 @@ def build_tuning_table(study: TunedMethods, cost: str = "") -> ScoreTable:
     ]
     sentences = [Note.legend("No method is tuned; some start from the models of others.")]
     if any(cell.space or cell.extends for cell in study.cells):
-        objectives = dict.fromkeys(metric_name(cell.objective) for cell in study.cells if cell.objective)
+        objectives = name_scores((cell.objective for cell in study.cells if cell.objective), "or")
         sentences = [
-            Note.legend(f"Tuning of each method, by {' or '.join(objectives) or 'validation'}."),
+            Note.legend(f"Hyperparameters of each method, chosen by {objectives or 'validation'}."),
+            *note_proxy(study.cells),
             Note.legend("Hours are the training time of all trials, without the final runs."),
         ]
     if any(cell.value_edges for cell in study.cells):
-        sentences.append(Note.legend("An edge is an end of the searched range."))
+        sentences.append(Note.legend("Values marked (edge) lie at an end of the searched range."))
     if _trials_start_from_models(study):
         totals = numbers[total_column("hours")] = numbers["hours"] + _first_training_costs(study, hours)
         columns.append(TableColumn("", WITH_FIRST_TRAINING.capitalize(), [format_hours(value) for value in totals]))
-        sentences.append(Note.fact(FIRST_TRAINING_NOTE))
+        sentences.append(Note.legend(FIRST_TRAINING_NOTE))
     if cost and cost != "seconds" and (COLUMNS[cost].in_epochs or cost == "compute"):
         sums, notes = _sum_over_trials(study, cost)
         numbers = numbers.join(sums)
         columns += [_format_cost(cost, sums[name], is_total=name != cost) for name in sums]
-        sentences += [Note.fact(COLUMNS[cost].meaning), *notes]
-    sentences += [Note.fact(text, "Some rows share their trials.") for text in _describe_shared_trials(study, hours)]
-    sentences += map(Note.fact, _describe_uncounted(study, hours))
+        sentences += [Note.legend(COLUMNS[cost].meaning), *notes]
+    sentences += map(Note.legend, _describe_shared_trials(study, hours))
+    sentences += map(Note.detail, _describe_uncounted(study, hours))
     sentences += essential(describe_tuning(study.loaded, study.cells, study.names))
     return ScoreTable(columns, numbers, sentences)
 
@@ -101,9 +102,10 @@ def _sum_over_trials(study: TunedMethods, cost: str) -> tuple[pd.DataFrame, list
             sums.loc[position, cost] = sum(cost_of.get(run, np.nan) for run in sorted(counted))
     if _trials_start_from_models(study):
         sums[total_column(cost)] = sums[cost] + _first_training_costs(study, cost_of)
-    notes = note_doubts([doubt_estimate(estimate, trials) for estimate in find_estimates(study.loaded, trials, cost)])
+    estimates = find_estimates(study.loaded, trials, cost)
+    notes = [note for estimate in estimates for note in note_estimate(doubt_estimate(estimate, trials))]
     if sums.isna().to_numpy().any():
-        notes.append(Note.caveat(f"The {name_cost(cost)} of some trials are unknown."))
+        notes.append(Note.legend(f"A dash means that the {name_cost(cost)} of some trials are unknown."))
     return sums, notes
 
 

@@ -35,6 +35,7 @@ from structlearn.analysis.records.record_schema import (
 from structlearn.analysis.records.storage import PackedRecord, read_packed_copy, to_python_value, unpack_entries
 from structlearn.analysis.records.stored_scores import add_stored_scores
 from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, STAGE, one_line
+from structlearn.arguments.ladder_file import LADDER_FILE
 from structlearn.arguments.tuning_file import TUNING_FILE
 
 if TYPE_CHECKING:
@@ -198,9 +199,9 @@ def scan_runs(path: Path) -> FoundRuns:
 
 
 def read_study_files(sweep: Path) -> dict[str, bytes]:
-    """Return a sweep's files on tuning and published values, if it has them. An unreadable one is empty."""
+    """Return a sweep's files on its tuning, published values and ladder, if any. An unreadable one is empty."""
     files = {}
-    for name in (TUNING_FILE, PUBLISHED_FILE):
+    for name in (TUNING_FILE, PUBLISHED_FILE, LADDER_FILE):
         try:
             files[name] = _read_sweep_file(sweep, name)
         except FileNotFoundError:

@@ -7,6 +7,8 @@ import math
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from structlearn.arguments.ladder_file import LADDER_FILE, Ladder
+from structlearn.arguments.stored_json import from_json
 from structlearn.arguments.tuning_file import TUNING_FILE, TuningFile
 
 if TYPE_CHECKING:
@@ -173,7 +175,8 @@ class Study:
     """The tuned cells and published values of the loaded sweeps, the replaced runs, and the unreadable files.
 
     `missing_rows` has the rows of each run of `Records.missing` that a sweep lists. `trial_seconds` has the
-    training time of the trials' runs as their sweeps remember it, also if their records are gone.
+    training time of the trials' runs as their sweeps remember it, also if their records are gone. `ladders` has
+    the sizes and lengths of each sweep that has recorded them, by what the names of its runs begin with.
     """
 
     cells: list[TunedCell] = field(default_factory=list)
@@ -182,6 +185,7 @@ class Study:
     unreadable: list[str] = field(default_factory=list)
     missing_rows: dict[str, list[ListedRow]] = field(default_factory=dict)
     trial_seconds: dict[str, float] = field(default_factory=dict)
+    ladders: dict[str, Ladder] = field(default_factory=dict)
 
     def extended_cells(self, cell: TunedCell) -> list[TunedCell]:
         """Return the cells of the variant that a cell extends, and of those that this one extends in turn."""
@@ -224,6 +228,9 @@ def parse_study(
                     for score in tuning.scores:
                         if score.seconds is not None:
                             study.trial_seconds[prefix + score.run] = float(score.seconds)
+                elif name == LADDER_FILE:
+                    stored = from_json(Ladder, json.loads(content))
+                    study.ladders[prefix] = Ladder(*(list(map(one_line, keys)) for keys in stored))
                 else:
                     study.published.extend([_parse_published(row, prefix) for row in json.loads(content)["rows"]])
             except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # the records may be whole

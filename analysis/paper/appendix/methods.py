@@ -48,6 +48,7 @@ def describe_setup(comparison: Comparison, fixed: FixedValues) -> list[Entry]:
     trials = loaded[loaded["run"].isin([run for cell in comparison.cells for run in cell.trial_runs])]
     if len(trials):
         sentences.append(f"Seeds of the trials: {_list_seeds(trials.get(grouping.SEED_COLUMN, ()))}.")
+        sentences.append("Tuned values were chosen by validation.")
     if fixed.chosen:
         sentences.append("The best of several settings is shown with the runs that it was chosen by.")
     rules: dict[str, set[str]] = {}
@@ -83,9 +84,10 @@ def describe_methods(comparison: Comparison, study: TunedMethods | None, fixed: 
     runs, names = comparison.runs, comparison.names
     place_of = dict(zip(runs["run"], zip(runs[ROW], runs[COLUMN], strict=True), strict=True))
     tuned: dict[str, dict[str, TunedCell]] = {}
-    for cell in study.cells if study else ():
-        row, column = next((place_of[run] for run in cell.final if run in place_of), (cell.label, ""))
-        tuned.setdefault(row, {})[column] = cell
+    for method in study.methods if study else ():
+        if cell := method.cell:
+            row, column = next((place_of[run] for run in cell.final if run in place_of), (cell.label, ""))
+            tuned.setdefault(row, {})[method.column if comparison.is_ladder else column] = cell
     entries = [("", [_CLIMB])] if any(cell.climbed_keys for cell in comparison.cells) else []
     for row in dict.fromkeys([*comparison.rows, *tuned]):
         paragraphs = [f"Fixed: {_list_values(names, fixed.of_row[row])}"] if fixed.of_row.get(row) else []
@@ -97,10 +99,7 @@ def describe_methods(comparison: Comparison, study: TunedMethods | None, fixed: 
             if (row, column) in fixed.chosen:
                 searches += _describe_rivals(names, fixed.chosen[row, column], column)
         if study:
-            cells = tuned.get(row, {})
-            if comparison.is_ladder and len({repr([cell.trial_runs, cell.inherited]) for cell in cells.values()}) == 1:
-                cells = {"": next(iter(cells.values()))}  # one proxy has tuned all sizes and lengths
-            searches = [*searches, *_describe_tuning(study, cells)] or ["Not tuned."]
+            searches = [*searches, *_describe_tuning(study, tuned.get(row, {}))] or ["Not tuned."]
         entries.append((row, [*paragraphs, *searches] or ["No further settings."]))
     return entries
 

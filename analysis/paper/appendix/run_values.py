@@ -25,6 +25,7 @@ Values = dict[str, str]
 """Values as text, by their column of the runs."""
 
 _PREFIX: Final = "config."
+_WIDTH_FACTOR: Final = "config.model.width"
 _CRITERION_OPTIONS: Final = "config.pruning.criterion_options"
 
 
@@ -75,6 +76,8 @@ def find_run_values(run: Mapping[Any, Any], columns: Sequence[str], config: str,
     texts |= chosen
     reasons = {column: {_reason(entries, column) for entries in recorded} for column in texts}
     off = {column for column in texts if reasons[column] == {OFF.reason} and values.get(column) is not None}
+    if values.get(_WIDTH_FACTOR) == 1:
+        off.add(_WIDTH_FACTOR)
     listed = {column: text for column, text in texts.items() if "" in reasons[column] or column in off}
     return RunValues(listed, off, set(chosen))
 

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.paired_differences import baseline_candidates
 from structlearn.analysis.paper.comparison import COLUMN, ROW
-from structlearn.analysis.paper.notes import LEFT_OUT, Note, Place
+from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.planned_names import cell_name
+from structlearn.analysis.paper.wording import join_names, note_left_out
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_selection import match_conditions
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from structlearn.analysis.paper.comparison import Comparison
+
+_IS_PAIRED: Final = "config:is_paired"
 
 
 class NothingToCompareError(OptionError):
@@ -88,8 +91,15 @@ def _untrained_error(conditions: Sequence[str]) -> NothingToCompareError:
     )
 
 
+def note_baseline(columns: Sequence[BaselineColumn]) -> tuple[str, Note]:
+    """Return the baseline's name for a caption, and a sentence if validation has chosen it."""
+    name = join_names((column.baseline for column in columns), "or", "the baseline")
+    candidates = max(column.candidates for column in columns)
+    return name, Note.legend(f"The baseline is the best of {candidates} settings by validation." * (candidates > 1))
+
+
 def name_baseline(columns: Sequence[BaselineColumn]) -> str:
-    """Return the baseline's name for a caption."""
+    """Return the baseline's name for a CSV file."""
     names = " or ".join(dict.fromkeys(column.baseline for column in columns))
     candidates = max(column.candidates for column in columns)
     return f"{names} (the best of {candidates})" if candidates > 1 else names
@@ -100,28 +110,36 @@ def describe_left_out(
 ) -> list[Note]:
     """Return sentences on the columns without a baseline, and on the runs that are not among the `counted` ones.
 
-    The appendix has them too, so they name their `table`. A run with a partner lacks what that table has `needed`.
+    A run with a partner lacks what the `table` has `needed`. The comparison's notes have those that did not learn.
     """
     labels, sentences = [column.label for column in columns], []
     lacking = [label for label in comparison.tasks if label not in labels]
     if lacking:
-        text = f"Left out of the {table}, without a baseline: {list_names(lacking, len(lacking))}."
-        sentences.append(Note.caveat(text, f"Left out, without a baseline: {list_names(lacking)}."))
-    cells: dict[str, list[str]] = {}
-    rows = []
-    for column in columns:
-        runs, is_finished = column.runs, grouping.is_averaged(column.runs)
-        is_paired = runs["seed"].isin(runs.loc[is_finished & (runs[ROW] == column.baseline), "seed"].dropna())
-        reasons = grouping.run_outcomes(runs).mask(is_finished, "unpaired")
-        reasons = reasons.mask(is_finished & is_paired, f"without {needed} to compare")
-        for run, row, reason in zip(runs["run"], runs[ROW], reasons, strict=True):
-            if run not in counted:
-                cells.setdefault(reason, []).append(cell_name(row, column.label))
-                rows.append(row)
-    if rows:
-        parts = [f"{len(names)} {reason} ({list_names(names, len(names))})" for reason, names in cells.items()]
-        text = ", ".join(parts)
-        brief = f"Runs left out: {count_with_names(rows)}."
-        sentences.append(Note(f"Runs left out: {text}.", Place.CAPTION, brief, LEFT_OUT))
-        sentences.append(Note(f"Runs left out of the {table}: {text}.", Place.APPENDIX | Place.TERMINAL))
+        sentences.append(Note.caveat(f"Not compared, for lack of a baseline: {list_names(lacking, len(lacking))}."))
+        where = join_names(lacking, "or", "some columns")
+        sentences.append(Note.legend(f"The baseline has no finished run for {where}."))
+    runs = pd.concat([_find_uncounted(column, counted) for column in columns])
+    is_finished = grouping.is_averaged(runs)
+    lost = runs[~is_finished | runs[_IS_PAIRED]]
+    if len(lost):
+        reasons = grouping.run_outcomes(lost).mask(grouping.is_averaged(lost), f"had no {needed} to compare")
+        sentences.append(note_left_out(lost[ROW].tolist(), reasons))
+    if len(lost) < len(runs):
+        sentences.append(Note.legend("Only seeds that the baseline has are compared."))
+    # If the baseline has failed at a seed, the terminal says that instead.
+    is_unpaired = is_finished & ~runs[_IS_PAIRED]
+    for note, text, mask in (
+        (Note.detail if len(lost) else Note.remark, "Runs that are unpaired, without the baseline's seed", is_unpaired),
+        (Note.remark, f"Runs left out of the {table}, without {needed} to compare", is_finished & ~is_unpaired),
+    ):
+        names = list(map(cell_name, runs.loc[mask, ROW], runs.loc[mask, COLUMN]))
+        if names:
+            sentences.append(note(f"{text}: {count_with_names(names, len(names))}."))
     return sentences
+
+
+def _find_uncounted(column: BaselineColumn, counted: set[str]) -> pd.DataFrame:
+    """Return a column's runs that are not counted, with whether the baseline has finished at their seed."""
+    runs = column.runs
+    seeds = runs.loc[grouping.is_averaged(runs) & (runs[ROW] == column.baseline), "seed"].dropna()
+    return runs.assign(**{_IS_PAIRED: runs["seed"].isin(seeds)})[~runs["run"].isin(counted)]

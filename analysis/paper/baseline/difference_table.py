@@ -12,10 +12,14 @@ import pandas as pd
 
 from structlearn.analysis.compare.mean_estimates import ERROR_RATE, adjust_p_values, estimate_mean, mean_and_limits
 from structlearn.analysis.compare.paired_differences import PairedScores, pair_scores
-from structlearn.analysis.formatting import describe_seeds
 from structlearn.analysis.grouping import is_averaged
 from structlearn.analysis.metric_columns import higher_is_better
-from structlearn.analysis.paper.baseline.columns import NothingToCompareError, describe_left_out, name_baseline
+from structlearn.analysis.paper.baseline.columns import (
+    NothingToCompareError,
+    describe_left_out,
+    name_baseline,
+    note_baseline,
+)
 from structlearn.analysis.paper.baseline.interval_table import (
     AGGREGATE,
     AGGREGATE_SOURCE,
@@ -25,8 +29,9 @@ from structlearn.analysis.paper.baseline.interval_table import (
 from structlearn.analysis.paper.claims import Claim, describe_doubts
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note
-from structlearn.analysis.paper.number_cells import format_differences
+from structlearn.analysis.paper.number_cells import format_differences, least_decimals_of
 from structlearn.analysis.paper.score_table import heading_and_factor
+from structlearn.analysis.paper.wording import count_seeds, name_scores
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
@@ -71,23 +76,25 @@ def build_differences(
     numbers["p_holm"] = adjust_p_values(numbers["p"].tolist())
     numbers["significant"] = (numbers["p_holm"] < ERROR_RATE) & ~numbers["leader_failed"]
     shown = [_score_column(comparison, score, numbers) for score in compared]
-    title = "Differences"
     if len(shown) > 1 and all(column.heading.startswith("Test ") for column in shown):
-        title = "Test differences"  # said once, so that four data sets fit a page
+        # The caption says it once, so that four data sets fit a page.
         shown = [replace(column, heading=capitalize_first(column.heading.removeprefix("Test "))) for column in shown]
     if gains:
         shown.append(_format_column(AGGREGATE, "Gain (%) ↑", numbers.iloc[len(cells) :], 100))
         if len({column.baseline for column in columns}) == 1:
             shown[-1].estimates[columns[0].baseline] = "baseline"
     counted = set.union(*map(_counted_runs, first))
-    left_out = describe_left_out(comparison, columns, counted, table="differences", needed="a score")
-    caption = _describe_table(f"{title} from {name_baseline(columns)}", numbers, has_gains=bool(gains))
+    left_out = describe_left_out(comparison, columns, counted, table="differences", needed="score")
+    baseline, choice = note_baseline(columns)
+    names = list(dict.fromkeys(score.name for score in compared))
+    title = f"{capitalize_first(name_scores(names))} minus {'those' if names[1:] else 'that'} of {baseline}."
+    caption = _describe_table(title, numbers, has_gains=bool(gains))
     claims = [claim_differences(score.column, score.name, numbers) for score in compared]
     if gains:  # the leader of the aggregate has profited in every column, also where it is behind
         overall = numbers.iloc[len(cells) :]
         gain_of = dict(zip(overall["setting"], overall["difference"], strict=True))
         claims += [Claim(score.column.label, score.name, leads=score.column.leads(gain_of)) for score in first]
-    notes = [*map(Note.legend, caption), *describe_doubts(comparison, claims), *left_out]
+    notes = [*map(Note.legend, caption), choice, *describe_doubts(comparison, claims), *left_out]
     return IntervalTable(shown, numbers, [*notes, *map(Note.advice, [*advice, *_advise(numbers)])])
 
 
@@ -139,15 +146,15 @@ def _score_column(comparison: Comparison, score: _ComparedScore, numbers: pd.Dat
     heading, factor = heading_and_factor(comparison, label, score.name, score.column.runs[score.name])
     heading = f"{capitalize_first(heading).replace('(%)', '(pp)')} {'↑' if score.high else '↓'}"
     cells = numbers[(numbers["column"] == label) & (numbers["score"] == score.name)]
-    column = _format_column(label, heading, cells, factor)
+    column = _format_column(label, heading, cells, factor, least_decimals_of(score.column.runs, score.name))
     column.estimates[score.column.baseline] = "baseline"
     return column
 
 
-def _format_column(block: str, heading: str, cells: pd.DataFrame, factor: float) -> IntervalColumn:
+def _format_column(block: str, heading: str, cells: pd.DataFrame, factor: float, decimals: int = 0) -> IntervalColumn:
     column = IntervalColumn(block, heading)
     values = factor * cells[["difference", "low", "high"]].to_numpy()
-    texts = format_differences(values)
+    texts = format_differences(values, decimals)
     for row, is_marked, limits, text in zip(cells["setting"], cells["significant"], values, texts, strict=True):
         difference, low, high = text
         column.estimates[row] = f"{difference}*" if is_marked else difference
@@ -157,11 +164,15 @@ def _format_column(block: str, heading: str, cells: pd.DataFrame, factor: float)
 
 
 def _describe_table(title: str, numbers: pd.DataFrame, *, has_gains: bool) -> list[str]:
-    subject = f"{title}, paired over {describe_seeds(numbers['seeds'])}"
-    sentences = [f"{subject}."]
+    sentences = [title, "Each cell compares two runs with the same seed."]
+    if numbers["seeds"].max() > 1:
+        interval = ", with 95 % confidence intervals" if numbers["p"].notna().any() else ""
+        sentences[1] = f"Cells show the mean over {count_seeds(numbers['seeds'])}, paired by seed{interval}."
     if numbers["p"].notna().any():
+        subject = "Stars mark differences that are" if numbers["significant"].any() else "No difference is"
         correction = f" after Holm's correction for {len(numbers)} comparisons" if len(numbers) > 1 else ""
-        sentences = [f"{subject}, each with Student's 95 % interval.", f"*: significant at 5 %{correction}."]
+        if numbers["significant"].any() or not numbers["leader_failed"].any():
+            sentences.append(f"{subject} significant at 5 %{correction}.")
     if has_gains:
         sentences.append(f"The gain is the geometric mean of the scores' ratios ({AGGREGATE_SOURCE}).")
     return sentences

@@ -6,7 +6,7 @@ A speed-up is the length that the baseline needs for a run's final score, over t
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -14,24 +14,25 @@ import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.mean_estimates import estimate_mean, mean_and_limits
-from structlearn.analysis.compare.needed_length import Bound, FinishedRuns
+from structlearn.analysis.compare.needed_length import Bound, FinishedRuns, NeededLength
 from structlearn.analysis.compare.speedups import SeedSpeedup, log_speedups
 from structlearn.analysis.first_training import has_first_training
-from structlearn.analysis.formatting import MISSING, describe_seeds
+from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.metric_columns import higher_is_better
 from structlearn.analysis.paper.baseline.columns import (
     BaselineColumn,
     NothingToCompareError,
     describe_left_out,
     name_baseline,
+    note_baseline,
 )
 from structlearn.analysis.paper.baseline.interval_table import IntervalColumn, IntervalTable
-from structlearn.analysis.paper.baseline.speedup_table import format_ratio
+from structlearn.analysis.paper.baseline.speedup_table import format_ratio, note_ratios
 from structlearn.analysis.paper.claims import Claim, describe_doubts
 from structlearn.analysis.paper.comparison import COLUMN, ROW
-from structlearn.analysis.paper.notes import Note, Place
+from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.run_lengths import read_lengths
-from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.paper.wording import name_scores
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
@@ -41,7 +42,8 @@ if TYPE_CHECKING:
 
 _METHOD: Final = (
     "Speed-ups between finished runs (Wen et al. 2025) are paired by seed. The baseline's final score is interpolated "
-    "linearly in the logarithm of its length, between its runs of the same size, and never extrapolated. If it does "
+    "on a monotone cubic in the logarithm of its length, between its runs of the same size, and never extrapolated. "
+    "Each interval is Student's, widened to include that of a power law through the same runs. If the baseline does "
     "not improve with each length, the least length with a score counts. A seed that failed counts as the slowest "
     "other seed, with at most 1."
 )
@@ -53,6 +55,8 @@ class _Cell:
 
     pairs: list[SeedSpeedup] = field(default_factory=list)
     bounds: list[Bound] = field(default_factory=list)
+    errors: list[float] = field(default_factory=list)
+    """The factors by which a power law in place of the cubic changes the ratios."""
     runs: list[str] = field(default_factory=list)
 
     @property
@@ -70,7 +74,11 @@ class _Cell:
         logs = log_speedups(self.pairs)
         if not logs or len(self.bound) > 1:
             return [math.nan] * 3
-        return [math.exp(value) for value in mean_and_limits(estimate_mean([logs]))]
+        mean, low, high = np.exp(mean_and_limits(estimate_mean([logs])))
+        # With little noise, the error of the interpolation is larger than that of the mean.
+        pairs = [replace(pair, ratio=pair.ratio * error) for pair, error in zip(self.pairs, self.errors, strict=True)]
+        _, other_low, other_high = np.exp(mean_and_limits(estimate_mean([log_speedups(pairs)])))
+        return [mean, np.minimum(low, other_low), np.maximum(high, other_high)]
 
     @property
     def gain(self) -> float:
@@ -89,6 +97,7 @@ def build_finished_speedups(
     """Compare the first score of each column with the baseline's at all lengths. Raises NothingToCompareError."""
     lengths, is_counted = read_lengths(comparison, cost)
     shown, rows, claims, compared, counted, uneven = [], [], [], [], set[str](), []
+    is_straight = False
     for label, task in comparison.tasks.items():
         of_size = [column for column in columns if comparison.tasks[column.label].size == task.size]
         if not of_size:
@@ -98,6 +107,7 @@ def build_finished_speedups(
         baselines = _read_baselines(of_size, lengths, score, sign)
         if not all(runs.improves for runs in baselines.values()):
             uneven.append(task.size)
+        is_straight |= max((len(runs.points) for runs in baselines.values()), default=0) == 2
         cells = _compare_runs(column, baselines, lengths, score, sign)
         place = {"column": label, "cost": cost}
         facts = {"score": score, "baseline": name_baseline(of_size)}
@@ -118,15 +128,17 @@ def build_finished_speedups(
     if uneven:
         where = f" ({list_names(uneven, len(uneven))})" if any(uneven) else ""
         text = f"At some seeds, a longer run of the baseline ends no better than a shorter one{where}."
-        notes.append(Note.caveat(text, "The baseline does not always improve with length.", "uneven baseline"))
+        notes.append(Note.caveat(text, "The baseline does not always improve with the length of its training."))
+    if is_straight and (numbers["speedup"].dropna() != 1).any():
+        text = "The baseline has only two lengths, and a straight line between them overstates a speed-up."
+        notes.append(Note.caveat(text, "The baseline has only two lengths, so the interpolation is optimistic."))
     if not is_counted:
-        text = f"The {cost} are those of the scripts' key, as not all runs have logged them."
-        notes.append(Note.fact(text, f"The {cost} are as configured.", "configured lengths"))
+        notes.append(Note.detail(f"The {cost} are those of the scripts' key, as not all runs have logged them."))
     if has_first_training(comparison.finished):
-        notes.append(Note.fact("Costs include training the initial model.", None, "first training counted"))
-    notes += describe_doubts(comparison, claims)
+        notes.append(Note.legend("Costs include the training of the initial model."))
+    notes = [*describe_doubts(comparison, claims), *notes]
     paired, name = [column for column, _ in compared], "speed-ups between finished runs"
-    notes += describe_left_out(comparison, paired, counted, table=name, needed=f"a score and {cost}")
+    notes += describe_left_out(comparison, paired, counted, table=name, needed=f"score or {cost}")
     return IntervalTable(shown, numbers, notes)
 
 
@@ -169,7 +181,7 @@ def _compare_runs(
         runs[score],
     )
     for run, row, seed, has_learned, length, value in zip(*values, strict=True):
-        bound: Bound = ""
+        needed = NeededLength(length)
         if not has_learned and row != column.baseline:
             pair = SeedSpeedup(seed)
         elif not (has_learned and math.isfinite(length) and math.isfinite(value)):
@@ -177,11 +189,12 @@ def _compare_runs(
         elif row == column.baseline:
             pair = SeedSpeedup(seed, 1.0, arrived=True, target=value)
         else:
-            needed, bound = baselines[seed].length_to(sign * value)
-            pair = SeedSpeedup(seed, needed / length, arrived=True, target=value)
+            needed = baselines[seed].length_to(sign * value)
+            pair = SeedSpeedup(seed, needed.length / length, arrived=True, target=value)
         cell = cells.setdefault(row, _Cell())
         cell.pairs.append(pair)
-        cell.bounds.append(bound)
+        cell.bounds.append(needed.bound)
+        cell.errors.append(needed.error)
         cell.runs.append(run)
     return cells
 
@@ -225,22 +238,24 @@ def _format_column(heading: str, cells: Mapping[str, _Cell]) -> IntervalColumn:
 def _describe_table(
     columns: Sequence[BaselineColumn], numbers: pd.DataFrame, cells: Sequence[_Cell], cost: str
 ) -> list[Note]:
-    baseline, scores = name_baseline(columns), " or ".join(map(metric_name, numbers["score"].unique()))
-    interval = ", with 95 % intervals" if (numbers["low"] * numbers["high"]).notna().any() else ""
+    (baseline, choice), scores = note_baseline(columns), name_scores(numbers["score"], "or")
     notes = [
         Note.legend(
-            f"Speed-up of finished runs: the {cost} that {baseline} needs for their {scores}, interpolated, over "
-            f"their own; geometric means over {describe_seeds(numbers['runs'])}{interval}."
-        )
+            f"Speed-up over {baseline}: the {cost} that it needs to match a method's {scores}, divided by the "
+            f"method's own. The baseline is interpolated between its finished runs."
+        ),
+        note_ratios(numbers),
+        choice,
     ]
-    if any(cell.bound for cell in cells):
-        dash = " A dash has seeds beyond both ends." if any(len(cell.bound) > 1 for cell in cells) else ""
-        text = f"> and <: bounds, as a score lies beyond the baseline's runs, which are not extrapolated.{dash}"
-        notes.append(Note(text, Place.CAPTION, "> and <: beyond the baseline's runs."))
-        notes.append(
-            Note.advice("a speed-up with > or < is a bound; for a number, train the baseline longer or shorter")
+    signs = " or ".join(sign for sign in "><" if any(cell.bound == sign for cell in cells))
+    if signs:
+        notes.append(Note.legend(f"Values with {signs} are bounds, because nothing is extrapolated."))
+        text = (
+            "a speed-up with > or < is a bound, and has no interval; for a number, train the baseline longer or shorter"
         )
+        notes.append(Note.advice(text))
+    if any(len(cell.bound) > 1 for cell in cells):
+        notes.append(Note.legend("A dash means that the seeds lie beyond both ends of the baseline's runs."))
     if any(0 < cell.failed < len(cell.pairs) for cell in cells):
-        text = "Parentheses: runs that learned; others count at most 1."
-        notes.append(Note(text, Place.CAPTION, "Parentheses: runs that learned."))
+        notes.append(Note.legend("Parentheses count the seeds that learned."))
     return [*notes, Note.detail(_METHOD)]

@@ -33,7 +33,7 @@ def describe_lower_ends(compared: Sequence[ColumnSpeedups]) -> list[Note]:
     if not names:
         return []
     text = f"Ending worse than the baseline at each seed: {list_names(names, len(names))}."
-    return [Note.caveat(text, "Some faster rows end worse.")]
+    return [Note.caveat(text, "Some methods that are faster end with a worse score than the baseline.")]
 
 
 def advise_on_cheaper_rows(comparison: Comparison, compared: Sequence[ColumnSpeedups], cost: str) -> list[Note]:

@@ -12,19 +12,23 @@ from structlearn.analysis.compare.mean_estimates import estimate_mean, mean_and_
 from structlearn.analysis.compare.speedups import log_speedups
 from structlearn.analysis.compare.training_costs import name_cost
 from structlearn.analysis.first_training import has_first_training
-from structlearn.analysis.formatting import MISSING, describe_seeds
+from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.paper.baseline.column_speedups import ColumnSpeedups, compare_column
-from structlearn.analysis.paper.baseline.columns import NothingToCompareError, describe_left_out, name_baseline
+from structlearn.analysis.paper.baseline.columns import (
+    NothingToCompareError,
+    describe_left_out,
+    name_baseline,
+    note_baseline,
+)
 from structlearn.analysis.paper.baseline.interval_table import (
     AGGREGATE,
-    AGGREGATE_SOURCE,
     IntervalColumn,
     IntervalTable,
 )
 from structlearn.analysis.paper.baseline.lower_ends import advise_on_cheaper_rows, describe_lower_ends
 from structlearn.analysis.paper.claims import Claim, describe_doubts
-from structlearn.analysis.paper.notes import Note, Place
-from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.paper.notes import Note
+from structlearn.analysis.paper.wording import count_seeds, name_scores
 from structlearn.analysis.records.column_table import COLUMNS
 
 if TYPE_CHECKING:
@@ -68,6 +72,8 @@ def build_speedups(
     caveats += describe_left_out(comparison, columns, counted, table="speed-ups", needed=name_cost(cost))
     notes = [*_describe_table(compared, numbers, cost), *describe_lower_ends(compared), *caveats]
     notes += advise_on_cheaper_rows(comparison, compared, cost)
+    if comparison.names.length_key:
+        notes.append(Note.advice("paper --against tokens or steps gives the speed-ups between finished runs"))
     if numbers["at_first_evaluation"].any():
         notes.append(
             Note.advice("a speed-up with † is rough, as a run was there at its first evaluation; evaluate more often")
@@ -124,30 +130,29 @@ def format_ratio(ratio: float) -> str:
     return f"{ratio:.2f}" if 0.1 <= ratio < 10 else f"{ratio:.{2 if ratio < 1 else 3}g}"
 
 
+def note_ratios(numbers: pd.DataFrame) -> Note:
+    """Say over which seeds the speed-ups of some cells are averaged."""
+    if numbers["runs"].max() == 1:
+        return Note.legend("Each cell shows a single seed.")
+    interval = ", with 95 % confidence intervals" if (numbers["low"] * numbers["high"]).notna().any() else ""
+    return Note.legend(f"Cells show the geometric mean over {count_seeds(numbers['runs'])}{interval}.")
+
+
 def _describe_table(compared: Sequence[ColumnSpeedups], numbers: pd.DataFrame, cost: str) -> list[Note]:
-    baseline = name_baseline([found.column for found in compared])
-    names = list(dict.fromkeys(metric_name(found.score) for found in compared))
-    if len(names) > 1 and all(name.startswith("validation ") for name in names):
-        names = ["validation " + " or ".join(name.removeprefix("validation ") for name in names)]
-    seeds = describe_seeds(numbers.loc[numbers["score"] != "", "runs"])
-    source = f" ({AGGREGATE_SOURCE})" if (numbers["column"] == AGGREGATE).any() else ""
-    interval = ", with 95 % intervals" if numbers["low"].notna().any() else ""
-    subject = f"Speed-up in {name_cost(cost)} to {baseline}'s final"
+    baseline, choice = note_baseline([found.column for found in compared])
+    scores = name_scores((found.score for found in compared), "or").replace(" or validation ", " or ")
     has_noise = any(pair.margin for found in compared for pairs in found.pairs.values() for pair in pairs)
-    margin = ", less the noise" if has_noise else ""
+    margin = ", with a margin for noise" if has_noise else ""
     sentences = [
-        Note(
-            f"{subject} {' or '.join(names)}{margin}: geometric means{source} over {seeds}{interval}.",
-            Place.CAPTION,
-            f"{subject} score{margin}: geometric means over {seeds}{interval}.",
-        ),
-        Note.fact("A point within a schedule is not a finished run.", None, "mid-schedule points"),
+        Note.legend(f"Speed-up in {name_cost(cost)} to reach the final {scores} of {baseline}."),
+        Note.legend(f"Values are read from the learning curves, not from finished runs{margin}."),
+        note_ratios(numbers[numbers["score"] != ""]),
+        choice,
     ]
     if numbers["never"].between(1, numbers["runs"] - 1).any():
-        text = "Parentheses: runs that arrived; others count at most 1."
-        sentences.append(Note(text, Place.CAPTION, "Parentheses: runs that arrived."))
+        sentences.append(Note.legend("Parentheses count the seeds that got there."))
     if numbers["at_first_evaluation"].any():
-        sentences.append(Note.legend("†: reached by the first evaluation."))
+        sentences.append(Note.legend("A dagger marks a score that was reached by the first evaluation."))
     if any(has_first_training(found.column.runs) for found in compared):
-        sentences.append(Note.fact("Costs include training the initial model.", None, "first training counted"))
+        sentences.append(Note.legend("Costs include the training of the initial model."))
     return [*sentences, Note.detail(_METHOD)]

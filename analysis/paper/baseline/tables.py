@@ -14,9 +14,8 @@ from structlearn.analysis.paper.comparison import describe_unaveraged
 from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.paper.score_table import compared_scores
 from structlearn.analysis.paper.stacked_sizes import stack_sizes
+from structlearn.analysis.paper.wording import join_names
 from structlearn.analysis.report_options import read_options
-from structlearn.analysis.script_scores import describe_compared_scores
-from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
     from structlearn.analysis.paper.baseline.columns import BaselineColumn
@@ -32,14 +31,19 @@ class BaselineTables:
     Attributes:
         tables: The tables by the names of their files.
         columns: Their columns for the rows of the scores.
-        notes: Notes for the author.
+        omissions: Why a table is missing, for the author.
         baselines: The baseline of each column that has one.
     """
 
     tables: dict[str, ScoreTable] = field(default_factory=dict)
     columns: dict[str, list[str]] = field(default_factory=dict)
-    notes: list[str] = field(default_factory=list)
+    omissions: list[str] = field(default_factory=list)
     baselines: list[BaselineColumn] = field(default_factory=list)
+
+    def terminal_notes(self) -> list[Note]:
+        """Return the notes of all tables, and the omissions."""
+        notes = [note for table in self.tables.values() for note in (*table.notes, *table.advice)]
+        return [*notes, *map(Note.advice, self.omissions)]
 
 
 def compare_with_baseline(
@@ -62,14 +66,15 @@ def compare_with_baseline(
     trained = set(rows)
     untrained = [row for row in labels.cells if row not in trained]
     unaveraged = describe_unaveraged(comparison.runs)  # these tables count such runs in their own ways
-    shared = [note for note in essential(comparison.notes) if note not in unaveraged]
-    shared.append(Note.fact(describe_compared_scores(comparison.runs)))
+    shared = essential(note for note in comparison.notes if note not in unaveraged)
     if untrained:
-        shared.append(Note.legend(f"Without runs: {list_names(untrained)}."))
+        shared.append(
+            Note.legend(f"There are no runs of {join_names(untrained, 'or', 'the other methods')} to compare.")
+        )
     try:
         columns = find_baselines(comparison, conditions)
     except NothingToCompareError as error:
-        return BaselineTables(notes=[str(error)])
+        return BaselineTables(omissions=[str(error)])
     found.baselines.extend(columns)
     names = {label: compared_scores(comparison, label, scores) for label in comparison.tasks}
     for name, build in builders.items():
@@ -78,11 +83,10 @@ def compare_with_baseline(
         try:
             table = build(comparison, columns, names)
         except NothingToCompareError as error:
-            found.notes.append(str(error))
+            found.omissions.append(str(error))
             continue
         table = replace(table, notes=[*table.notes, *shared])
         found.tables[name] = stack_sizes(comparison, table.lay_out(labels.heading, rows))
-        found.notes.extend(found.tables[name].warnings)
         for column in table.columns:
             heading = ": ".join(filter(None, [name, column.block, column.heading]))
             found.columns[heading if len(table.columns) > 1 else name] = column.in_one_line(labels.cells)

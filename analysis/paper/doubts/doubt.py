@@ -2,40 +2,41 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from enum import Enum
+from dataclasses import dataclass, field, replace
+from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Mapping
 
     import pandas as pd
 
 FINAL_SCORE: Final = "any final score"
+SCORE_WITHOUT_SIZE: Final = "any final score that is shown without the model's size"
 PACE: Final = "any cost to a score"
-"""These two stand beside the names of single scores and costs in `Doubt.measures`."""
+"""These three stand beside the names of single scores and costs in `Doubt.measures`."""
 _MAX_VALUES: Final = 4  # that a sentence lists
 
 
-class Kind(Enum):
-    """The kinds of doubt. A value is what a caption says if it has no room for a sentence."""
+class Kind(IntEnum):
+    """The kinds of doubt, in the order in which a caption takes them."""
 
-    TASKS = "mixed tasks"
-    EDGE = "edge winners"
-    UNFINISHED_SEARCH = "unfinished search"
-    TUNING = "unequal tuning"
-    BATCH = "unequal batches"
-    PASSES = "extra passes"
-    RANKS = "unequal ranks"
-    TEACHER = "a teacher"
-    FIRST_TRAINING = "a first training"
-    ESTIMATE = "estimated costs"
-    COMPUTE = "FLOPs are 3 × the forward pass's"
-    COUNTING = "unlike costs"
-    DEVICES = "different devices"
-    SCORES = "unlike scores"
+    TASKS = auto()
+    SCORES = auto()
+    WORK = auto()
+    FIRST_TRAINING = auto()
+    TEACHER = auto()
+    PASSES = auto()
+    RANKS = auto()
+    DEVICES = auto()
+    COUNTING = auto()
+    TUNING = auto()
+    EDGE = auto()
+    UNFINISHED_SEARCH = auto()
+    ESTIMATE = auto()
+    COMPUTE = auto()
 
 
 @dataclass(frozen=True)
@@ -44,40 +45,59 @@ class Doubt:
 
     Attributes:
         kind: What it is about.
-        text: The whole sentence.
-        brief: A short one, without its full stop. A caption adds the `rows`.
-        column: The label of the column in which it holds, if it favors some rows.
-        rows: The rows that it is about.
-        favored: The rows that it favors over the `harmed` ones. If there are none, it may favor any row.
-        harmed: See `favored`.
+        text: The sentence for the appendix and the terminal, without its column. It is empty for a fact about a
+            search, which `tuning_notes.py` states once for all columns.
+        clause: What a caption says, in lowercase and without a full stop. If it favors some rows, it may have the
+            fields `{leaders}`, `{others}`, and `{factor}` for a word such as "twice".
+        column: The label of the column in which it holds; empty for all.
+        favored: The rows that it favors, each with its amount. If there are none, it may favor any row.
+        harmed: The rows that it harms, each with its amount.
         measures: The scores and costs in which it favors them.
+        least_ratio: It favors a row over another if their amounts have at least this ratio.
+        is_expected: Whether the author needs no note unless it favors a leader, as with models of different sizes.
     """
 
     kind: Kind
     text: str
-    brief: str
+    clause: str
     column: str = ""
-    rows: Collection[str] = ()
-    favored: frozenset[str] = frozenset()
-    harmed: frozenset[str] = frozenset()
-    measures: frozenset[str] = frozenset({FINAL_SCORE, PACE})
+    favored: Mapping[str, float] = field(default_factory=dict)
+    harmed: Mapping[str, float] = field(default_factory=dict)
+    measures: Collection[str] = (FINAL_SCORE, PACE)
+    least_ratio: float = 1
+    is_expected: bool = False
+
+    def favors(self, leader: str, other: str) -> bool:
+        """Return whether it favors one row over another."""
+        is_between = leader != other and leader in self.favored and other in self.harmed
+        return is_between and self.favored[leader] >= self.least_ratio * self.harmed[other]
 
 
-def doubt_for(kind: Kind, topic: str, column: str, has_it: pd.Series[bool], measures: Collection[str]) -> list[Doubt]:
-    """Return a doubt that favors the rows which have something; none if all or no rows have it."""
-    favored, harmed = has_it.index[has_it].tolist(), has_it.index[~has_it].tolist()
+def doubt_for(
+    kind: Kind, text: str, clause: str, favored: Collection[str], harmed: Collection[str], measures: Collection[str]
+) -> list[Doubt]:
+    """Return a doubt that favors some rows over others; none without rows on both sides."""
     if not favored or not harmed:
         return []
-    text = f"{topic}{in_column(column)}: {list_names(favored, len(favored))}."
-    return [Doubt(kind, text, topic, column, favored, frozenset(favored), frozenset(harmed), frozenset(measures))]
+    return [Doubt(kind, text, clause, "", dict.fromkeys(favored, 1), dict.fromkeys(harmed, 1), measures)]
 
 
-def in_column(column: str) -> str:
-    """Return the words that name a column after a noun; nothing for the only one."""
-    return f" in the column {column}" if column else ""
+def favor_larger(doubt: Doubt, amounts: pd.Series[float], others: pd.Series[float] | None = None) -> list[Doubt]:
+    """Return a doubt with the rows whose amounts differ by its ratio, and with a list of these; else nothing.
+
+    `others` is what counts for a row that is behind, if that is not its amount. A row with NaN is not compared.
+    """
+    others = amounts if others is None else others
+    others = others[others > 0]
+    favored = amounts[amounts >= doubt.least_ratio * others.min()]
+    harmed = others[doubt.least_ratio * others <= amounts.max()]
+    if favored.empty:
+        return []
+    text = f"{doubt.text}: {_list_amounts(amounts.dropna())}."
+    return [replace(doubt, text=text, favored=dict(favored.items()), harmed=dict(harmed.items()))]
 
 
-def list_amounts(amounts: pd.Series[float]) -> str:
+def _list_amounts(amounts: pd.Series[float]) -> str:
     """List the amount of each row, or else the least and the most."""
     rows = {amount: found.index.tolist() for amount, found in amounts.groupby(amounts.round())}
     if len(rows) > _MAX_VALUES:

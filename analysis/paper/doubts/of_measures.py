@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from structlearn.analysis.run_costs import Estimate, Table
 
 
-def find_score_doubts(records: Records, runs: pd.DataFrame, score: str) -> list[Doubt]:
+def find_score_doubts(records: Records, column: str, runs: pd.DataFrame, score: str) -> list[Doubt]:
     """Return the doubts on a score of the finished runs of one column, which sentences name by their `group`."""
     evaluated = replace(records, evaluations=records.evaluations[records.evaluations["score"] == score])
     found = describe_unlike_scores(records, runs, score) + find_evaluation_doubts(evaluated, runs[runs[score].notna()])
-    return [Doubt(Kind.SCORES, text, brief.removesuffix(".")) for text, brief in found]
+    return [Doubt(Kind.SCORES, text, clause, column) for text, clause in found]
 
 
 def find_cost_doubts(
@@ -46,20 +46,19 @@ def find_cost_doubts(
     for table in dict.fromkeys(tables.values()):
         used = runs[runs["run"].isin([run for run in tables if tables[run] == table])]
         doubts += [doubt_estimate(estimate, runs) for estimate in find_estimates(records, used, cost, table)]
-    doubts += [Doubt(Kind.COUNTING, text, text.removesuffix(".")) for text in describe_unequal_counts(runs, cost)]
+    doubts += [Doubt(Kind.COUNTING, *found) for found in describe_unequal_counts(runs, cost)]
     if None in tables.values() and cost in logged_modes(runs) and (runs[MONITOR_ANSWER] == "best").any():
-        text = "The costs that a script logs are those of its best epoch"
-        doubts.append(Doubt(Kind.COUNTING, f"{text}.", text))
+        text = "The costs that a script logs are those of its best epoch."
+        doubts.append(Doubt(Kind.COUNTING, text, "costs are counted until each run's best epoch"))
     return doubts
 
 
 def doubt_estimate(estimate: Estimate, runs: pd.DataFrame) -> Doubt:
     """Return the doubt on an estimate among some runs with a `group`."""
     if estimate.cost == "compute":
-        brief = "Training FLOPs are 3 × the forward pass's, without optimizer, second passes and teacher"
-        return Doubt(Kind.COMPUTE, describe_estimate(estimate, runs), brief)
-    name = name_cost(estimate.cost)
-    subject = name.capitalize() if len(estimate.runs) == len(runs) else f"Some {name}"
+        clause = "training FLOPs are estimated as three times those of the forward pass, without the optimizer"
+        return Doubt(Kind.COMPUTE, describe_estimate(estimate, runs), clause, is_expected=True)
+    subject = f"{'the' if len(estimate.runs) == len(runs) else 'some'} {name_cost(estimate.cost)}"
     return Doubt(Kind.ESTIMATE, describe_estimate(estimate, runs), f"{subject} are estimates")
 
 
@@ -68,8 +67,14 @@ def find_device_doubts(records: Records, columns: Sequence[pd.DataFrame], *, wit
     found = [device_kinds(records, runs) for runs in columns]
     mixed = [kind for kinds in found if len(kinds) > 1 for kind in kinds]
     if mixed:
-        text = "Seconds are from different devices"
-        return [Doubt(Kind.DEVICES, f"{text} ({list_names(mixed)}).", text)]
+        text = f"Seconds are from different devices ({list_names(mixed)})."
+        return [Doubt(Kind.DEVICES, text, "times were measured on different devices")]
     if with_unknown and [UNKNOWN_DEVICE] in found:
-        return [Doubt(Kind.DEVICES, "The devices were not recorded, and may differ.", "Devices may differ")]
+        return [
+            Doubt(
+                Kind.DEVICES,
+                "The devices were not recorded, and may differ.",
+                "the runs may have used different devices",
+            )
+        ]
     return []

@@ -2,31 +2,33 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import json
+from typing import TYPE_CHECKING, Any, Final
 
 import pandas as pd
 
 from structlearn.analysis import grouping
-from structlearn.analysis.paper.doubts.doubt import Doubt, Kind, in_column, list_amounts
-from structlearn.analysis.paper.planned_names import cell_name
+from structlearn.analysis.paper.doubts.doubt import FINAL_SCORE, PACE, Doubt, Kind, doubt_for, favor_larger
+from structlearn.analysis.records.config_columns import column_of_key
+from structlearn.analysis.records.record_schema import CUSTOM_METHODS
+from structlearn.analysis.what_ran import is_script, list_names
+from structlearn.arguments.ladder_file import is_method_key
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from structlearn.analysis.records.sweep_files import Study, TunedCell
 
 _UNEQUAL_TRIALS: Final = 3
-"""From this ratio of their trials on, two tuned rows are unequal. A tuned and an untuned one always are."""
+"""From this ratio of their trials on, two tuned rows are unequal."""
+_MEASURES: Final = (FINAL_SCORE, PACE)
 
 
-def find_tuning_doubts(
-    study: Study, column: str, runs: pd.DataFrame, rivals: Mapping[str, pd.DataFrame]
-) -> list[Doubt]:
+def find_tuning_doubts(study: Study, runs: pd.DataFrame, rivals: Mapping[str, pd.DataFrame]) -> list[Doubt]:
     """Return the doubts of one column.
 
     Args:
         study: The tuned cells.
-        column: The column's label.
         runs: Its finished runs, whose `group` is their row.
         rivals: For each row that shows the best of several settings, their runs, whose `group` is the setting.
     """
@@ -37,33 +39,61 @@ def find_tuning_doubts(
     for row, run in run_of.items():
         settings = _ended_settings(rivals[row])["run"].tolist() if row in rivals else [run]
         trials[row] = _count_trials([searches.get(setting, []) for setting in settings])
-    at_edge = [
-        row
-        for row, run in run_of.items()
-        if any(cell.value_edges for cell in cells[row]) or (row in rivals and _is_at_edge(run, rivals[row]))
-    ]
+    at_edge = [row for row in cells if any(cell.value_edges for cell in cells[row])]
+    in_grid = [row for row, run in run_of.items() if row in rivals and _is_at_edge(run, rivals[row])]
     at_limit = [row for row in cells if any(cell.ended_at_limit for cell in cells[row])]
     at_chance = [row for row in cells if any(cell.is_at_chance for cell in cells[row])]
     inherit = [row for row, found in cells.items() if found and found[0].inherited and not found[0].space]
-    tuned = [row for row, found in cells.items() if found and found[0].space]
-    findings = [
-        (Kind.EDGE, "Winners at the edge of their range", "Winner at an edge", at_edge, cells),
-        (
-            Kind.UNFINISHED_SEARCH,
-            "Searches that ended at their limit of trials",
-            "Search at its limit",
-            at_limit,
-            cells,
-        ),
-        (Kind.UNFINISHED_SEARCH, "Searches in which no trial beat chance", "Search at chance", at_chance, cells),
-        (Kind.TUNING, "Rows whose values were all tuned for another variant", "Not tuned again", inherit, tuned),
-    ]
+    own = [row for row, found in cells.items() if found and found[0].space]
+    keys = {column_of_key(runs, key) for found in cells.values() for cell in found for key in cell.space}
+    keys.update(key for settings in rivals.values() for key in grouping.differing_columns(settings))
+    tuned = [row for row in trials if trials[row] > 1]
+    needy = dict.fromkeys(runs.loc[_needs_tuning(runs, keys), "group"] if tuned else ())
+    untuned = [row for row in needy if trials[row] == 1]
+    edge = "a tuned value of {others} lies at the edge of the searched range"
+    findings: list[tuple[Kind, str, str, Collection[str], list[str]]] = [
+        (Kind.EDGE, "", edge, cells, at_edge),
+        (Kind.EDGE, "Rows whose best setting lies at the edge of its range", edge, cells, in_grid),
+        (Kind.UNFINISHED_SEARCH, "", "the search for {others} ended at its limit of trials", cells, at_limit),
+        (Kind.UNFINISHED_SEARCH, "", "no trial of {others} did better than chance", cells, at_chance),
+        (Kind.TUNING, "Rows whose values were all tuned for another variant",
+         "the hyperparameters of {others} were tuned for another method", own, inherit),
+        (Kind.TUNING, "Rows that were not tuned, while others were",
+         "hyperparameters were tuned for {leaders}, but not for {others}", tuned, untuned),
+    ]  # fmt: skip
     doubts = []
-    for kind, topic, brief, rows, favored in findings:
-        if rows and favored:
-            text = f"{topic}: {'; '.join(cell_name(row, column) for row in rows)}."
-            doubts.append(Doubt(kind, text, brief, column, rows, frozenset(favored), frozenset(rows)))
-    return [*doubts, *_compare_trials(column, pd.Series(trials))]
+    for kind, topic, clause, favored, rows in findings:
+        doubts += doubt_for(
+            kind, topic and f"{topic}: {list_names(rows, len(rows))}.", clause, favored, rows, _MEASURES
+        )
+    clause = "{leaders} had {factor} as many tuning trials as {others}"
+    unequal = Doubt(Kind.TUNING, "Tuning is unequal; settings tried", clause, least_ratio=_UNEQUAL_TRIALS)
+    return doubts + favor_larger(unequal, pd.Series({row: trials[row] for row in tuned}, dtype="float64"))
+
+
+def _needs_tuning(runs: pd.DataFrame, tuned_keys: Collection[str]) -> list[bool]:
+    """Return which runs have something to tune: a learning rate, or a number in a section that other rows tune.
+
+    A script may have a rate that no key shows, so it has none only if a key such as `lr` or `optimizer` is `auto`.
+    """
+    sections = {f"{key.rpartition('.')[0]}." for key in tuned_keys}
+    others = tuple(section for section in sections if not section.startswith(("config.optimizer.", "config.schedule.")))
+    needs = []
+    for run, script in zip(runs.to_dict("records"), is_script(runs), strict=True):
+        values = {str(key): value for key, value in run.items() if str(key).startswith("config.")}
+        if script:
+            needs.append(not any(value == "auto" and is_method_key(key) for key, value in values.items()))
+        else:
+            numbers = [key for key, value in values.items() if grouping.is_number(value)]
+            has_rate = any(key.startswith("config.optimizer.") and key.endswith(".lr") for key in numbers)
+            needs.append(has_rate or _has_default_rate(run) or any(key.startswith(others) for key in numbers))
+    return needs
+
+
+def _has_default_rate(run: Mapping[Any, Any]) -> bool:
+    """Return whether a run's optimizer takes a rate that its configuration leaves open."""
+    custom = json.loads(run.get(CUSTOM_METHODS) or "{}").get("optimizer")
+    return grouping.is_number(custom["options"].get("lr")) if custom else run.get("config.optimizer.lr", 0) is None
 
 
 def _find_origins(study: Study, cell: TunedCell) -> list[TunedCell]:
@@ -95,13 +125,3 @@ def _is_at_edge(winner: str, rivals: pd.DataFrame) -> bool:
         if len(tried) > 1 and value != 0 and value in {min(tried), max(tried)}:
             return True
     return False
-
-
-def _compare_trials(column: str, trials: pd.Series[int]) -> list[Doubt]:
-    least, most = trials.min(), trials.max()
-    favored = trials.index[(trials > least) & ((trials >= _UNEQUAL_TRIALS * least) | (least == 1))]
-    harmed = trials.index[(trials < most) & ((_UNEQUAL_TRIALS * trials <= most) | (trials == 1))]
-    if favored.empty:
-        return []
-    text = f"Tuning is unequal{in_column(column)}; settings tried: {list_amounts(trials.astype(float))}."
-    return [Doubt(Kind.TUNING, text, "Tuned less", column, list(harmed), frozenset(favored), frozenset(harmed))]

@@ -21,8 +21,10 @@ from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_table import describe_choice
 from structlearn.analysis.records.listed_rows import parse_rows
+from structlearn.analysis.records.record_schema import HAS_USER_ROOT
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.table_writers import escape_tex
+from tests.support.note_texts import printed
 
 ROOT = "/home/alice/private data/plays.txt"
 WORKLOADS = {
@@ -105,12 +107,28 @@ def test_every_caption_is_printable_and_advice_goes_to_the_terminal(written) -> 
     assert "(seed 1)" in texts.pop("appendix")
     for name, text in texts.items():
         (caption,) = re.findall(r"\\caption\{(.*)\}", text)
-        assert len(caption.split()) <= 60, caption
-        assert "proxy" in caption
-        assert not re.search("own:Sign|nets:build", caption)
+        assert ("proxy" in caption) == (name in {"tuning", "tuned_values", "expected_best"})
+        assert not re.search(r"own:Sign|nets:build|\\_|[a-z]\.[a-z]|=", caption)
+        assert all(len(sentence.split()) > 2 for sentence in caption.replace("et al.", "").split(". ")[1:])
         if name in {"table", "figure", "differences"}:
-            assert "1 diverged" in caption
-            assert escape_tex("Wary-β₂ with Plays") in caption
+            assert "diverged" in caption
+            assert escape_tex("Wary-β₂") in caption
+
+
+def test_the_terminal_has_the_warnings_first_and_each_fact_once(written) -> None:
+    kinds = re.findall("^(warning|note): ", written[1], re.MULTILINE)
+    assert kinds == sorted(kinds, reverse=True)
+    assert set(kinds) == {"warning", "note"}
+    assert written[1].count("at the edge") == 1
+
+
+@pytest.mark.parametrize(
+    ("root", "subject"),
+    [("data/fineweb_train_*.bin", " on FineWeb"), ("shards/train_00[0-4].bin", ""), ("my_plays.txt", " on my plays")],
+)
+def test_the_data_are_named_without_a_file_pattern(records, root, subject) -> None:
+    runs = records.runs.assign(**{"config.data.root": root, HAS_USER_ROOT: True})
+    assert load_comparison(replace(records, runs=runs), only="data=text").subject == subject
 
 
 @pytest.mark.needs("pdflatex")
@@ -134,12 +152,11 @@ def test_unicode_subscripts_are_set_and_markup_stays_text() -> None:
     assert escape_tex("β₂ $x_1$") == r"$\beta$\textsubscript{2} \$x\_1\$"
 
 
-def test_a_full_caption_shortens_notes_and_drops_no_caveat() -> None:
-    notes = [Note.fact("a fact"), Note.caveat("one run diverged", "diverged"), Note.detail("more"), Note.advice("do")]
-    for words, ending in ((55, "a fact one run diverged"), (57, "one run diverged"), (70, "diverged")):
-        assert compose_caption([Note.legend("word " * words), *notes]) == "word " * words + ending
-    assert texts_for(Place.APPENDIX, notes) == ["a fact", "one run diverged", "more"]
-    assert texts_for(Place.TERMINAL, notes) == ["one run diverged", "do"]
+def test_each_note_goes_to_its_places() -> None:
+    notes = [Note.advice("do"), Note.detail("more"), Note.caveat("3 diverged", "Some diverged."), Note.legend("Loss.")]
+    assert compose_caption(notes) == "Loss. Some diverged."
+    assert texts_for(Place.APPENDIX, notes) == ["3 diverged", "more"]
+    assert texts_for(Place.TERMINAL, notes) == ["3 diverged", "do"]
 
 
 @pytest.mark.parametrize("stored", [{}, {"values": {"data": {"name": "text", "root": ROOT}, "seed": 2}}])
@@ -151,7 +168,8 @@ def test_missing_runs_get_their_labels(records, stored) -> None:
     rows = parse_rows({"label": labels["new"], "variant": {"name": "Plain"}} | stored)
     changed = replace(changed, study=replace(records.study, missing_rows={"new": rows}))
     table = build_table(load_comparison(changed, label=[*LABELS[:2], "variant:Plain=SGD"]), ())
-    assert "2 (Wary-β₂ with Plays, SGD with Plays)" in table.caption
+    assert "2 (Wary-β₂ with Plays, SGD with Plays)" in printed(table.notes)
+    assert "missing" in table.caption
 
 
 def test_the_appendix_has_each_methods_values_and_the_resources(records, tmp_path) -> None:
@@ -263,6 +281,4 @@ def test_the_winner_of_a_plain_search_is_not_called_fixed(write_run, config_of, 
     assert "lr" not in re.search("Fixed.*", text)[0]
     assert "lr = 5" in re.search("Winner of 14.*", text)[0]
     assert all(fact in text for fact in ("from 1 to 14", "8, 9", "14 runs on"))
-    caption = build_table(load_comparison(search, rows="depth"), ()).caption
-    assert "7 (" in caption
-    assert len(caption.split()) <= 60
+    assert "1 running" in printed(build_table(load_comparison(search, rows="depth"), ()).notes)

@@ -20,6 +20,7 @@ from structlearn.analysis.records import column_table
 from structlearn.analysis.report import report
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_costs import find_estimates, spent
+from tests.support.note_texts import printed
 
 EPOCHS = np.arange(1.0, 5)
 COUNTS = {"samples": 1000, "tokens": 64_000, "network_bytes": 3e6, "train_seconds": 0.5}
@@ -186,8 +187,8 @@ def test_a_run_that_changed_its_device_is_named_wherever_time_is_compared(write,
         )
     records = load(tmp_path)
     comparison = load_comparison(records)
-    assert "Tortoise" in build_table(comparison, "train_seconds").caption
-    assert "Tortoise" not in build_table(comparison, "samples").caption
+    assert "Tortoise" in printed(build_table(comparison, "train_seconds").notes)
+    assert "Tortoise" not in printed(build_table(comparison, "samples").notes)
     assert "devices" not in build_table(load_comparison(records, only="lr=1,2"), "train_seconds").caption
     assert "2 runs on CPU Hare. 1 run on CPU Hare and CPU Tortoise." in describe_hardware(comparison)[0]
     with pytest.raises(RecordError, match="attribute devices"):

@@ -17,7 +17,7 @@ from structlearn.analysis.paper.baseline.tables import compare_with_baseline
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.doubts.doubt import Kind
 from structlearn.analysis.paper.key_figure import build_key_figure
-from structlearn.analysis.paper.notes import Note, Place, compose_caption, texts_for
+from structlearn.analysis.paper.notes import Place, split_warnings, texts_for
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.size_figure import build_size_figure
 from structlearn.analysis.records.sweep_files import Study, Trial, TunedCell
@@ -100,7 +100,7 @@ def test_captions_name_an_edge_only_if_it_favors_the_leader(records, at_edge, ba
     found = tables(tuned(records, *cells), f"variant={baseline}")
     assert naming(found, "edge") == (list(found) if at_edge == "Old" else [])
     for place in (Place.APPENDIX, Place.TERMINAL):
-        assert any("edge of their range" in text for text in texts_for(place, found["table"].notes))
+        assert sum("edge" in text for text in texts_for(place, found["table"].notes)) == 1
 
 
 @pytest.mark.parametrize(
@@ -144,12 +144,67 @@ def test_a_teacher_that_a_run_has_chosen_is_named(records) -> None:
     assert len(naming(tables(replace(records, sources=records.sources.assign(used_values=used))), "teacher")) == 3
 
 
-def test_larger_batches_favor_a_speedup_in_steps_and_a_score_after_as_many_steps(records) -> None:
+def with_length(records, variant, factor, batch=32):
+    """Count the samples of all runs, and stretch those of a variant."""
+    epochs, own = records.epochs, records.epochs["run"].str[:3] == variant
+    step = epochs["step"].mask(own, factor * epochs["step"])
+    return replace(records, epochs=epochs.assign(step=step, samples=step * np.where(own, batch, 32)))
+
+
+def test_larger_batches_favor_a_speedup_in_steps_and_more_samples_favor_a_score(records) -> None:
     larger = with_batch(records, "New", 128)
-    assert naming(tables(larger), "batch sizes") == ["table", "differences", "speedup"]
-    assert naming(tables(change(larger, "New", {"steps": 50}), x="steps"), "batch sizes") == ["speedup"]
-    assert "speedup" not in naming(tables(larger, x="samples"), "batch sizes")
-    assert not naming(tables(with_batch(records, "Old", 128)), "batch sizes")
+    assert naming(tables(larger), "batches 4 times") == ["speedup"]
+    assert naming(tables(larger), "4 times as many samples") == ["table", "differences"]
+    shorter = tables(with_length(records, "New", 0.25, 128))
+    assert (naming(shorter, "batch"), naming(shorter, "as many")) == (["speedup"], [])
+    assert not naming(tables(larger, x="samples"), "batch")
+    assert not naming(tables(with_batch(records, "Old", 128)), "4 times")
+
+
+def test_a_leader_that_trained_longer_is_a_warning_and_a_loser_is_a_note(records) -> None:
+    found = tables(with_length(records, "New", 3))
+    assert naming(found, "new trained on 3 times as many samples as old") == ["table", "differences"]
+    (warning,), _ = split_warnings(found["table"].notes)
+    assert "19,200 (New)" in warning
+    warnings, (note,) = split_warnings(tables(with_length(records, "Old", 3))["table"].notes)
+    assert (warnings, "19,200 (Old)" in note) == ([], True)
+
+
+@pytest.mark.parametrize(("early", "is_named"), [("Old", False), ("Old-0", True), ("New", True)])
+def test_a_row_that_stopped_early_has_lacked_no_training(records, early, is_named) -> None:
+    longer = with_length(records, "New", 3)
+    runs = longer.runs.assign(ended_by=np.where(longer.runs["run"].str.startswith(early), "early_stopping", "epochs"))
+    assert bool(naming(tables(replace(longer, runs=runs)), "as many samples")) == is_named
+
+
+@pytest.mark.parametrize(
+    ("old", "keys", "is_named"),
+    [([0.1, 0.2, 0.3], {}, True), ([0.3, 0.2, 0.1], {}, False), ([0.3, 0.2, 0.1], {"max_iters": 3}, True)],
+)
+@pytest.mark.parametrize("batch", [0, 2])
+def test_a_longer_script_is_named_unless_the_other_stopped_improving(tmp_path, old, keys, is_named, batch) -> None:
+    script(tmp_path, keys, old, variant="Old", batch=batch)
+    script(tmp_path, {}, [0.1 * step for step in range(1, 7)], variant="New", batch=batch)
+    word = f"twice as many {'samples' if batch else 'steps'}"
+    assert naming(tables(load(tmp_path)), word) == ["table", "differences"] * is_named
+
+
+def test_a_larger_model_is_named_where_its_size_is_not_shown(records) -> None:
+    found = tables(change(records, "New", {"parameters": 16 * 6570}))
+    assert naming(found, "16 times") == ["differences", "speedup"]
+    assert not tables(change(records, "Old", {"parameters": 16 * 6570}))["table"].warnings
+
+
+@pytest.mark.parametrize(
+    ("own", "is_named"),
+    [({}, False), ({"config.optimizer.lr": None}, True), ({"config.regularizers.0.rate": 0.5}, True)],
+)
+def test_a_row_without_anything_to_tune_is_not_tuned_less(records, own, is_named) -> None:
+    runs = records.runs.assign(**{"config.optimizer.lr": pd.Series([np.nan] * 3 + [0.1] * 3, dtype=object)})
+    for name, value in own.items():
+        runs[name] = pd.Series([value] * 6, dtype=object)
+    search = cell("New", 9, space={"optimizer.lr": [1], "regularizers.0.strength": [1]})
+    assert bool(load_comparison(tuned(replace(records, runs=runs), search)).doubts) == is_named
 
 
 @pytest.mark.parametrize(
@@ -162,7 +217,7 @@ def test_the_work_of_a_script_is_logged_or_in_its_keys(tmp_path, keys, logged, i
     assert ("speedup" in naming(tables(load(tmp_path)), "batch")) == is_named
 
 
-def test_many_doubts_are_all_named_within_sixty_words(records) -> None:
+def test_a_caption_has_two_doubts_and_the_appendix_has_all(records) -> None:
     values = {
         "config.optimizer.closure": True,
         "config.regularizers.0.name": "distill",
@@ -172,22 +227,10 @@ def test_many_doubts_are_all_named_within_sixty_words(records) -> None:
     changed = tuned(
         change(records, "New", values), cell("Old", 2, edge_facts=[EDGE], proxy={"steps": 9}), cell("New", 12)
     )
-    for table in tables(changed, label="variant:New=Our new method with a rather long name").values():
-        assert len(table.caption.split()) <= 60
-        for word in ("edge", "tun", "batch", "passes", "teacher", "proxy"):
-            assert word in table.caption.lower()
-
-
-def test_caveats_without_a_keyword_are_the_last_to_leave_a_caption() -> None:
-    notes = [Note.caveat("a b c d e f"), Note.caveat("g h i j k", keyword="g")]
-    for words, ending in ((52, "a b c d e f Caveats: g."), (55, "Caveats: g; see the appendix.")):
-        assert compose_caption([Note.legend("word " * words), *notes]) == "word " * words + ending
-
-
-@pytest.mark.parametrize(("name", "is_named"), [("torch.optim:Muon", True), ("mine:Muon", False)])
-def test_a_caption_has_all_optimizers_of_a_row_or_none(records, name, is_named) -> None:
-    caption = build_table(load_comparison(change(records, "New", {"config.optimizer.groups.0.name": name})), ()).caption
-    assert ("SGD" in caption, "Muon (New)" in caption) == (is_named, is_named)
+    table = tables(changed)["table"]
+    words = ("edge", "tuning", "samples", "passes", "teacher", "weights", "proxy", "appendix")
+    assert [word for word in words if word in table.caption] == ["samples", "weights", "appendix"]
+    assert all(word in " ".join(texts_for(Place.APPENDIX, table.notes)).lower() for word in words[:-1])
 
 
 def test_the_report_has_the_stars_and_the_doubts_of_paper(records) -> None:
@@ -274,11 +317,11 @@ def test_help_for_the_leader_of_the_aggregate_is_named_where_it_is_behind(tmp_pa
         script(tmp_path, {"task": task}, [0.1, 0.2], variant="Old", batch=1)
     script(tmp_path, {"task": "a"}, [0.2, 0.4], variant="New", batch=1)
     script(tmp_path, {"task": "b"}, [0.1, 0.19], variant="New", batch=4)
-    assert "differences" in naming(tables(load(tmp_path)), "batch")
+    assert "differences" in naming(tables(load(tmp_path)), "b, new trained on 4 times")
 
 
 def test_help_for_the_leader_of_a_total_is_named(records) -> None:
     first = dict.fromkeys(FIRST_TRAINING_COLUMNS.values(), 1e6 * (records.runs["variant"] == "New"))
     changed = tuned(replace(records, runs=records.runs.assign(**first)), cell("Old", 3))
     table = build_table(load_comparison(changed, reach=0.5, x="steps"), ())
-    assert Kind.TUNING.value in [note.keyword for note in table.notes]
+    assert "tuned for Old" in table.caption

@@ -2,9 +2,9 @@
 
 import json
 import math
+import re
 from dataclasses import replace
 from itertools import pairwise, product
-from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -12,19 +12,24 @@ import pytest
 
 from structlearn.analysis import load, paper
 from structlearn.analysis.compare.needed_length import FinishedRuns
+from structlearn.analysis.compare.speedups import SeedSpeedup
 from structlearn.analysis.paper.all_files import write_paper
+from structlearn.analysis.paper.appendix.section import appendix_text
+from structlearn.analysis.paper.baseline.finished_speedups import _Cell
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
-from structlearn.analysis.paper.comparison import COLUMN, load_comparison
+from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.ladder_figures import build_compute_figure, build_length_figure
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.size_figure import build_size_figure
-from structlearn.analysis.paper.tuned_methods import Method, TunedMethods, merge_shared_searches
+from structlearn.analysis.paper.tuned_methods import arrange_searches
 from structlearn.analysis.records.record_schema import NOTES
+from structlearn.analysis.records.sweep_files import Study, Trial, TunedCell
 from structlearn.analysis.run_costs import spent
 from structlearn.analysis.run_selection import parse_labels
 from structlearn.analysis.setting_labels import format_tokens
 from structlearn.analysis.what_ran import describe_notes
 from structlearn.arguments.exchange_labels import describe_exchange
+from structlearn.arguments.tuning_messages import Edge
 
 LENGTHS = (500_000_000, 1_000_000_000, 2_000_000_000, 4_000_000_000)
 FACTORS = {"AdamW": (1, 1), "Muon": (1.4, 1.5), "Slow": (0.8, 0.8)}
@@ -120,7 +125,7 @@ def test_a_speedup_is_the_factor_of_a_power_law_and_is_never_extrapolated(ladder
     for size in ("embedding 256", "embedding 512"):
         for length in ("500M", "1B", "2B"):
             cell = cell_of(table, "Muon", f"{size}, {length} tokens")
-            assert MUON < cell["speedup"] < 1.02 * MUON  # a chord lies above the curve
+            assert cell["speedup"] == pytest.approx(MUON, rel=0.001)
             assert cell["high"] / cell["low"] == pytest.approx((1.5 / 1.4) ** 12.706, rel=0.03)  # Student's t
         assert cell_of(table, "Slow", f"{size}, 2B tokens")["speedup"] == pytest.approx(0.8, rel=0.02)
         beyond, before = cell_of(table, "Muon", f"{size}, 4B tokens"), cell_of(table, "Slow", f"{size}, 500M tokens")
@@ -133,8 +138,8 @@ def test_a_speedup_is_the_factor_of_a_power_law_and_is_never_extrapolated(ladder
 def test_steps_count_a_larger_batch_as_faster_and_the_caption_doubts_that(ladder) -> None:
     by_steps, by_tokens = finished_speedups(ladder, "steps"), finished_speedups(ladder)
     assert cell_of(by_steps, "Muon", "1B tokens")["speedup"] == pytest.approx(2 * MUON, rel=0.02)
-    assert "atch" in by_steps.caption
-    assert "atch" not in by_tokens.caption
+    assert "batch" in by_steps.caption
+    assert "batch" not in by_tokens.caption
 
 
 def test_a_score_where_higher_is_better_gives_the_same_speedup(ladder) -> None:
@@ -148,10 +153,8 @@ def test_a_failed_seed_of_a_row_counts_against_it_and_one_of_the_baseline_is_no_
     assert cell_of(table, "Muon", "500M tokens")[["never", "runs"]].tolist() == [2, 2]
     assert table.as_text()["500M tokens"].tolist().count("failed") == 1
     assert cell_of(table, "Slow", "1B tokens")["runs"] == 1
-    ends = [loss_of(tokens, 256) for tokens in (1e9, 4e9)]
-    ratios = [4 ** ((ends[0] - loss_of(2e9 * factor, 256)) / (ends[0] - ends[1])) / 2 for factor in FACTORS["Muon"]]
-    assert cell_of(table, "Muon", "2B tokens")["speedup"] == pytest.approx(math.sqrt(math.prod(ratios)))
-    assert "left out" in table.caption or "omitted" in table.caption
+    assert cell_of(table, "Muon", "2B tokens")["speedup"] == pytest.approx(MUON, rel=0.02)
+    assert "left out" in table.caption
 
 
 def test_a_baseline_of_a_single_length_gives_only_bounds(ladder) -> None:
@@ -163,7 +166,7 @@ def test_a_baseline_of_a_single_length_gives_only_bounds(ladder) -> None:
 
 def test_a_baseline_that_gets_worse_counts_with_its_least_length_and_is_named(ladder) -> None:
     runs = FinishedRuns([(1, -3.0), (2, -3.1), (4, -2.7), (8, -2.9)])
-    assert [runs.length_to(score) for score in (-3.05, -3.0, -2.9, -2.6)] == [
+    assert [runs.length_to(score)[:2] for score in (-3.05, -3.0, -2.9, -2.6)] == [
         (1, "<"), (1, ""), (pytest.approx(2**1.5), ""), (8, ">"),
     ]  # fmt: skip
     table = finished_speedups(edit(ladder, "AdamW-256-4000000000-0", valid_loss=9.0))
@@ -244,7 +247,8 @@ def test_one_call_writes_the_files_and_a_later_one_removes_the_speedups(ladder, 
     monkeypatch.setattr("structlearn.analysis.paper.latex_floats.render_figure", lambda *_: b"")
     options = {"only": ["model.embedding=256", "tokens<=1e9"], "baseline": ["variant=AdamW"]}
     comparison = load_comparison(ladder, against="tokens", **options)
-    write_paper(comparison, tmp_path, against="tokens", baseline=options["baseline"])
+    _, (tables, *_) = write_paper(comparison, tmp_path, against="tokens", baseline=options["baseline"])
+    assert re.findall(r"\w+\.tex", tables) == ["speedup_finished.tex"]
     finished, within = (pd.read_csv(tmp_path / f"{name}.csv") for name in ("speedup_finished", "speedup"))
     assert finished.columns.tolist() == within.columns.tolist()
     write_paper(comparison, tmp_path)
@@ -259,17 +263,62 @@ def test_a_single_length_has_a_column_for_each_size_and_no_finished_speedups(lad
     assert {"compute.pdf", "speedup_finished.tex"} & {file.name for file in written} == {"compute.pdf"}
 
 
-def test_lengths_that_share_their_trials_share_a_row_of_the_tuning(ladder) -> None:
-    comparison = load_comparison(ladder, only=["variant=AdamW", "tokens<=1e9", "seed=0"])
-    methods = []
-    for run, column in zip(comparison.runs["run"], comparison.runs[COLUMN], strict=True):
-        trials = [column.partition(",")[0]]
-        cell = SimpleNamespace(space={"lr": []}, proxy={"tokens": 1}, final=[run], trial_runs=trials)
-        vars(cell).update(inherited={}, sources={})
-        methods.append(Method(run, "", cell, {}))
-    study = TunedMethods(ladder, comparison.names, comparison.runs, methods)
-    merged = merge_shared_searches(study, comparison).methods
-    assert [(method.row, method.column) for method in merged] == [("AdamW", f"embedding {n}") for n in (256, 512)]
+def test_a_search_that_lengths_share_is_one_fact(ladder, tmp_path) -> None:
+    cells, edge = [], Edge("list", "optimizer.lr", 1, numbers=[3])
+    for width, tokens in product((256, 512), (*LENGTHS, 8 * 10**9)):  # the last length has not begun
+        trials = [Trial({"optimizer.lr": lr}, [f"trial-{width}-{lr}"], "done", 3.0) for lr in (0.1, 1)]
+        point, final = (
+            {"model.embedding": width, "tokens": tokens},
+            [f"AdamW-{width}-{tokens}-{seed}" for seed in (0, 1)],
+        )
+        fields = (
+            {"optimizer.lr": [0.1, 1]},
+            "valid_loss",
+            False,
+            trials,
+            trials[1],
+            True,
+            final,
+            [edge] * (width == 512),
+        )
+        cells.append(TunedCell("AdamW", "", point, *fields, proxy={"tokens": 10**8}))
+    comparison = load_comparison(replace(ladder, study=Study(cells)), only="variant=AdamW,Muon")
+    searches, table = arrange_searches(comparison), build_table(comparison, ())
+    assert [(method.row, method.column) for method in searches.methods] == [
+        ("AdamW", "embedding 256"), ("AdamW", "embedding 512"), ("Muon", ""),
+    ]  # fmt: skip
+    appendix = appendix_text(tmp_path / "appendix.tex", comparison, searches, table.notes)
+    assert re.findall("Winner of 2 trials with (.*), by", appendix) == ["embedding 256", "embedding 512"]
+    assert [text.partition(":")[0] for text in table.warnings if "edge" in text] == ["AdamW with embedding 512"]
+    assert sum("not tuned" in text for text in table.warnings) == 1
+    assert "For embedding 512, a tuned value of AdamW" in table.caption
+
+
+def test_the_losses_of_language_models_have_three_decimals(ladder) -> None:
+    runs = ladder.runs.assign(valid_loss=ladder.runs["valid_loss"] * np.where(ladder.runs["config.seed"], 1.2, 1))
+    table = paper.table(
+        replace(ladder, runs=runs), only=["tokens=1e9", "model.embedding=256"], baseline="variant=AdamW"
+    )
+    assert re.fullmatch(r"\d\.\d{3} ± 0\.\d{3}", table.iloc[1, 1])
+    assert re.match(r"−0\.\d{3} ", table["differences"][1])
+
+
+@pytest.mark.parametrize("lengths", [(1, 2, 4, 8), (1, 4, 16), (1, 4)])
+@pytest.mark.parametrize(("exponent", "noise", "seeds"), [(0.3, 0.0014, 5), (0.7, 0.0002, 3)])
+def test_intervals_between_finished_runs_hold_the_truth(lengths, exponent, noise, seeds) -> None:
+    generator, held = np.random.default_rng(0), 0
+    for _ in range(100):
+        cell = _Cell()
+        for seed in range(seeds):
+            *scores, own = (
+                -2.4 - 0.8 * np.array([*lengths, 1.4]) ** -exponent + generator.normal(0, noise, len(lengths) + 1)
+            )
+            needed = FinishedRuns(list(zip(lengths, scores, strict=True))).length_to(own)
+            cell.pairs.append(SeedSpeedup(seed, needed.length, arrived=True))
+            cell.errors.append(needed.error)
+        _, low, high = cell.estimate
+        held += low <= 1.4 <= high
+    assert held >= 90
 
 
 def test_tokens_are_written_as_papers_do() -> None:

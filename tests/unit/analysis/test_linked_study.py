@@ -14,13 +14,13 @@ import pytest
 from structlearn.analysis import load, paper, tables
 from structlearn.analysis.compare.expected_best import best_by_round
 from structlearn.analysis.paper.comparison import load_comparison
-from structlearn.analysis.paper.notes import full_caption
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_figures import build_tuning_figures
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.report import report
 from structlearn.analysis.report_options import OptionError, read_options
 from structlearn.jobs.sweep.climb import Score, make_axis, plan_climb
+from tests.support.note_texts import printed
 
 VARIANTS = ["SGD", "Ablated", "Pruned", "Again", "Plain"]
 TRIALS = [(1, 0.1, 0.9, 0.5), (1, 0.05, 0.9, 0.6), (1, 0.1, 0.8, None), (2, 0.025, 0.9, 0.7), (3, 0.025, 0.99, 0.65)]
@@ -93,7 +93,7 @@ def change_cells(records, variant, **changes):
 
 
 def methods(records, **options):
-    return arrange_methods(records, read_options(**options), "data.batch_size")
+    return arrange_methods(records, read_options(**options, columns="data.batch_size"))
 
 
 def choices(table) -> dict[str, str]:
@@ -124,7 +124,7 @@ def test_the_tuning_table_has_ranges_origins_and_shared_trials_once(records) -> 
 
 @pytest.mark.parametrize(("variant", "is_named"), [("SGD", True), ("Ablated", True), ("Plain", False)])
 def test_the_proxy_is_named_wherever_its_values_are_shown(records, variant, is_named) -> None:
-    notes = full_caption(load_comparison(records, only=f"variant={variant}").notes)
+    notes = printed(load_comparison(records, only=f"variant={variant}").notes)
     assert ("proxy with steps = 80, data.batch_size = 4" in notes) == is_named
 
 
@@ -142,7 +142,7 @@ def test_the_end_of_a_real_climb_is_told(records, monkeypatch, options, at_chanc
     axis = make_axis("tune", "optimizer.lr", 0.1, **options)
     climb = plan_climb([axis], [{}], lambda values: Score(-values["optimizer.lr"], 0, at_chance), lambda _: True)
     ended = change_cells(records, "SGD", edge_facts=list(climb.edges[:1]))
-    notes = " ".join(doubt.text for doubt in load_comparison(ended).doubts)
+    notes = " ".join(doubt.clause for doubt in load_comparison(ended).doubts)
     assert [word for word in ("at the edge", "limit", "chance") if word in notes] == [caption]
     choice = choices(build_tuning_table(methods(ended)))["SGD"]
     assert mark in choice
@@ -153,7 +153,7 @@ def test_a_climb_shows_its_best_so_far_and_no_whole_training_beside_its_proxy(re
     (part,) = build_tuning_figures(methods(records, only="data.batch_size=8"))["expected_best"]
     assert part.numbers[["trials", "best_so_far"]].to_numpy().tolist() == [[3, 0.6], [4, 0.7], [5, 0.7]]
     assert part.numbers["expected"].isna().all()
-    assert "Dodge" not in full_caption(part.notes)
+    assert "Dodge" not in printed(part.notes)
     (line,) = part.draw(7).axes[0].lines
     assert (line.get_xydata().tolist(), line.get_drawstyle()) == ([[3, 60], [4, 70], [5, 70]], "steps-post")
 

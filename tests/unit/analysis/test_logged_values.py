@@ -173,7 +173,7 @@ def test_a_script_counts_with_its_best_epoch_and_load_keeps_the_last_values(tmp_
     assert records.runs[columns].to_numpy().tolist() == [[0.5, 1.5, 3, 16], [0.7, 1.7, 3, 256]]
     assert select_best_scores(records).runs[columns].to_numpy().tolist() == [[0.5, 1.5, 2, 16], [0.2, 1.2, 2, 256]]
     page = report(tmp_path / "runs", tmp_path / "out").read_text()
-    assert "Best val/loss: 0.2000 (width 256; 1 seed). Run: 256. Each run counts with its best epoch." in page
+    assert "Best val/loss: 0.2000 (width 256; 1 seed). Run: 256. Each run is scored at its best epoch." in page
     assert pd.read_csv(tmp_path / "out" / "settings.csv")["val/loss"].tolist() == [0.5, 0.2]
     report(tmp_path / "runs", tmp_path / "out", only="val/loss<0.3")
     assert pd.read_csv(tmp_path / "out" / "runs.csv")["run"].tolist() == [256]

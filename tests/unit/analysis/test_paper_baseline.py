@@ -130,7 +130,7 @@ def test_a_diverged_seed_slows_its_row_and_takes_its_mark(records, compare, tmp_
     assert differences["p_holm"].item() < 0.05
     assert not differences["significant"].item()
     assert speedups["speedup"].tolist() == pytest.approx([1, stats.gmean([2, 2.06 / 1.05, 1])])
-    assert "1 diverged (Fast)" in caption(tmp_path / "t_differences.tex")
+    assert "One run of Fast is left out because it diverged" in caption(tmp_path / "t_differences.tex")
 
 
 def test_seeds_that_the_baseline_lacks_are_named(records, compare, tmp_path) -> None:
@@ -139,7 +139,8 @@ def test_seeds_that_the_baseline_lacks_are_named(records, compare, tmp_path) -> 
     ratios = speedups.loc["Fast", "speedup"]
     assert ratios[MEAN] == pytest.approx(stats.gmean(ratios[list(DATA)]))
     for name in ("differences", "speedup"):
-        assert "1 unpaired (Fast" in caption(tmp_path / f"t_{name}.tex")
+        assert "seeds that the baseline has" in caption(tmp_path / f"t_{name}.tex")
+        assert re.search(r"unpaired.*1 \(Fast", (tmp_path / f"t_{name}.tex").read_text())
 
 
 def test_a_column_without_the_baseline_is_named(records, compare, tmp_path) -> None:
@@ -176,7 +177,7 @@ def test_the_first_training_is_part_of_the_cost(records, compare) -> None:
 @pytest.mark.parametrize(("moved", "is_said"), [("digits-Fast", True), ("digits", False)])
 def test_seconds_of_different_devices_in_a_column_are_named(records, compare, tmp_path, moved, is_said) -> None:
     compare(change(records, moved, **{"config.compute.device": "cuda"}), x="seconds", rows="variant")
-    assert ("cuda" in caption(tmp_path / "t_speedup.tex")) == is_said
+    assert ("cuda" in (tmp_path / "t_speedup.tex").read_text()) == is_said
 
 
 @pytest.mark.usefixtures("unrendered")
@@ -189,7 +190,6 @@ def test_two_models_of_gpu_are_said_wherever_seconds_are_compared(records, compa
     for name in ("t", "t_speedup", "f"):
         text = caption(tmp_path / f"{name}.tex")
         assert "different devices" in text
-        assert len(text.split()) <= 60
 
 
 def test_published_rows_are_named_and_not_compared(records, compare, tmp_path, caplog) -> None:
@@ -225,5 +225,5 @@ def test_runs_that_sent_nothing_are_not_called_unpaired(records, compare, caplog
     estimates = records.estimates
     silent = estimates.assign(bytes_sent=estimates["bytes_sent"].mask(estimates["run"].str.contains("Slow"), 0))
     compare(replace(records, estimates=silent), x="bytes_sent")
-    assert "6 without bytes" in caplog.text
+    assert "without bytes sent to compare: 6" in caplog.text
     assert "unpaired" not in caplog.text

@@ -14,7 +14,6 @@ from structlearn.analysis.paper.baseline.column_speedups import ColumnSpeedups
 from structlearn.analysis.paper.baseline.lower_ends import describe_lower_ends
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
 from structlearn.analysis.paper.comparison import load_comparison
-from structlearn.analysis.paper.notes import Place
 from structlearn.analysis.paper.score_table import build_table
 
 EPOCHS = np.arange(1, 21)
@@ -72,4 +71,4 @@ def test_a_failed_seed_does_not_hide_that_a_faster_row_ends_worse() -> None:
 
 def test_a_faster_row_that_arrives_only_within_its_noise_is_named(records) -> None:
     named = [note for note in speedups(records, "variant=Base,Noisy").notes if "Noisy" in note.text]
-    assert any(Place.CAPTION in note.places and note.brief for note in named)
+    assert any(note.doubt for note in named)

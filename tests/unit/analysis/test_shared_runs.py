@@ -11,10 +11,10 @@ from structlearn.analysis.exports.history import iter_histories
 from structlearn.analysis.html_report.page_content import summary_line
 from structlearn.analysis.paper.appendix.resources import describe_compute, describe_hardware
 from structlearn.analysis.paper.comparison import load_comparison
-from structlearn.analysis.paper.notes import full_caption
 from structlearn.analysis.paper.tuned_methods import arrange_methods
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.report_options import read_options
+from tests.support.note_texts import printed
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def test_a_shared_run_is_in_each_row_and_counts_once(shared):
         assert describe_hardware(comparison)[0].startswith("4 runs")
     tuning = build_tuning_table(arrange_methods(shared, read_options()))
     assert tuning.numbers[["setting", "hours"]].to_numpy().tolist() == [["A", 1], ["B", 1]]
-    assert "1 trials took 1 hours" in full_caption(tuning.notes)
+    assert "1 trials took 1 hours" in printed(tuning.notes)
 
 
 def test_the_hardware_counts_the_processes_of_the_trials_too(shared):
@@ -83,7 +83,7 @@ def test_rows_that_share_their_runs_differ_by_nothing(shared, tmp_path):
 def test_a_missing_run_is_named_by_its_fields(sweep):
     sweep("A", 0.8, {"seed": 0, "optimizer.lr": 0.1}, optimizer__lr=0.1)
     sweep("AB", None, {"seed": 0, "optimizer.lr": 0.2})
-    assert "1 (A with lr 0.2 and B with lr 0.2)" in full_caption(load_comparison(sweep.folder).notes)
+    assert "1 (A with lr 0.2 and B with lr 0.2)" in printed(load_comparison(sweep.folder).notes)
 
 
 @pytest.mark.parametrize(("is_varied", "rows"), [(False, 1), (True, 2)])
@@ -118,4 +118,4 @@ def test_a_trial_that_one_row_still_lists_is_not_called_uncounted(sweep, shared)
     tuning["cells"][1]["trials"][0]["runs"] = [sweep("B", 0.9, {"seed": 10**6}, "tuning", optimizer__lr=0.5)]
     file.write_text(json.dumps(tuning))
     table = build_tuning_table(arrange_methods(load(sweep.folder), read_options()))
-    assert "no longer lists" not in full_caption(table.notes)
+    assert "no longer lists" not in printed(table.notes)

@@ -17,6 +17,7 @@ from structlearn.analysis.report import report
 from structlearn.analysis.report_options import OptionError, read_options
 from structlearn.analysis.run_selection import arrange_records
 from structlearn.analysis.what_ran import describe_loss, loss_headings
+from tests.support.note_texts import printed
 
 ADAM, ADAMW = ({"name": "adam", "decoupled": decoupled} for decoupled in (False, True))
 NO_VALIDATION = {"valid_loss": np.nan, "valid_accuracy": np.nan}
@@ -44,8 +45,8 @@ def arranged(source, **given) -> ReportData:
     return ReportData(*arrange_records(load(source), options), options)
 
 
-def caption(source, score=(), **selection) -> str:
-    return build_table(load_comparison(source, **selection), score).caption
+def described(source, score=(), **selection) -> str:
+    return printed(build_table(load_comparison(source, **selection), score).notes)
 
 
 @pytest.mark.parametrize(
@@ -62,10 +63,11 @@ def test_adamw_and_adam_have_their_own_names(add, tmp_path, given, expected) -> 
     assert arranged(tmp_path, **given).records.runs["group"].tolist() == expected
 
 
-def test_a_caption_names_adamw_although_records_and_options_say_adam(add, tmp_path) -> None:
+def test_a_table_names_adamw_although_records_and_options_say_adam(add, tmp_path) -> None:
     add("w", optimizer=ADAMW | {"groups": [{"match": "head.*", "name": "sgd"}]})
     records = load(tmp_path)
-    text = caption(records, only="optimizer=adam", order="optimizer=adam")
+    paper.table(records, tmp_path / "t.tex", only="optimizer=adam", order="optimizer=adam")
+    text = (tmp_path / "t.tex").read_text()
     assert "AdamW" in text
     assert "SGD" in text
     assert records.runs["config.optimizer.name"].tolist() == ["adam"]
@@ -140,7 +142,7 @@ def test_the_report_names_settings_that_it_cannot_rank(tuned) -> None:
     bold, note = best_rows_and_note(study.records.runs, study.tasks)
     assert bold == [1]
     assert "B, lr 0.1; B, lr 0.2" in note
-    assert "last values" in note
+    assert "end of training" in note
 
 
 def test_a_setting_without_validation_can_be_the_baseline(tuned) -> None:
@@ -164,7 +166,7 @@ def test_planned_runs_without_a_record_are_named(unfinished) -> None:
     records = load(unfinished.parent)
     assert records.missing["run"].tolist() == ["runs/crashed", "runs/queued"]
     assert len(records.problems) == 1
-    for text in (caption(records, only="variant=A"), template_context(records)["summary"]):
+    for text in (described(records, only="variant=A"), template_context(records)["summary"]):
         assert "2 (Crashed, Queued)" in text
 
 
@@ -175,14 +177,14 @@ def test_a_damaged_list_of_runs_is_reported_and_hides_no_record(unfinished, capl
     assert "runs.json" in caplog.text
 
 
-def test_a_caption_says_what_a_mean_includes_or_omits(add, tmp_path) -> None:
+def test_the_appendix_says_what_a_mean_includes_or_omits(add, tmp_path) -> None:
     add("a")
     add("b", seed=1, ends={"failed": "chance"})
     records = load(tmp_path)
-    assert "failed to learn" in caption(records, with_failed=True)
-    assert "seed=0: 1" in caption(records, only="seed=0")
+    assert "failed to learn" in described(records, with_failed=True)
+    assert "seed=0: 1" in described(records, only="seed=0")
     lost = pd.DataFrame({"run": ["runs/a"], "rank": [1]})
-    assert "lost a rank: 1" in caption(replace(records, lost=lost))
+    assert "lost a rank: 1" in described(replace(records, lost=lost))
 
 
 def test_a_note_that_is_also_a_warning_is_shown_once(add, tmp_path) -> None:
@@ -197,7 +199,7 @@ def test_the_notes_of_runs_are_repeated_apart_from_their_warnings(add, tmp_path,
     paper.table(records)
     page = template_context(records)
     assert "left out 7 rows" in caplog.text
-    assert "7 rows" in caption(records)
+    assert "7 rows" in described(records)
     assert "left out 7 rows" in page["notes"][0]
     assert not page["warnings"]
 
@@ -207,4 +209,4 @@ def test_runs_that_selected_their_models_in_opposite_directions_are_named(add, t
     for seed, mode in enumerate(modes):
         ends = {"monitor": "valid_gain", "metrics": json.dumps({"gain": mode})}
         add(str(seed), scores={"valid_gain": 1.0, "test_gain": 1.0}, ends=ends, seed=seed)
-    assert ("maximized: 1" in caption(tmp_path / "runs")) == is_named
+    assert ("maximized: 1" in described(tmp_path / "runs")) == is_named
