@@ -142,7 +142,7 @@ def build_run_model(
         return inputs if groups is None else map_tensors(Tensor.cpu, inputs)
 
     with as_config_errors(methods):
-        load = load_weights.make_weight_loader(config, comm, pretrained, dataset, note)
+        load = load_weights.make_weight_loader(config, comm, pretrained, dataset, note, warn)
         deviation = None if dataset.scaler is None else dataset.scaler.std
         num_targets = max(1, round(dataset.target_count * dataset.train.labelled_fraction()))
         length = RunLength.of(config, loader.steps_per_epoch)

@@ -44,7 +44,7 @@ def measure_propagation(config: Config, notify: Callable[[str], None]) -> Report
         )
     loader = data.build_loader(dataset, config.data, torch.device("cpu"), seed=config.seed, rank=0, world_size=1)
     example = dataset.example
-    load = load_weights.make_weight_loader(config, alone, pretrained, dataset, notify)
+    load = load_weights.make_weight_loader(config, alone, pretrained, dataset, notify, notify)
 
     def begin(network: nn.Module) -> None:
         check_model(config, network, example, dataset.task, dataset.outputs)

@@ -52,6 +52,10 @@ class BuiltinModel:
 
     - Layers that do not fit, such as the output layer for other classes, are reinitialized and listed. Weights that fit
       no hidden layer are refused.
+    - The weights bring no keys of `model`, so repeat those of their run. A warning names each key that differs from
+      that run or its export, except `dropout`, `freeze`, `residual_scale` and those of the initialization. It also
+      names the tensors that the model does not use, and tied ones that differ in the source. If the source is a
+      variant of the sweep, `submit` already names the keys.
     - Methods preserve the pretrained function at the start. A model that was pruned to a size keeps its widths; for
       other pruned models, give the same `widths`.
     - `norm: none` merges trained BatchNorms into the layers before them. In `mlp`, `cnn`, `cvnn`, `lenet` and

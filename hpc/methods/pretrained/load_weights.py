@@ -3,7 +3,8 @@
 import base64
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import asdict
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -16,6 +17,7 @@ from structlearn.folding.batch_norm_merging import MergedBatchNorm, merge_batch_
 from structlearn.folding.output_rescaling import find_last_linear, fold_into_last_layer
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.pretrained_checks import check_pretrained_weights
+from structlearn.hpc.config.model_differences import WIDTH_KEYS, find_model_differences
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.standardization import TargetScaler
@@ -36,6 +38,7 @@ RECONFIGURED_KEY: Final = "structlearn.reconfigured"
 BATCH_NORMS_KEY: Final = "structlearn.batch_norms"
 """Metadata key for merged BatchNorms in a weights file (see :func:`encode_merged_norms`)."""
 _PEFT_LAYERS: Final = re.compile(r"\.(base_layer|original_module|modules_to_save\.\w+)(?=\.)")
+_MAX_LISTED: Final = 8
 WeightLoader = Callable[[nn.Module], bool | None]
 """Loads weights into a new network, and returns whether all its outputs are now trained ones; None: not known."""
 WeightVariants = tuple[dict[str, Tensor], dict[str, Tensor]]
@@ -67,6 +70,8 @@ class PretrainedWeights(NamedTuple):
     """Converts the outputs of a regression to the targets' units, if the last layer does not."""
     stream: Mapping[str, Any] | None = None
     """Where their run has ended in its stream, if they come from its folder."""
+    model: Mapping[str, Any] | None = None
+    """The section ``model`` of their run; None if they come from another library."""
 
 
 def read_configured_weights(config: Config, notify: Callable[[str], None]) -> PretrainedWeights | None:
@@ -83,6 +88,7 @@ def make_weight_loader(
     pretrained: PretrainedWeights | None,
     dataset: DataSet,
     notify: Callable[[str], None],
+    warn: Callable[[str], None],
 ) -> WeightLoader:
     """Return a function that loads pretrained weights into the run's model, identically on all ranks.
 
@@ -92,10 +98,12 @@ def make_weight_loader(
         pretrained: the weights; None if there are none, or the run resumes from a checkpoint.
         dataset: the run's data.
         notify: called on rank 0 with messages about layers whose weights are not loaded unchanged.
+        warn: called on rank 0 with what shows that the weights come from another model.
     """
     if pretrained is None:
         return lambda _: None
     given = pretrained.source
+    warn_on_rank_0 = warn if comm.rank == 0 else lambda _: None
 
     def load(model: nn.Module) -> bool | None:
         is_numbered = dataset.example_batch is not None and dataset.task in {
@@ -103,9 +111,18 @@ def make_weight_loader(
             "custom",
         }  # by a tokenizer, say
         matcher = None if pretrained.about is None or is_numbered else OutputMatcher(model, pretrained.about, dataset)
-        note, fresh = load_matching_layers(
-            model, given, pretrained.tensors, config.model.name, dataset.outputs, matcher
-        )
+        lost: list[str] = []
+        try:
+            note, fresh = load_matching_layers(
+                model, given, pretrained.tensors, config.model.name, dataset.outputs, matcher, lost.append
+            )
+        except ConfigError:
+            _warn_of_other_keys(config, pretrained, warn_on_rank_0)
+            raise
+        # Where all shapes fit, other widths are those of a pruned model, or another way to write the same.
+        _warn_of_other_keys(config, pretrained, warn_on_rank_0, () if fresh or lost else WIDTH_KEYS)
+        for text in lost:
+            warn_on_rank_0(text)
         if not note and any(map(is_transformers_model, model.modules())):  # it may have reported new weights
             note = f"model.weights: loaded all layers from {given}"
         known = None if matcher is None else matcher.known
@@ -125,6 +142,16 @@ def make_weight_loader(
         return None if known is None else bool(known.all())
 
     return load
+
+
+def _warn_of_other_keys(
+    config: Config, pretrained: PretrainedWeights, warn: Callable[[str], None], ignored: tuple[str, ...] = ()
+) -> None:
+    if pretrained.model and (differences := find_model_differences(pretrained.model, config.model, ignored)):
+        warn(
+            f"model.weights: {pretrained.source} was trained with {', '.join(differences)}; unless another model is "
+            f"meant, give this run the same"
+        )
 
 
 def _match_target_units(
@@ -154,7 +181,13 @@ def _match_target_units(
 
 
 def load_matching_layers(
-    model: nn.Module, given: str, weights: WeightVariants, name: str, outputs: int, matcher: OutputMatcher | None = None
+    model: nn.Module,
+    given: str,
+    weights: WeightVariants,
+    name: str,
+    outputs: int,
+    matcher: OutputMatcher | None = None,
+    warn: Callable[[str], None] = lambda _: None,
 ) -> tuple[str, list[str]]:
     """Load weights into all layers of a new model that they fit.
 
@@ -165,6 +198,7 @@ def load_matching_layers(
         name: the model's name in the configuration.
         outputs: number of outputs of the model for one sample.
         matcher: reorders the outputs for the new data; None: their names are unknown.
+        warn: called with the trained tensors that the model has no place for, and with tied ones that differ.
 
     Returns:
         A message for the user, empty if the weights fit unchanged; and the layers that keep their initial weights.
@@ -176,11 +210,16 @@ def load_matching_layers(
     current, trained, merged = map(_without_extra_state, (state, *weights))
     if name in MODELS:
         trained = _weights_for_norms(model, given, (trained, merged))
-    forms = [trained, merged, without_added_norms(current, merged), from_published(name, model, trained)]
-    forms.append(_wrapped_weights(model, current, trained))
-    matched = (matcher.match(form) if matcher else (form, "") for form in forms)
-    best, note = max(
-        ((_match_layers(current, form, outputs), note) for form, note in matched),
+    forms = [  # each with the tensors that it has renamed
+        (trained, trained),
+        (merged, merged),
+        (without_added_norms(current, merged), merged),
+        (from_published(name, model, trained), trained),
+        (_wrapped_weights(model, current, trained), trained),
+    ]
+    matched = (matcher.match(form) if matcher else (form, "") for form, _ in forms)
+    best, note, index = max(
+        ((_match_layers(current, form, outputs), note, index) for index, (form, note) in enumerate(matched)),
         key=lambda each: (_count_values(each[0].taken.values()), len(each[0].other)),
     )
     if best.other:
@@ -196,10 +235,40 @@ def load_matching_layers(
             f"model.weights: {given} fits in no hidden layer of {name}: its layers are {there}, ..., and those of the "
             f"network {here}, ...; give weights of the same network"
         )
+    form, original = forms[index]
+    if unused := _find_unused_tensors(current, form, original):
+        more = f" and {len(unused) - _MAX_LISTED} more" if len(unused) > _MAX_LISTED else ""
+        warn(f"model.weights: this model does not use {', '.join(unused[:_MAX_LISTED])}{more} of {given}")
+    for *replaced, last in _find_untied_tensors(model, {key: form[key] for key in best.taken}):
+        warn(
+            f"model.weights: {', '.join(replaced)} and {last} are tied in this model, but differ in {given}; they "
+            f"start from its {last}"
+        )
     loaded = [key for key in state if key not in current and key in extra and key.rpartition(".")[0] not in best.fresh]
     model.load_state_dict({**state, **best.taken, **{key: extra[key] for key in loaded}})
     fresh = f"all layers start from it but {', '.join(best.fresh)}, with new weights" if best.fresh else ""
     return f"{given}: {'; '.join(filter(None, (fresh, note)))}" if fresh or note else "", best.fresh
+
+
+def _find_unused_tensors(
+    current: Iterable[str], form: Mapping[str, Tensor], original: Mapping[str, Tensor]
+) -> list[str]:
+    """Return the names of the `original` tensors whose layers, as `form` has renamed them, the model lacks."""
+    layers = _layer_names(current)
+    placed = {id(tensor) for key, tensor in form.items() if key.rpartition(".")[0] in layers}
+    used = _layer_names(key for key, tensor in original.items() if id(tensor) in placed)
+    return [key for key in original if key.rpartition(".")[0] not in used and key.rpartition(".")[2] != COUNT]
+
+
+def _find_untied_tensors(model: nn.Module, loaded: Mapping[str, Tensor]) -> Iterator[list[str]]:
+    """Yield the names of each parameter that gets different tensors, in the order in which they are loaded."""
+    names: dict[int, list[str]] = {}
+    for name, parameter in model.named_parameters(remove_duplicate=False):
+        if name in loaded:
+            names.setdefault(id(parameter), []).append(name)
+    for first, *others in names.values():
+        if not all(torch.equal(loaded[first], loaded[name]) for name in others):
+            yield [first, *others]
 
 
 def _wrapped_weights(
@@ -309,7 +378,8 @@ def _read_run_weights(given: str, on_code_change: Callable[[str], None]) -> Pret
     merged = finished.model.state_dict()
     is_standardized = is_custom_task or (_take_scaler(trained) and _take_scaler(merged))
     scaler = finished.scaler if is_standardized else None  # more exact than the buffers
-    return PretrainedWeights(given, (trained, merged), finished.data, finished.config, scaler, finished.stream)
+    section = asdict(finished.config.model)
+    return PretrainedWeights(given, (trained, merged), finished.data, finished.config, scaler, finished.stream, section)
 
 
 def _take_scaler(tensors: dict[str, Tensor]) -> TargetScaler | None:
@@ -338,8 +408,8 @@ def _read_file_weights(given: str) -> PretrainedWeights:
         if BATCH_NORMS_KEY in about
         else tensors
     )
-    data = json.loads(about[METADATA_KEY])["data"] if METADATA_KEY in about else None
-    return PretrainedWeights(given, (trained, tensors), data, None, scaler)
+    exported = json.loads(about.get(METADATA_KEY, "{}"))
+    return PretrainedWeights(given, (trained, tensors), exported.get("data"), None, scaler, model=exported.get("model"))
 
 
 def without_added_norms(current: Iterable[str], merged: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -97,10 +97,14 @@ class LinkFinder:
         """Raise ConfigError unless each variant that a cell builds on has exactly one setting for it."""
         if cell.extends:
             self._find_cell(cell, cell.extends, cells)
+        if cell.starts_from:
+            self.find_origin(cell, cells)
+
+    def find_origin(self, cell: Cell, cells: Sequence[Cell]) -> Cell | Combination:
+        """Return the cell whose models a cell starts from; of a variant without cells, the first seed's combination."""
         if cell.starts_from in self._plain:
-            self._find_combinations(cell)
-        elif cell.starts_from:
-            self._find_cell(cell, cell.starts_from, cells)
+            return self._find_combinations(cell)[0]
+        return self._find_cell(cell, cell.starts_from, cells)
 
     def resolve(
         self, cell: Cell, study: Study, build: Callable[[Combination], Run], read: ReadRun, *, has_runs: bool
