@@ -10,6 +10,8 @@ RANK_LOST_MESSAGE: Final = "another rank, or the network to it, is gone"
 """Start of the message when MPI reports a lost rank; MPI does not say which one."""
 DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """Error numbers of a full disk, an exceeded quota, and a limit on the size of files."""
+NEEDED_ROOM: Final = "a checkpoint needs {} bytes"
+"""Part of the error of a failed save. A job reads it there, since on a full disk only that text may reach it."""
 OUT_OF_MEMORY_ADVICE: Final = (
     "If it ran out of memory (dmesg or sacct shows that), lower data.batch_size, evaluation.batch_size, the model's "
     "size or the ranks per machine, or give it more memory (in a sweep: resources.mem_gb)"

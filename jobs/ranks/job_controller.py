@@ -177,7 +177,7 @@ class JobController:
         while (end := self._final_code(run_dir, rung)) is None and not stop.requested and not self._is_out_of_time():
             if not wait_for_unlock(run_dir, UNLOCK_TIMEOUT_S, lambda: stop.requested):
                 break  # another process trains there, or a file server still waits for a node that is lost
-            reserve_room(SweepFolder(run_dir.parent))
+            reserve_room(SweepFolder(run_dir.parent), in_job=True)
             if pass_over_if_purged(run_dir):
                 return DONE
             attempt = self._start_attempt(run_dir, rung, stop)

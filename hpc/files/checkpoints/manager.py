@@ -46,7 +46,7 @@ from structlearn.hpc.files.writer_thread import WriterThread
 from structlearn.hpc.locks.atomic_write import replacing_atomically, sync_folder, write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.run_folder import CHECKPOINT_NAME, MANIFEST_FILE, is_in_sweep_job
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.errors import NEEDED_ROOM, RunError
 from structlearn.hpc.runtime.io_retry import UnreadableFileError, is_file_system_error, retry_reads
 
 SHARED_FILE: Final = "shared.h5"
@@ -102,6 +102,8 @@ class _PendingSave:
     """Whether the manifest was written; None except on rank 0."""
     stop_waiting: threading.Event
     """Ends the wait for shard markers."""
+    nbytes: int
+    """The size of this rank's tensors in it."""
 
 
 class CheckpointManager:
@@ -189,8 +191,10 @@ class CheckpointManager:
             linked = self._writer.wait(self._writer.submit(partial(self._link_frozen, folder, set(repeats.frozen))))
             if not linked:
                 states[frozen_file(self._comm.rank)] = dict(sorted(repeats.frozen.items()))
-        snapshots, feeds = self._take_snapshots(states, repeats)
-        self._pending = self._submit(folder, step, snapshots, linked)
+        snapshots, feeds, nbytes = self._take_snapshots(states, repeats)
+        if linked:  # another run has no such file to link
+            nbytes += sum(tensor.nbytes for tensor in repeats.frozen.values())
+        self._pending = self._submit(folder, step, snapshots, linked, nbytes)
         try:
             is_sent = all(feed.send(self._pending.written, self.deadline_s) for feed in feeds)
             if not is_sent:
@@ -302,24 +306,29 @@ class CheckpointManager:
         # The shared file comes first, so that it never links to a rank's.
         return ({SHARED_FILE: shared} if self._comm.rank == 0 else {}) | {_rank_file(self._comm.rank): own}
 
-    def _take_snapshots(self, states: dict[str, Any], repeats: Repeats) -> tuple[dict[str, Snapshot], list[TensorFeed]]:
-        """Return each file's snapshot, and the feeds of those that are too large for a copy."""
-        snapshots, feeds = {}, []
+    def _take_snapshots(
+        self, states: dict[str, Any], repeats: Repeats
+    ) -> tuple[dict[str, Snapshot], list[TensorFeed], int]:
+        """Return each file's snapshot, the feeds of those that are too large for a copy, and the bytes of all."""
+        snapshots, feeds, sizes = {}, [], []
         spare, self._copies = self._copies, {}
         for file, state in states.items():
             skeleton, tensors = flatten_storable(state)
             links = repeats.links.get(file, {})
             stored = {path: tensor for path, tensor in tensors.items() if path not in links}
             source: TensorFeed | dict[str, Any]
-            if sum(tensor.nbytes for tensor in stored.values()) > MAX_COPIED_BYTES:
+            sizes.append(sum(tensor.nbytes for tensor in stored.values()))
+            if sizes[-1] > MAX_COPIED_BYTES:
                 source = TensorFeed(stored)
                 feeds.append(source)
             else:
                 source = self._copies[file] = copy_arrays(stored, spare.get(file, {}))
             snapshots[file] = Snapshot(skeleton, source.items(), dtype_names(stored), links)
-        return snapshots, feeds
+        return snapshots, feeds, sum(sizes)
 
-    def _submit(self, folder: Path, step: int, states: dict[str, Snapshot], linked: dict[str, Any]) -> _PendingSave:
+    def _submit(
+        self, folder: Path, step: int, states: dict[str, Snapshot], linked: dict[str, Any], nbytes: int
+    ) -> _PendingSave:
         stop_waiting = threading.Event()
         written = self._writer.submit(partial(self._write_shard, folder, states, linked))
 
@@ -332,7 +341,7 @@ class CheckpointManager:
             return True
 
         completed = self._writer.submit(complete) if self._comm.rank == 0 else None
-        return _PendingSave(folder, step, written, completed, stop_waiting)
+        return _PendingSave(folder, step, written, completed, stop_waiting, nbytes)
 
     def _wait_on_all_ranks(self, job: _PendingSave, future: Future[Any] | None, what: str) -> bool:
         """Wait for a job of every rank's writer, and return whether rank 0's result is true. All raise if one fails."""
@@ -341,12 +350,12 @@ class CheckpointManager:
             result = future and self._writer.wait(future)
         except OSError as error:
             problem = f"rank {self._comm.rank}: {_describe_os_error(error, job.folder)}"
-        gathered = self._comm.all_gather([problem, bool(result)], what)
-        if problems := [trouble for trouble, _ in gathered if trouble]:
+        gathered = self._comm.all_gather([problem, bool(result), job.nbytes], what)
+        if problems := [trouble for trouble, _, _ in gathered if trouble]:
             self.close(0.0)
             self._pending = None
             self._discard(job.folder)
-            raise RunError(self._write_failed_message(job.step, problems))
+            raise RunError(self._write_failed_message(job.step, problems, sum(size for _, _, size in gathered)))
         return bool(gathered[0][1])
 
     # --- one rank's part -------------------------------------------------------------------------------
@@ -470,10 +479,11 @@ class CheckpointManager:
             f"Restore one, or remove the folder to start the run from the beginning."
         )
 
-    def _write_failed_message(self, step: int, problems: list[str]) -> str:
+    def _write_failed_message(self, step: int, problems: list[str], nbytes: int) -> str:
         last = self._manifests()
         good = f"the last good one is {last[-1].parent.name}" if last else "none was written before"
-        message = f"the checkpoint of step {step} could not be written ({'; '.join(problems)}); {good}"
+        room = NEEDED_ROOM.format(f"{nbytes:,}")
+        message = f"the checkpoint of step {step} could not be written ({'; '.join(problems)}); {room}, and {good}"
         if is_in_sweep_job(self._folder.parent):  # the job says how to continue
             return message
         return f"{message}. Make room and run the same command again to resume from there."

@@ -7,6 +7,8 @@ A sweep holds some room in reserve, as the file ``sweep/reserve``. A job that fi
 3. notes its run as stopped, which uses up no restart, and ends without being requeued.
 
 No run starts until the reserve is back. That takes twice its size, so the room that it has freed is not enough.
+It also takes room for the checkpoint that ``sweep/disk-full`` names: a failed save removes its files, which leaves room
+for small ones.
 """
 
 import contextlib
@@ -14,15 +16,18 @@ import errno
 import os
 import re
 import shlex
+import shutil
 import tempfile
+import time
 from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from structlearn.hpc.files.model_files import measure_paths
 from structlearn.hpc.locks.atomic_write import open_atomically
-from structlearn.hpc.run_folder import read_status, write_final_status
+from structlearn.hpc.run_folder import complete_checkpoints, read_status, write_final_status
 from structlearn.hpc.runtime.console import print_notice
-from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, NEEDED_ROOM, RunError
 from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
@@ -32,6 +37,11 @@ RESERVE_BYTES: Final = 128 << 10
 """A job's last words take up to three blocks: the run's status, its attempt log, and the job's log."""
 _PROBE_FILES: Final = 32
 """About as many as a run writes. One that has hit a quota on files frees a few as it ends."""
+_PROBE_BLOCK_BYTES: Final = 4 << 20
+LARGE_PROBE_BYTES: Final = 256 << 20
+LARGE_PROBE_PAUSE_S: Final = 300.0
+"""Seconds between two test writes of jobs above `LARGE_PROBE_BYTES`. One that fails has filled the disk for a moment,
+so those of a whole queue would end the runs that still train."""
 EXIT_DISK_FULL: Final = 74
 """The exit code of a job that has found the disk full (EX_IOERR)."""
 DISK_FULL: Final = "a disk is full or a quota is exceeded"
@@ -39,6 +49,7 @@ _FULL_DISK_WORDS: Final = re.compile(
     rf"no space left on|{os.strerror(errno.EDQUOT)}|errno(?: =)? (?:{errno.ENOSPC}|{errno.EDQUOT})\b", re.IGNORECASE
 )
 """ENOSPC and EDQUOT in the words of the C library, Python and HDF5. Only text gets from a script to its job."""
+_NEEDED_ROOM: Final = re.compile(NEEDED_ROOM.format(r"(\d[\d,]*)"))
 
 
 class DiskFullError(RunError):
@@ -50,14 +61,21 @@ def is_disk_full_error(error: BaseException) -> bool:
     return isinstance(error, DiskFullError) or _FULL_DISK_WORDS.search(str(error)) is not None
 
 
-def reserve_room(folder: SweepFolder) -> None:
-    """Create the sweep's reserve if it is missing, and then forget that the disk was full. Raises DiskFullError."""
+def reserve_room(folder: SweepFolder, *, in_job: bool = False) -> None:
+    """Create the sweep's reserve if it is missing, and then forget that the disk was full.
+
+    Raises:
+        DiskFullError: there is no room for it, or for such a checkpoint as could not be written.
+    """
+    needed = _needed_bytes(_read_cause(folder))
     with contextlib.suppress(OSError):
-        if (folder.metadata / RESERVE_FILE).stat().st_size == RESERVE_BYTES:
+        if not needed and (folder.metadata / RESERVE_FILE).stat().st_size == RESERVE_BYTES:
             return
     try:
         with open_atomically(folder.metadata / RESERVE_FILE) as file:
-            _write_test_data(file)
+            _write_test_data(file, 2 * RESERVE_BYTES)
+            if needed:
+                _check_room_for_checkpoint(folder, needed, in_job=in_job)
             file.truncate(RESERVE_BYTES)
         (folder.metadata / DISK_FULL_FILE).unlink(missing_ok=True)
     except OSError as error:  # any other error is reported by a write that matters
@@ -65,19 +83,53 @@ def reserve_room(folder: SweepFolder) -> None:
             raise DiskFullError(f"{folder.path} cannot be written to ({error.strerror}); make room there") from None
 
 
-def probe_room(folder: Path) -> str:
+def _check_room_for_checkpoint(folder: SweepFolder, needed: int, *, in_job: bool) -> None:
+    """Raise DiskFullError unless so many bytes can be written."""
+    mark, room = folder.metadata / DISK_FULL_FILE, _describe_room(needed)
+    if in_job and needed > LARGE_PROBE_BYTES:
+        if time.time() - mark.stat().st_mtime < LARGE_PROBE_PAUSE_S:
+            raise DiskFullError(f"{room}, and a few minutes ago {folder.path} had no room for that; make room there")
+        os.utime(mark)
+    usage = shutil.disk_usage(folder.metadata)  # some file systems report no sizes
+    problem = os.strerror(errno.ENOSPC) if usage.total and usage.free < needed else probe_room(folder.metadata, needed)
+    if problem:
+        raise DiskFullError(
+            f"{room}, and {folder.path} has no room for that ({problem}); make room there. If the runs that are left "
+            f"have smaller checkpoints, delete {mark} instead"
+        )
+
+
+def _describe_room(needed: int) -> str:
+    return NEEDED_ROOM.format(f"{needed:,}")
+
+
+def _needed_bytes(cause: str) -> int:
+    """Return the size of the checkpoint that a cause names; 0 if it names none."""
+    found = _NEEDED_ROOM.search(cause)
+    return int(found[1].replace(",", "")) if found else 0
+
+
+def _read_cause(folder: SweepFolder) -> str:
+    try:
+        return (folder.metadata / DISK_FULL_FILE).read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""
+
+
+def probe_room(folder: Path, size: int = 2 * RESERVE_BYTES) -> str:
     """Write temporary files; return the system's words if there is no room for them. Free space shows no quota."""
     try:
         with contextlib.ExitStack() as stack:
             files = [stack.enter_context(tempfile.TemporaryFile(dir=folder)) for _ in range(_PROBE_FILES)]
-            _write_test_data(files[0])
+            _write_test_data(files[0], size)
     except OSError as error:
         return str(error.strerror) if is_disk_full_error(error) else ""
     return ""
 
 
-def _write_test_data(file: BinaryIO) -> None:
-    file.write(os.urandom(2 * RESERVE_BYTES))  # some file systems compress zeros
+def _write_test_data(file: BinaryIO, size: int) -> None:
+    block = os.urandom(min(size, _PROBE_BLOCK_BYTES))  # some file systems compress zeros
+    file.writelines(block[: size - start] for start in range(0, size, len(block)))
     file.flush()
     os.fsync(file.fileno())  # a network file system reports a full disk only now
 
@@ -91,6 +143,8 @@ def stop_if_disk_is_full(run_dir: Path, attempt: Attempt, last_output: str) -> N
     cause = _find_cause(run_dir, attempt, last_output)
     if not cause:
         return
+    if not _needed_bytes(cause) and (newest := max(complete_checkpoints(run_dir), default=None)):
+        cause += f"; {_describe_room(measure_paths([newest]).bytes)}"  # another write has failed before the next save
     _release_reserve(SweepFolder(run_dir.parent), cause)
     reason = f"{DISK_FULL}: {cause}"
     with contextlib.suppress(OSError):
@@ -126,6 +180,9 @@ def report_full_disk(folder: SweepFolder, error: BaseException) -> None:
 
 
 def _release_reserve(folder: SweepFolder, cause: str) -> None:
+    """Let `sweep/disk-full` take the reserve's place. It keeps the cause with the largest checkpoint."""
+    if (known := _needed_bytes(_read_cause(folder))) and known >= _needed_bytes(cause):
+        return
     with contextlib.suppress(OSError):
         os.truncate(folder.metadata / RESERVE_FILE, 0)
         (folder.metadata / RESERVE_FILE).replace(folder.metadata / DISK_FULL_FILE)
@@ -137,8 +194,7 @@ def describe_full_disk(folder: SweepFolder) -> str:
     """Return what shows that the sweep lacks room now, or that a job has lacked it; empty if nothing does."""
     if problem := probe_room(folder.metadata):
         return f"{DISK_FULL}: a test write into {folder.path} has just failed ({problem})"
-    try:
-        cause = (folder.metadata / DISK_FULL_FILE).read_text(encoding="utf-8", errors="replace")
-    except OSError:
+    if not (folder.metadata / DISK_FULL_FILE).exists():
         return ""
+    cause = _read_cause(folder)
     return f"a job has ended because {DISK_FULL}" + (f": {cause}" if cause else "")

@@ -10,6 +10,7 @@ import time
 import pytest
 
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.errors import NEEDED_ROOM
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.ranks import job_controller
 from structlearn.jobs.ranks.job_controller import JobController
@@ -107,6 +108,73 @@ def test_queued_jobs_start_no_run_until_there_is_room(pair, monkeypatch):
     assert not list(pair.run_dir("a").iterdir())
     assert job(pair, "a bug") == 1
     assert not (pair.metadata / DISK_FULL_FILE).exists()
+
+
+def failed_save(size):
+    return f"a checkpoint was not written ({os.strerror(errno.EDQUOT)}); {NEEDED_ROOM.format(f'{size:,}')}"
+
+
+def limit_files(patch, size):
+    """Let the sync of a larger file fail, as under a quota with that much left. Return the sizes that have failed."""
+    refused = []
+
+    def sync(descriptor):
+        if (written := os.fstat(descriptor).st_size) > size:
+            refused.append(written)
+            raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    patch.setattr(os, "fsync", sync)
+    return refused
+
+
+def test_no_run_starts_until_the_largest_failed_checkpoint_would_fit(pair, monkeypatch):
+    assert job(pair, failed_save(5_000_000)) == EXIT_DISK_FULL
+    for cause in (failed_save(900_000), "a log has no room"):  # of runs that were training already
+        report_full_disk(pair, DiskFullError(cause))
+    limit_files(monkeypatch, 4_999_999)
+    for _ in range(2):
+        assert job(pair, "a bug", "b") == EXIT_DISK_FULL
+    assert not read_attempts(pair.run_dir("b"))
+    limit_files(monkeypatch, 5_000_000)
+    assert job(pair, "a bug", "b") == 1
+    assert not (pair.metadata / DISK_FULL_FILE).exists()
+    assert sum(path.stat().st_size for path in pair.metadata.iterdir()) < 2 * RESERVE_BYTES
+
+
+def test_the_newest_checkpoint_gives_the_size_if_another_write_has_failed(pair, monkeypatch):
+    checkpoint = pair.run_dir("a") / "checkpoints" / "step-000000001-epoch-00001"
+    checkpoint.mkdir(parents=True)
+    (checkpoint / "manifest.json").write_bytes(bytes(1_000_000))
+    assert job(pair, os.strerror(errno.EDQUOT)) == EXIT_DISK_FULL
+    limit_files(monkeypatch, 900_000)
+    assert job(pair, "a bug", "b") == EXIT_DISK_FULL
+
+
+def test_a_queue_of_jobs_makes_one_large_test_write_and_a_command_always_makes_it(pair, monkeypatch):
+    monkeypatch.setattr(disk_room, "LARGE_PROBE_BYTES", 500_000)
+    report_full_disk(pair, DiskFullError(failed_save(1_000_000)))
+    os.utime(pair.metadata / DISK_FULL_FILE, (0, 0))
+    refused = limit_files(monkeypatch, 900_000)
+    assert [job(pair) for _ in range(3)] == [EXIT_DISK_FULL] * 3
+    assert refused == [1_000_000]
+    limit_files(monkeypatch, 1_000_000)
+    reserve_room(pair)
+    assert job(pair, "a bug") == 1
+
+
+def test_retry_refuses_without_room_for_the_checkpoint_and_then_continues(tmp_path, monkeypatch, capsys):
+    lab = Lab(tmp_path, monkeypatch)
+    lab.send()
+    lab.jobs.clear()
+    report_full_disk(lab.folder, DiskFullError(failed_save(1_000_000)))
+    assert "1,000,000 bytes" in lab.status(capsys, as_json=True)["disk_full"]
+    with monkeypatch.context() as patch:
+        limit_files(patch, 900_000)
+        with pytest.raises(DiskFullError, match="1,000,000 bytes"):
+            lab.retry()
+    assert not lab.jobs
+    lab.retry()
+    assert lab.finish() == {"done": 5}
 
 
 def test_status_names_the_cause_if_nothing_could_be_written_and_retry_continues(tmp_path, monkeypatch, capsys):

@@ -397,6 +397,15 @@ def test_whatever_cannot_be_written_is_one_clear_error(folder, monkeypatch, part
     assert at(folder).load().step == 10
 
 
+def test_the_error_of_a_failed_save_has_the_size_of_its_tensors(folder, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(tensorfile, "write_state", refuse)
+    with pytest.raises(RunError, match="a checkpoint needs 4,400 bytes"):
+        at(folder).save(1, 1, {"weight": torch.ones(1000)}, {"momentum": torch.ones(100)})
+
+
 def test_without_an_earlier_one_the_error_says_so(folder, monkeypatch):
     def full(*_: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
