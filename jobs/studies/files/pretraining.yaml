@@ -23,7 +23,7 @@
 # The largest size should need under 50 GB: 20 for a batch's logits, 22 for its other activations, and 5 for weights,
 # gradients and AdamW. On a smaller GPU, halve both batch sizes and double `accumulate`.
 #
-# The 36 final runs have 6.5e9 parameters together, a third for each method, and keep 680 GB of checkpoints:
+# The 12 final runs of each method have 6.5e9 parameters together. All 36 keep about 680 GB of checkpoints:
 #                             AdamW   Muon   auto
 #     bytes for a parameter   12      10     20
 #     checkpoints of a run    3       3      2
