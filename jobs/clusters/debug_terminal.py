@@ -111,7 +111,7 @@ def capture_output(run_dir: Path, log: int) -> Iterator[None]:
         stack.enter_context(contextlib.redirect_stdout(out))
         stack.enter_context(contextlib.redirect_stderr(err))
         os.environ[CAPTURED_VARIABLE] = run_dir.name
-        stack.callback(os.environ.pop, CAPTURED_VARIABLE, None)
+        stack.callback(lambda: os.environ.pop(CAPTURED_VARIABLE, None))
         yield
 
 
