@@ -54,7 +54,7 @@ def _has_offset_table(path: Path, head: bytes) -> bool:
     offsets = offsets[: count + 1]
     if not count or offsets[0] != 4 * (count + 2) or offsets != sorted(offsets):
         return False
-    return len(offsets) >= _MIN_OFFSETS or offsets[-1] == path.stat().st_size  # a few ids may rise by chance
+    return len(offsets) >= _MIN_OFFSETS or int(offsets[-1]) == path.stat().st_size  # a few ids may rise by chance
 
 
 def _is_listed_chunk(path: Path) -> bool:

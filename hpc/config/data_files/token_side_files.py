@@ -5,6 +5,7 @@ Such a file counts only if it accounts for every byte of the ids. Otherwise it m
 
 import os
 import struct
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -26,7 +27,7 @@ class StatedType(NamedTuple):
 
 def read_stated_type(path: Path, size: int) -> StatedType | None:
     """Return the type that a file beside this one, which has `size` bytes, gives its ids."""
-    readers = {path.with_suffix(".idx"): _megatron_type}
+    readers: dict[Path, Callable[[Path, int], str | None]] = {path.with_suffix(".idx"): _megatron_type}
     if path.suffix.lower() == ".ds":
         readers = {Path(f"{path}.metadata"): _datatrove_metadata_type, Path(f"{path}.index"): _datatrove_index_type}
     for source, read in readers.items():

@@ -12,7 +12,7 @@ every device, and a training step draws no random numbers.
 import math
 import os
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from itertools import repeat
 from typing import Any, Final, Literal
@@ -124,6 +124,8 @@ class InMemoryLoader(BatchLoader):
         if is_lazy and self._samples < 2**31:  # the order of an epoch is then most of what a rank holds
             self._index_type = np.int32
         self._copier = DeviceCopier(device)
+        # A new thread for each evaluation would leave the freed memory of its batches in one more of malloc's arenas.
+        self._file_reader = self._start_reader() if is_lazy and not self._resident else None
         self._normalized_train = self._normalize_train()
         self._cache_bytes = _memory_budget(device, world_size) // 4 if keep and device.type == "cpu" else 0
         self._evaluation_cache: dict[str, tuple[tuple[range, int], list[Batch]]] = {}
@@ -230,11 +232,14 @@ class InMemoryLoader(BatchLoader):
             for (inputs, targets), change in zip(on_device, changes, strict=False):
                 yield self._preprocess(inputs, change), targets
 
+    def _start_reader(self) -> ReaderThreads:
+        return ReaderThreads(f"data: {self._config.name}", 1, self._deadline_s, runs_user_code=False)
+
     def _read_ahead(self, samples: TensorSamples, index: Iterable[Tensor]) -> Generator[Batch, None, None]:
-        """Yield batches that a thread selects on the host. It ends with the generator."""
+        """Yield batches that a thread selects on the host. For samples in memory, it ends with the generator."""
         size, prefetch = group_size(samples), self._config.prefetch
         ahead = min(prefetch, math.ceil(prefetch * self._batch_size / size))
-        with closing(ReaderThreads(f"data: {self._config.name}", 1, self._deadline_s, runs_user_code=False)) as thread:
+        with nullcontext(self._file_reader) if self._file_reader else closing(self._start_reader()) as thread:
             tasks = (
                 thread.submit(partial(read_group, samples, group, self._device)) for group in group_indices(index, size)
             )

@@ -12,7 +12,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from torch import Tensor
 
 from structlearn.hpc.data.dataset import TensorSamples
-from structlearn.hpc.data.reading.lazy_rows import LazyRows, select_rows
+from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, select_rows
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.runtime.errors import RunError
 
@@ -59,19 +59,16 @@ class TokenWindows(TensorSamples):
         windows: int32 (N, T + 1), from which a batch takes both.
     """
 
-    windows: LazyRows = field(kw_only=True)
+    windows: Rows = field(kw_only=True)
 
     def __getitem__(self, index: Tensor) -> tuple[Tensor, Tensor]:
         ids = self.windows.index_select(0, index).numpy()
         return _as_int64(ids[:, :-1]), _as_int64(ids[:, 1:])
 
-    def select(self, index: Tensor) -> TensorSamples:
+    def select(self, index: Tensor) -> "TokenWindows":
         """Return the samples with these indices."""
-        chosen, windows = super().select(index), select_rows(self.windows, index)
-        if isinstance(windows, Tensor):  # there are none
-            return TensorSamples(chosen.inputs, chosen.targets, self.is_fully_labelled, self.is_large)
-        assert isinstance(chosen, TokenWindows)
-        return replace(chosen, windows=windows)
+        inputs, targets, windows = (select_rows(rows, index) for rows in (self.inputs, self.targets, self.windows))
+        return replace(self, inputs=inputs, targets=targets, windows=windows)
 
 
 def _as_int64(ids: Ids) -> Tensor:

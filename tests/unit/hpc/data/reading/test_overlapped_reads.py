@@ -142,9 +142,18 @@ def test_the_error_of_a_helper_comes_with_its_batch(tokens, monkeypatch):
         next(batches)
 
 
+def test_training_and_evaluations_share_one_reader_which_ends_with_the_loader(tokens, monkeypatch):
+    monkeypatch.setattr(overlapped_reads, "MAX_MEAN_WAIT_S", 60)
+    before, loader = set(threading.enumerate()), loader_of(tokens())
+    training, evaluation = loader.training_batches(0), loader.evaluation_batches("valid")
+    assert next(training)[0].shape[1] == next(evaluation)[0].shape[1] == 7
+    assert len(set(threading.enumerate()) - before) == 1
+    del training, evaluation, loader
+    assert not set(threading.enumerate()) - before
+
+
 def test_a_read_that_hangs_ends_at_the_deadline(tokens, monkeypatch):
     loader, is_released, preadv = loader_of(tokens(), deadline_s=0.05), threading.Event(), os.preadv
-    monkeypatch.setattr("structlearn.hpc.data.reading.reader_threads._EXIT_WAIT_S", 0)
     monkeypatch.setattr(os, "preadv", lambda *arguments: is_released.wait(30) and preadv(*arguments))
     try:
         with pytest.raises(ReadTimeoutError, match=r"compute\.deadline_s"):
