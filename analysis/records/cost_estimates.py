@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
+from structlearn.analysis.records.record_schema import FLOPS_POSITIONS
+
 if TYPE_CHECKING:
     from structlearn.analysis.records.reader import Columns, RunRecord
 
@@ -45,6 +47,9 @@ def estimate_costs(run: RunRecord) -> Columns:
             "network_bytes": (estimates["bytes_sent"] * _traffic_factor(run)).round(),
         }
     if "samples" not in run.series:
+        positions = str(run.attributes[FLOPS_POSITIONS])
+        if positions.isdecimal() and int(positions) and "tokens" not in run.series and epochs["tokens"][-1] > 0:
+            samples = epochs["tokens"] / int(positions)  # other samples are longer or shorter than the counted one
         uncounted["compute"] = _training_flops(epochs["flops"], samples)
     # A method's own series may have one of these names, and is then the column.
     return estimates | {cost: values for cost, values in uncounted.items() if cost not in run.series}

@@ -89,6 +89,8 @@ SCORE_CODE: Final = "score_code"
 """The attribute with the user's code behind each score, as JSON: its `name`, and `files` with their checksums."""
 SHARED_BEGINNING: Final = "shared_beginning"
 """The attribute with the shorter `run` from whose checkpoint a run has begun, and the `costs` until then, as JSON."""
+FLOPS_POSITIONS: Final = "flops_positions"
+"""The attribute with the length of the sample whose `flops` were counted, if samples can differ in their length."""
 SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES, SCORED_SAMPLES, SCORE_CODE, SHARED_BEGINNING)
 """They are also columns of `Records.sources`."""
 AXIS: Final = "axis"
@@ -114,6 +116,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | float | str]] = {
     SCRIPT_SECONDS: 0.0,
     HAS_USER_ROOT: 0,
     AXIS: "",
+    FLOPS_POSITIONS: "",
     **CODE_ATTRIBUTES,
     **dict.fromkeys(SOURCE_ATTRIBUTES, ""),
 }

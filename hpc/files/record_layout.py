@@ -106,6 +106,11 @@ ATTRIBUTES: Final = {
         "for the same samples in any order. That of a table covers its file and the row numbers, and all others cover "
         "the inputs. Scripts and older records lack it.",
     ),
+    "flops_positions": Field(
+        str,
+        "JSON: the positions of the sample for which `flops` were counted; 0 if it is no sequence. Only runs whose "
+        "samples can differ in their length have it, from version 0.6.0 on.",
+    ),
     "has_user_root": Field(
         int, "1 if `data.root` names your own files, and not a copy of a published data set. Other records lack it."
     ),

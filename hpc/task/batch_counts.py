@@ -52,6 +52,11 @@ class BatchCounter:
             is_real |= targets != IGNORE_INDEX
         return is_real.flip(-1).cumsum(-1).count_nonzero()
 
+    def count_positions(self, inputs: Batch) -> int:
+        """Return the positions of one sample of a model's inputs, with their padding; 0 if they are no sequences."""
+        tokens = self._find_tokens(inputs)
+        return tokens.shape[1] if tokens is not None and tokens.dim() > 1 else 0
+
     def _find_tokens(self, inputs: Batch) -> Tensor | None:
         if isinstance(inputs, Mapping) and isinstance(ids := inputs.get("input_ids"), Tensor):
             return ids

@@ -229,6 +229,15 @@ def test_compute_follows_the_cuts_of_a_run(tmp_path, write_run, columns_of) -> N
     assert build_table(load_comparison(records), "compute").numbers["mean"].tolist() == [10200]
 
 
+def test_compute_follows_the_counted_tokens_and_not_the_length_of_the_first_samples(
+    tmp_path, write_run, columns_of
+) -> None:
+    columns = columns_of(2, 0, 0.4, 1)
+    columns["epochs"] |= {"samples": [10, 20], "tokens": [40, 440], "flops": [100, 100]}
+    records = load(write_run(tmp_path / "run", columns=columns, world=1, flops_positions="4"))
+    assert spent(records, "epochs", "compute").tolist() == [3000, 33000]
+
+
 def test_curves_of_runs_with_a_budget_of_tokens_are_drawn_against_tokens(ladder) -> None:
     points = paper.curves(ladder, only=["model.embedding=256", "tokens=1e9"])
     assert points.groupby("setting")["tokens"].max().tolist() == [1e9] * 3

@@ -102,6 +102,13 @@ def test_a_custom_loss_is_told_of_unknown_labels(run):
     assert any("must mask them out" in each for each in run.notes)
 
 
+def test_a_run_records_the_length_at_which_its_flops_were_counted(run):
+    samples = [(torch.arange(3 + index % 5) + 1, index % 2) for index in range(24)]
+    model = nn.Sequential(nn.EmbeddingBag(9, 4), nn.Linear(4, 2))
+    components = run.build(samples, model, data={"collate": "pad"})
+    assert components.recorded_splits["flops_positions"] == "4"
+
+
 def test_a_collate_function_joins_the_ready_batches_of_a_stream(run):
     model, stream = nn.Linear(4, 4), Stream(X.view(6, 4, 4), Y.view(6, 4))
     row = run.train(
