@@ -30,8 +30,11 @@ _TITLES: Final = {
 def build_study_sections(data: ReportData) -> tuple[dict[str, list[Section]], list[Note]]:
     """Return the sections by their kind, and notes for the top of the page. Raises OptionError."""
     options, comparison, loaded, sections = data.options, data.comparison, data.comparison.loaded, {}
-    scores = [Claim(task.label, score) for task in data.columns for score in (task.tested, *metric_columns(task.runs))]
-    notes = [*describe_tuning(loaded, comparison.cells, comparison.names), *describe_doubts(comparison, scores)]
+    claims = [Claim(task.label, score) for task in data.columns for score in (task.tested, *metric_columns(task.runs))]
+    claims += [
+        Claim(task.label, cost=options.x, tables=dict.fromkeys(task.runs["run"], "epochs")) for task in data.columns
+    ]
+    notes = [*describe_tuning(loaded, comparison.cells, comparison.names), *describe_doubts(comparison, claims)]
     has_finals = not grouping.is_trial(comparison.runs).all()
     is_shaped = any([options.reach, options.x, options.rows, options.columns, options.score, comparison.is_ladder])
     if loaded.study.cells or loaded.study.published or is_shaped:

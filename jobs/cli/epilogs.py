@@ -232,6 +232,7 @@ Ranking: by the runs' shared monitor, or else validation accuracy (in a regressi
 Without validation samples the test score decides. If `loss` differs between runs, the cross-entropy or mean squared
 error is compared. A metric without a known direction needs `--metric NAME=min` or `NAME=max`.
 
+Each size and length of a ladder has its own ranking and differences.
 Each data set has its own ranking and figures, and each device its own front of times. Data files of the same name count
 as one data set. An option of custom data separates data sets only if each of its values has several settings.
 
@@ -308,26 +309,28 @@ Each has a csv file, in which an untuned method has 0 trials. Beside trials on a
 By default, these figures are 17 cm wide if they have more than two panels. More than 12 panels make several figures.
 If runs start from another variant's models, each cost is shown again as a total that includes that first training.
 
-Ladders: if runs have several values of `tokens`, each size and length is compared on its own. A
+Ladders: if a sweep lists several values of `tokens`, each size and length is compared on its own, also by `report`. A
 table has a row for each variant, a column for each length, and a block for each size, without a geometric mean. Runs
-with `tokens` and a single length have a column for each size. A size is a value of the `model` keys that vary within a
-variant. `compute.tex` draws the first score against the training FLOPs, for all sizes. Curves of runs with `tokens` are
-drawn against tokens. Sizes and lengths that share their trials share a row of `tuning.tex`.
+with `tokens` and a single length have a column for each size. A size is a value of the `model` keys that the sweep
+lists for a variant. `compute.tex` draws the first score against the training FLOPs, for all sizes. Curves of runs with
+`tokens` are drawn against tokens. Sizes and lengths that share their trials share a row of `tuning.tex`.
 A key that `--rows`, `--baseline` or `--against` names stays in the rows, and `--columns` replaces
 the layout; `--against tokens` or `steps` keeps it. `--rows variant` takes the best of other keys, such as the rate, in
-each cell. Runs with `steps`, and scripts with a key `tokens` or `steps`, make a ladder only with `--baseline` and
-`--against tokens` or `steps`, or if `--against` names the one of these that is not their key. A script's sizes are the
-other keys that all runs have and that vary within a variant, except usual ones of a method, such as `lr`.
+each cell. Lengths in `steps` or `epochs`, and a script's, make a ladder if the baseline has several and there is no
+`--rows`, with `--baseline` and `--against tokens` or `steps`, or if `--against` names one of these two that is not
+their key. A script's sizes are the other listed keys that all variants have, except usual ones of a method, such as
+`lr`. Runs of several sweeps, or from before version 0.6.0, have no record of their ladder. Their sizes are inferred
+from the keys that vary, their `epochs` are no lengths, and only `tokens` make a ladder without `--against`.
 
 Finished runs: in a ladder, `--baseline variant=AdamW --against tokens` adds `speedup_finished.tex`: the tokens that the
-baseline needs for a run's first score of the table, over the tokens that this run took (Wen et al. 2025).
-`--against steps` counts steps, and `tokens.per_parameter` tokens. Costs are counted; a script's key stands in for those
-that it has not logged. The baseline's score is interpolated linearly in the logarithm of its cost, between its finished
-runs of the same size and seed. If lengths double and the loss falls as tokens to the power of -0.3, that overstates a
-speed-up by at most 2 %. Nothing is extrapolated: beyond the baseline's runs, a cell has a bound such as `> 1.00`, and a
-dash if its seeds lie beyond both ends. The csv file has the columns of `speedup.csv`. A bound has no `speedup`, and is
-its `low` or `high`. `never` counts the seeds that failed to learn, `at_first_evaluation` those that end worse than the
-baseline's shortest run, and `target` is the row's mean score.
+baseline needs for a run's first score of the table, over the tokens that this run took (Wen et al. 2025). The terminal
+then shows only this table. `--against steps` counts steps, and `tokens.per_parameter` tokens. Costs are counted; a
+script's key stands in for those that it has not logged. The baseline's score is interpolated on a monotone cubic in the
+logarithm of its cost, between its finished runs of the same size and seed. That needs three lengths; with two, the
+speed-up is too high, and its interval is wider. Nothing is extrapolated: beyond the baseline's runs, a cell has a bound
+such as `> 1.00`, without an interval, and a dash if its seeds lie beyond both ends. The csv file has the columns of
+`speedup.csv`. A bound has no `speedup`, and is its `low` or `high`. `never` counts the seeds that failed to learn,
+`at_first_evaluation` those that end worse than the baseline's shortest run, and `target` is the row's mean score.
 
 Size: if variants differ in size, `size.tex` draws the first score of `--score`, or else the test score, against the
 parameters, or against `flops` or `units` if `--score` names those first. `flops` are those of one forward pass of one
@@ -348,8 +351,9 @@ the caption says so. With one of them as `--x`, `tuning.tex` gives that cost of 
 Compute: `--x compute` and `--score compute` are the FLOPs of training, on a logarithmic axis: 3 times the recorded
 forward FLOPs for each training sample, as a backward pass costs two forward passes. A multiply-add is two FLOPs. Matrix
 products and convolutions count, also the output layer's, and attention as if it had no causal mask. The optimizer,
-second passes, recomputation, a teacher and evaluations are left out. Frozen and masked weights count in full, and all
-samples as long as the first ones. In a run that prunes, samples count with the model's size at the evaluation before
+second passes, recomputation, a teacher and evaluations are left out. Frozen and masked weights count in full. Your own
+sequences count by their tokens, without padding, each with the FLOPs of a position of the first samples; before version
+0.6.0, all count as long as those. In a run that prunes, samples count with the model's size at the evaluation before
 them, or at the first one. A script must log `compute` itself.
 
 Reach: `--reach` adds the cost of `--x`, by default seconds, until the first evaluation that is at least as good as the
@@ -366,9 +370,10 @@ script has logged NAME by epoch too, `steps/NAME` is the one by step. A faint li
 the largest value of any step and seed. A line of more than 2,000 points is smoothed, and its faint line keeps the
 extremes.
 
-Captions keep to 60 words, and name the doubts that favor a leader, such as unequal tuning. `appendix.tex` is a
-section with the rest: fixed values, searches, winners, seeds, hardware, versions, compute, omissions and assumptions.
-Advice and the runs' warnings and notes go to standard error. Keys, conditions and the ranking are those of `report`.
+A caption says what the numbers and marks are, which seeds they have, and at most two doubts that favor a leader, such
+as a longer training. `appendix.tex` is a section with the rest: fixed values, searches, winners, seeds, hardware,
+versions, compute, omissions and assumptions. Standard error has a `warning:` for each fact that can change a
+conclusion, and then a `note:` for other facts and for advice. Keys, conditions and the ranking are those of `report`.
 """)
 
 SIGNAL: Final = unwrap("""

@@ -75,7 +75,7 @@ OUTPUTS: Final[dict[Command, tuple[Output, ...]]] = {
     ),
     "report": (
         Output("results", "table", "", "the scores as in a paper",
-               "a sweep with tune or published, or one of --x, --reach, --rows, --columns and --score"),
+               "a ladder, a sweep with tune or published, or one of --x, --reach, --rows, --columns and --score"),
         Output("all_tasks", "table", "", "the differences on all tasks", "--baseline and several tasks"),
         *(output._replace(builder="") for output in (_SPEEDUP, _TUNING, _TUNED_VALUES, _EXPECTED_BEST)),
         Output("rungs", "table", "rung_sections", "the scores at the rungs of halving", "paused runs"),

@@ -19,7 +19,7 @@ sweep:
 
 
 @pytest.mark.slow
-def test_the_caption_names_each_exchange_and_one_that_lacked_ranks(tmp_path, environment):
+def test_the_appendix_names_each_exchange_and_one_that_lacked_ranks(tmp_path, environment):
     def run(*arguments):
         line = [sys.executable, "-m", "structlearn.jobs", *arguments]
         return subprocess.check_output(line, cwd=tmp_path, env=environment, stderr=subprocess.STDOUT, text=True)
@@ -31,5 +31,6 @@ def test_the_caption_names_each_exchange_and_one_that_lacked_ranks(tmp_path, env
     assert "Local SGD (1 run): exchange: local_sgd needs several ranks" in run("paper", "runs")
     table = (tmp_path / "paper" / "table.tex").read_text()
     assert "Gossip & 2 &" in table
-    assert r"gossip in 12.5 \% of steps, uncompressed" in table
-    assert "local SGD on one rank" in table
+    appendix = (tmp_path / "paper" / "appendix.tex").read_text()
+    assert r"gossip in 12.5 \% of steps, uncompressed" in appendix
+    assert "local SGD on one rank" in appendix

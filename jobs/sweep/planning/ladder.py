@@ -21,16 +21,17 @@ def save_ladder(folder: SweepFolder, source: SweepSource, earlier_files: Collect
 
     If one of these is not stored, as before version 0.5.0, the sweep does not know its ladder and records none.
     """
-    path, sources = folder.metadata / LADDER_FILE, [source]
+    path, sources, run_dir = folder.metadata / LADDER_FILE, [source], folder.path.absolute()
     try:
         for name in sorted(earlier_files):
             stored = StoredFile.decode(json.loads((folder.stored_files / f"{name}.json").read_bytes()))
             with stored.in_directory():
-                sources.append(stored.parse(source.folder))
+                sources.append(stored.parse(run_dir))
+        ladder = find_ladder(sources)
     except (OSError, ValueError, TypeError, ConfigError):
         path.unlink(missing_ok=True)
         return
-    write_atomically(path, json.dumps(to_json(find_ladder(sources))) + "\n", durable=False)
+    write_atomically(path, json.dumps(to_json(ladder)) + "\n", durable=False)
 
 
 def find_ladder(sources: Sequence[SweepSource]) -> Ladder:

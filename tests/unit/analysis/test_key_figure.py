@@ -14,6 +14,7 @@ from structlearn.analysis.paper.key_figure import build_key_figure
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.records.sweep_files import PublishedRow, Study
 from structlearn.analysis.report_options import OptionError
+from tests.support.note_texts import printed
 
 
 @pytest.fixture(scope="module")
@@ -67,4 +68,4 @@ def test_a_variants_column_has_no_published_value_of_another(records) -> None:
     rows = [PublishedRow(name, {}, {"test_accuracy": score}, {}, {}, "Doe", "") for name, score in scores.items()]
     table = build_table(load_comparison(replace(records, study=Study(published=rows)), columns="variant"), ())
     assert table.numbers[["column", "published"]].dropna().to_numpy().tolist() == [["plain", 0.5]]
-    assert "not run" in table.caption
+    assert "not run" in printed(table.notes)

@@ -149,6 +149,14 @@ def test_the_end_of_a_real_climb_is_told(records, monkeypatch, options, at_chanc
     assert choice.count("edge") == (caption == "at the edge")
 
 
+def test_a_key_without_effect_is_told_and_is_no_doubt(records) -> None:
+    sentence = "optimizer.lr has no effect below 0.025"
+    plain, flat = (load_comparison(change_cells(records, "SGD", flat_ranges=found)) for found in ([], [sentence]))
+    (note,) = [note for note in flat.notes if note not in plain.notes]
+    assert sentence in printed([note])
+    assert (note.is_warning, note.doubt, len(flat.doubts)) == (False, "", len(plain.doubts))
+
+
 def test_a_climb_shows_its_best_so_far_and_no_whole_training_beside_its_proxy(records) -> None:
     (part,) = build_tuning_figures(methods(records, only="data.batch_size=8"))["expected_best"]
     assert part.numbers[["trials", "best_so_far"]].to_numpy().tolist() == [[3, 0.6], [4, 0.7], [5, 0.7]]

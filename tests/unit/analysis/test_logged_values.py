@@ -182,18 +182,18 @@ def test_a_script_counts_with_its_best_epoch_and_load_keeps_the_last_values(tmp_
 @pytest.mark.parametrize(
     ("name", "answer", "metric", "winner", "counted"),
     [
-        ("valid_loss", "", "", 256, "best epoch"),
-        ("valid_loss", "last", "", 16, "last values"),
-        ("valid_loss", "", "valid_loss=last", 16, "last values"),
-        ("valid_loss", "", "test/loss", 16, "last values"),
-        ("regret", "", "", 16, "last values"),
-        ("regret", "best", "", 256, "best epoch"),
-        ("regret", "", "regret=min,best", 256, "best epoch"),
+        ("valid_loss", "", "", 256, "its best epoch"),
+        ("valid_loss", "last", "", 16, "the end of training"),
+        ("valid_loss", "", "valid_loss=last", 16, "the end of training"),
+        ("valid_loss", "", "test/loss", 16, "the end of training"),
+        ("regret", "", "", 16, "the end of training"),
+        ("regret", "best", "", 256, "its best epoch"),
+        ("regret", "", "regret=min,best", 256, "its best epoch"),
     ],
 )
 def test_the_report_says_which_values_it_compares(tmp_path, unrendered, name, answer, metric, winner, counted):
     page = report(overfitting(tmp_path / "runs", name, answer=answer), tmp_path / "out", metric=metric).read_text()
-    assert f"Run: {winner}. Each run counts with its {counted}." in page
+    assert f"Run: {winner}. Each run is scored at {counted}." in page
 
 
 def test_a_name_implies_its_answer():

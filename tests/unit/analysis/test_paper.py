@@ -147,10 +147,10 @@ def prices(tmp_path, write_run, config_of, columns_of) -> Path:
     return tmp_path / "runs"
 
 
-def test_a_caption_names_the_users_data_and_an_optimizer_that_all_share(prices, tmp_path) -> None:
+def test_a_table_names_the_users_data_and_its_optimizers(prices, tmp_path) -> None:
     assert paper.table(prices, tmp_path / "t.tex")["Test RMSE"].tolist() == ["50,050 ± 71", "52,050 ± 71"]
-    assert " on houses: " in (tmp_path / "t.tex").read_text()
-    assert "Optimizer: auto." in (tmp_path / "t.tex").read_text()
+    assert " on houses. " in (tmp_path / "t.tex").read_text()
+    assert "trains with auto." in (tmp_path / "t.tex").read_text()
     paper.figure(prices, tmp_path / "f.pdf", label="data:tabular=Sales")
     assert "Validation RMSE of MLP on Sales" in (tmp_path / "f.tex").read_text()
 

@@ -22,6 +22,7 @@ from structlearn.hpc.trained import latency, stored_scores
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.evaluate import evaluate_command
 from structlearn.jobs.commands.submit import submit_sweep
+from tests.support.note_texts import printed
 from tests.support.stepped_cluster import SteppedCluster
 
 OVERFITTING = {
@@ -257,7 +258,7 @@ def test_another_answer_shows_what_a_training_with_it_gives(changes):
 def test_the_last_epoch_keeps_the_winners_and_says_their_rule():
     submit(OVERFITTING, sweep={"seeds": 1, "variants": {"A": {"tune": {"optimizer.lr": [0.03, 0.1]}}}})
     assert shown(answer="last")[["run", "answer_epoch"]].to_numpy().tolist() == [[shown()["run"][0], 8]]
-    assert "the best epoch by valid_loss" in build_table(load_comparison("runs", answer="last"), ()).caption
+    assert "the best epoch by valid_loss" in printed(build_table(load_comparison("runs", answer="last"), ()).notes)
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "later_code:Plain", "later_code:Doubling"])

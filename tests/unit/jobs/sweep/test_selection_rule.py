@@ -31,6 +31,7 @@ from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.state import selection_rule
 from structlearn.jobs.sweep.state.reselection import read_record
+from tests.support.note_texts import printed
 from tests.support.stepped_cluster import KilledError, SteppedCluster
 
 ADAMW = {"name": "adamw", "lr": 0.1}
@@ -105,8 +106,8 @@ def results(folder="runs"):
     }
 
 
-def caption(source="runs"):
-    return build_table(load_comparison(source), ()).caption
+def described(source="runs"):
+    return printed(build_table(load_comparison(source), ()).notes)
 
 
 def files():
@@ -264,11 +265,11 @@ def test_a_dry_run_counts_the_runs_and_a_repeated_submit_opens_no_record(capsys,
 
 def test_a_table_names_the_runs_that_a_later_file_has_left_under_another_rule():
     submit(TRAINING, sweep={"seeds": 2})
-    assert "unlike" not in caption()
+    assert "unlike" not in described()
     submit(TRAINING, answer="last", sweep={"seeds": 1})
     collect_sweep(Path("runs"), Path("all.h5"), as_json=False)
     for source in ("runs", "all.h5"):
-        assert "the last epoch, unlike others: 1" in caption(source)
+        assert "the last epoch, unlike others: 1" in described(source)
         assert any("the last epoch" in warning for warning in load_comparison(source).warnings)
         assert "the last epoch, unlike others: 1" in str(template_context(analysis.load(source)))
 
@@ -286,7 +287,7 @@ def test_the_winner_of_a_script_follows_its_monitor(monitor, test_loss):
     assert table() == [12]
     submit(TUNED, monitor=monitor)
     assert table() == [test_loss]
-    assert "rule" not in caption()
+    assert "rule" not in described()
     submit(TUNED)
     assert table() == [12]
 
@@ -334,17 +335,17 @@ def test_a_script_has_the_record_and_status_of_a_fresh_folder():
 )
 def test_paper_and_report_say_what_the_trials_behind_a_winner_mix(edited, attribute, value, said):
     submit(TUNED)
-    assert not any(word in caption() for word in ("version", "rule"))
+    assert not any(word in described() for word in ("version", "rule"))
     for run in analysis.load("runs").study.cells[0].trial_runs[:edited]:
         with h5py.File(Path("runs", run, "record.h5"), "r+") as file:
             file.attrs[attribute] = value
     collect_sweep(Path("runs"), Path("all.h5"), as_json=False)
     for source in ("runs", "all.h5"):
-        assert said in caption(source)
+        assert said in described(source)
         assert any(said in warning for warning in load_comparison(source).warnings)
     loaded, options = analysis.load("all.h5"), read_options()
-    _, notes = build_study_sections(loaded, ReportData(*arrange_records(loaded, options), options))
-    assert any(said in note for note in notes)
+    _, notes = build_study_sections(ReportData(*arrange_records(loaded, options), options, loaded))
+    assert any(said in note.text for note in notes)
 
 
 def test_paper_shows_the_last_values_of_a_script_but_none_from_before_its_end():
