@@ -5,7 +5,6 @@ Such a file counts only if it accounts for every byte of the ids. Otherwise it m
 
 import os
 import struct
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -27,7 +26,7 @@ class StatedType(NamedTuple):
 
 def read_stated_type(path: Path, size: int) -> StatedType | None:
     """Return the type that a file beside this one, which has `size` bytes, gives its ids."""
-    readers: dict[Path, Callable[[Path, int], str | None]] = {path.with_suffix(".idx"): _megatron_type}
+    readers = {path.with_suffix(".idx"): _megatron_type}
     if path.suffix.lower() == ".ds":
         readers = {Path(f"{path}.metadata"): _datatrove_metadata_type, Path(f"{path}.index"): _datatrove_index_type}
     for source, read in readers.items():
@@ -37,9 +36,9 @@ def read_stated_type(path: Path, size: int) -> StatedType | None:
     return None
 
 
-def _megatron_type(index: Path, size: int) -> str | None:
+def _megatron_type(source: Path, size: int) -> str | None:
     """The header is followed by the length of each sequence as int32, and then by their byte offsets as int64."""
-    with index.open("rb") as file:
+    with source.open("rb") as file:
         magic, _, code, count, _ = _MEGATRON_HEADER.unpack(file.read(_MEGATRON_HEADER.size))
         if magic != b"MMIDIDX\0\0":
             return None
@@ -51,16 +50,16 @@ def _megatron_type(index: Path, size: int) -> str | None:
     return dtype if last_offset + last_length * width == size else None
 
 
-def _datatrove_metadata_type(metadata: Path, size: int) -> str | None:
+def _datatrove_metadata_type(source: Path, size: int) -> str | None:
     """The first line ends with the bytes of an id, and the second has the number of ids."""
-    tokenizer, count = metadata.read_text(encoding="utf-8").splitlines()[:2]
+    tokenizer, count = source.read_text(encoding="utf-8").splitlines()[:2]
     width = int(tokenizer.rpartition("|")[2])
     return _DATATROVE_TYPES[width] if width * int(count) == size else None
 
 
-def _datatrove_index_type(index: Path, size: int) -> str | None:
+def _datatrove_index_type(source: Path, size: int) -> str | None:
     """The index has the end of each document as uint64, counted in ids."""
-    with index.open("rb") as file:
+    with source.open("rb") as file:
         file.seek(-8, os.SEEK_END)
         width, rest = divmod(size, int.from_bytes(file.read(), "little"))
     return None if rest else _DATATROVE_TYPES[width]

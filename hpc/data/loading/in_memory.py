@@ -25,6 +25,7 @@ from torch.nn.functional import pad as pad_with
 
 from structlearn.hpc.config.sections.data import Augment, DataConfig, InMemoryImages
 from structlearn.hpc.data.dataset import DataSet, PartName, TensorSamples
+from structlearn.hpc.data.loading.batch_groups import group_indices, group_size, read_group
 from structlearn.hpc.data.loading.batch_loader import (
     EVALUATION_BATCH,
     Batch,
@@ -32,7 +33,6 @@ from structlearn.hpc.data.loading.batch_loader import (
     evaluation_stretches,
     rank_stretches,
 )
-from structlearn.hpc.data.reading.batch_groups import group_indices, group_size, read_group
 from structlearn.hpc.data.reading.prefetch import DeviceCopier, PendingBatch, read_ahead
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.torch_utils.seeding import make_generator

@@ -17,8 +17,9 @@ from structlearn.hpc.config.sections.data import TextFiles, TokenFiles
 from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.data import build_loader, load_dataset
 from structlearn.hpc.data.custom.stored_arrays import convert_rows
+from structlearn.hpc.data.loading import batch_groups
 from structlearn.hpc.data.published import token_ids
-from structlearn.hpc.data.reading import batch_groups, lazy_rows, overlapped_reads
+from structlearn.hpc.data.reading import lazy_rows, overlapped_reads
 from structlearn.hpc.data.reading.overlapped_reads import HELPER_THREADS, map_overlapped
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.images.image_folder import ImageFolder
