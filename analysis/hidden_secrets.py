@@ -127,6 +127,7 @@ class _Hider:
             edge_facts=[
                 replace(edge, text=self.text(edge.describe()), error=self.text(edge.error)) for edge in cell.edge_facts
             ],
+            flat_ranges=[self.text(sentence) for sentence in cell.flat_ranges],
             trials=trials,
             winner=winner,
         )

@@ -71,6 +71,8 @@ def describe_tuning(loaded: Records, cells: Sequence[TunedCell], names: SettingL
         (Note.remark, "Trials that were cancelled", _count_trials(searches, "cancelled")),
     ]
     notes += [note(_list_cells(text, labels)) for note, text, labels in facts if labels]
+    if flat := [f"{cell.label}: {text}." for cell in searches if cell.decided for text in cell.flat_ranges]:
+        notes.append(Note.remark(" ".join(flat)))
     if loaded.study.replaced:
         notes.append(Note.remark(f"Runs left out because the study has replaced them: {len(loaded.study.replaced)}."))
     if loaded.study.unreadable:

@@ -64,6 +64,7 @@ class TunedCell:
         starts_from: The variant from whose models its runs start; empty if there is none.
         sources: For each of its runs, the run whose model it starts from.
         prefix: What the names of its sweep's runs begin with.
+        flat_ranges: A sentence for each key whose climb has found a range without effect.
     """
 
     variant: str
@@ -83,6 +84,7 @@ class TunedCell:
     starts_from: str = ""
     sources: dict[str, str] = field(default_factory=dict)
     prefix: str = ""
+    flat_ranges: list[str] = field(default_factory=list)
 
     @property
     def trial_runs(self) -> list[str]:
@@ -280,6 +282,7 @@ def _show_cell(cell: StoredCell, prefix: str, copies: Mapping[tuple[str, str], s
         starts_from=one_line(cell.starts_from),
         sources={name(run): prefix + source for run, source in cell.sources.items()},
         prefix=prefix,
+        flat_ranges=[one_line(flat.describe()) for flat in cell.flat_ranges],
     )
 
 

@@ -35,6 +35,8 @@ def render_study(about: Mapping[str, Any], path: Path, *, has_jobs: bool, everyt
         rows = sorted(rows, key=lambda row: (not row[1], row[0]["decided"]))[:MAX_CELLS]
     for cell, problems in rows:
         text.append("\n" + printable(f"{cell['label']}: {_cell_progress(cell)}"))
+        for sentence in _describe_flat_ranges(cell):
+            text.append(f"\n  {printable(sentence)}")
         for problem in problems:
             text.append(f"\n  {printable(problem)}", "yellow")
     if len(rows) < len(all_rows):
@@ -53,7 +55,7 @@ def _list_rows(cells: Sequence[Mapping[str, Any]], folder: str) -> list[tuple[Ma
     for cell in cells:
         rest = {key: None if _is_length(key) else value for key, value in cell["point"].items()}
         found = [*_describe_changes(cell), *_cell_problems(cell, folder)]
-        said = repr([cell["variant"], rest, _cell_progress(cell), found])
+        said = repr([cell["variant"], rest, _cell_progress(cell), _describe_flat_ranges(cell), found])
         alike.setdefault(said, []).append(cell)
         problems[said] = found
     return [({**group[0], "label": _join_labels(group)}, problems[said]) for said, group in alike.items()]
@@ -107,6 +109,10 @@ def _untuned_progress(cell: Mapping[str, Any]) -> str:
     if cell["inherited"]:
         return f"takes over {make_labels([cell['inherited']], complete=False)[0]}"
     return f"starts from the models of {cell['starts_from']}" if cell["starts_from"] else "takes over no value"
+
+
+def _describe_flat_ranges(cell: Mapping[str, Any]) -> list[str]:
+    return list(cell["flat_ranges"]) if cell["decided"] else []
 
 
 def _cell_problems(cell: Mapping[str, Any], folder: str) -> list[str]:

@@ -91,6 +91,15 @@ def test_a_climb_combines_with_a_list_and_says_that_it_has_ended_at_a_bound(lab,
     assert "optimizer.lr=0.2 is at the edge, as its max" in lab.status(capsys)
 
 
+def test_a_key_without_effect_reaches_status_and_is_no_edge(lab, capsys):
+    lab.accuracy = lambda _: 0.9  # the loss, 1 / rate, is left to decide
+    lab.send(variants={"SGD": {"tune": {"optimizer.momentum": {"start": 0.1, "min": 0.025, "max": 0.4}}}}, seeds=1)
+    lab.finish()
+    sentence = "optimizer.momentum has no effect from 0.025 to 0.4"
+    assert (cells(lab)["SGD"].chosen_values, cells(lab)["SGD"].edges) == ({"optimizer.momentum": 0.1}, [])
+    assert sentence in lab.status(capsys)
+
+
 def test_a_seed_that_diverges_with_the_winner_is_named_with_a_remedy(lab, capsys):
     lab.send(variants={"SGD": CLIMB})
     while not cells(lab)["SGD"].decided:
