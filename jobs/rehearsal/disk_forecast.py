@@ -1,5 +1,6 @@
 """Forecast the bytes and files of a sweep's folder from those of its short runs: at the end, and at their peak."""
 
+import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -47,10 +48,10 @@ class _Group(NamedTuple):
 def typical_trials(keys: int) -> int:
     """Return how many trials a climb is assumed to take.
 
-    In ``benchmarks/``, two keys took 16 trials from a good start and 25 from one that was 100 times off, and four
-    took 53. The limit is about three times as many, and so says little about what a study will leave.
+    In ``benchmarks/``, one key took 8 trials from a good start, two took 18, three 33 and four 54. Two keys took 29
+    from a start that was 100 times off. The limit is far above these, and so says little about what a study will leave.
     """
-    return max(1, keys * (8 + keys))
+    return max(1, math.ceil(keys * (7 + 1.5 * keys)))
 
 
 def estimate_run_size(
@@ -217,7 +218,7 @@ def _list_groups(source: SweepSource, sweep: ExpandedSweep, cells: Sequence[Cell
             counted.add(trials_key(cell, sweep))
             search = source.searches[cell.variant]
             climbs, keys = seeds * len(search.candidates), len(search.climbed)
-            width = climbs * (1 + 2 * keys)  # the first round: the start and its neighbors
+            width = climbs * (3 + 2 * keys if keys else 1)  # the widest round of a typical climb
             count, limit = climbs * typical_trials(keys), seeds * cell.trial_limit
             added.append(_Group(sample_run(cell, sweep).id, count, limit, width, cell.key, is_trial=True))
         added.append(_Group(finals[cell.key].id, cell.runs_to_come, cell.runs_to_come, cell.runs_to_come, cell.key))

@@ -213,6 +213,22 @@ def test_a_finished_climb_trains_nothing_but_a_further_seed_of_each_variant(stru
 
 
 @releases_with("climbed.yaml")
+def test_a_variant_that_joins_a_stored_study_climbs_by_its_version(structlearn, name):
+    before = read_json(f"{name}/sweep/tuning.json")
+    with Path(f"{name}.yaml").open("a") as file:
+        file.write("    added: {optimizer: {name: sgd, lr: 0.3}, tune: {optimizer.lr: {min: 0.1, max: 1}}}\n")
+    structlearn(f"submit {name}.yaml --cluster debug")
+    after = read_json(f"{name}/sweep/tuning.json")
+    old, new = (
+        {cell["variant"]: [(trial["round"], trial["values"]) for trial in cell["trials"]] for cell in study["cells"]}
+        for study in (before, after)
+    )
+    first_round = [values["optimizer.lr"] for number, values in new.pop("added") if number == 1]
+    assert (new, after["climb_version"]) == (old, before["climb_version"])
+    assert first_round == {1: [0.3, 0.15, 0.6], 2: [0.3, 0.15, 0.6, 0.1, 1]}[before["climb_version"]]
+
+
+@releases_with("climbed.yaml")
 @pytest.mark.parametrize("source", ["folder", "artifact"])
 def test_a_climb_gives_the_table_that_it_gave_with_its_added_scores(structlearn, name, source):
     shutil.unpack_archive(f"{name}.zip", "artifact")
