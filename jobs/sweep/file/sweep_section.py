@@ -45,7 +45,7 @@ class Tuning:
       failed run holds up its search until that is retried or cancelled.
     - A key without a range *climbs*: `tune: [KEY]`, or `tune: {KEY: {start: 0.01, factor: 2, min: 0.001, max: 1}}`
       with any of the four. It starts at `start`, or else at the winner of the variant that it extends, the variant's
-      own value, or the method's default. A round tries the neighbors of the best trial, which differ by `factor`.
+      own value, or the method's default. A round tries values around the best trial, in steps of `factor`.
       Each combination of the variant's lists and draws has its own climb, of at most 5 trials and 25 for each key.
     - A sweep with `tune` has at most 20,000 runs. It does not combine with `halving` or `sampler: tpe`.
     """
