@@ -402,7 +402,8 @@ def list_runs(
     """Return a list with further runs or rows, and the old names of the variants that these rename.
 
     If a run comes without one of its variants and with another, that renames the whole variant, with the seeds and
-    points that do not come now. The `kept_names` are never renamed: they keep their rows.
+    points that do not come now. The `kept_names` are never renamed: they keep their rows. A variant that keeps a run
+    of its own is not renamed either: only the runs that come under the other name leave it.
     """
     added: dict[str, PlannedRun] = {}
     for run in runs:
@@ -415,8 +416,12 @@ def list_runs(
             gone = [name for name in before.names if name not in entry.names and name not in kept_names]
             come = [current[name] for name in entry.names if name not in before.names]
             renamed.update(zip(gone, come, strict=False))
-    variants = current | renamed
-    listed = {key: _follow_variants(entry, variants) for key, entry in earlier.items()}
+    passed = {old: renamed.pop(old) for old in list(renamed) if _keeps_own_run(earlier, added, old, renamed[old].name)}
+    listed = {}
+    for key, entry in earlier.items():
+        names = added[key].names if key in added else []
+        left = {old: new for old, new in passed.items() if new.name in names and old not in names}
+        listed[key] = _follow_variants(entry, current | renamed | left)
     for key, entry in added.items():
         before = listed.get(key)
         if entry.variant and before and before.variant and not before.obsolete and before.names != entry.names:
@@ -424,6 +429,12 @@ def list_runs(
         else:
             listed[key] = entry
     return listed, set(renamed)
+
+
+def _keeps_own_run(earlier: Mapping[str, PlannedRun], added: Mapping[str, PlannedRun], name: str, other: str) -> bool:
+    """Return whether a variant has had a run and still has it, without another variant ever sharing it."""
+    pairs = ((earlier[key].names, entry.names) for key, entry in added.items() if key in earlier)
+    return any(name in before and name in now and other not in (*before, *now) for before, now in pairs)
 
 
 def _follow_variants(run: PlannedRun, variants: Mapping[str, Variant]) -> PlannedRun:
