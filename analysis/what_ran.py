@@ -157,19 +157,22 @@ def _list_values(values: Sequence[str]) -> str:
     return " or ".join(distinct) if len(distinct) <= _MAX_NAMES else f"one of {len(distinct)} values"
 
 
-def describe_warnings(runs: pd.DataFrame) -> list[str]:
-    """Return each distinct warning of runs from `group_runs`, with its settings; the most frequent first."""
-    return _group_messages(runs, WARNINGS)
+def describe_warnings(runs: pd.DataFrame, *, condense: bool = False) -> list[str]:
+    """Return each distinct warning of runs from `group_runs`, with its settings; the most frequent first.
+
+    With `condense`, one stands for all that differ only in their numbers.
+    """
+    return _group_messages(runs, WARNINGS, condense=condense)
 
 
-def describe_notes(runs: pd.DataFrame, *, join_shared: bool = False) -> list[str]:
+def describe_notes(runs: pd.DataFrame, *, condense: bool = False) -> list[str]:
     """Return what the runs have found, left out or assumed at their start, like `describe_warnings`.
 
-    A note that is also a warning is left out. With `join_shared`, those of all runs are one, as they favor no row.
+    A note that is also a warning is left out. With `condense`, those of all runs are one, as they favor no row.
     """
-    warnings, start = set(describe_warnings(runs)), f"all {len(runs)} runs: "
-    notes = [note for note in _group_messages(runs, NOTES) if note not in warnings]
-    shared = [note.removeprefix(start) for note in notes if join_shared and note.startswith(start)]
+    warnings, start = set(describe_warnings(runs, condense=condense)), f"all {len(runs)} runs: "
+    notes = [note for note in _group_messages(runs, NOTES, condense=condense) if note not in warnings]
+    shared = [note.removeprefix(start) for note in notes if condense and note.startswith(start)]
     return [start + "; ".join(shared), *notes[len(shared) :]] if shared else notes
 
 
@@ -180,18 +183,21 @@ def describe_dropped_samples(runs: pd.DataFrame) -> list[str]:
     return [f"Left out of the data: {list_names(dropped)}."] if dropped else []
 
 
-def _group_messages(runs: pd.DataFrame, column: str) -> list[str]:
+def _group_messages(runs: pd.DataFrame, column: str, *, condense: bool) -> list[str]:
     if column not in runs:
         return []
-    settings: dict[str, list[str]] = {}
-    for group, messages in zip(runs["group"], runs[column], strict=True):
+    settings: dict[str, dict[int, str]] = {}
+    texts: dict[str, list[str]] = {}
+    for position, (group, messages) in enumerate(zip(runs["group"], runs[column], strict=True)):
         for message in messages.splitlines():
-            settings.setdefault(message, []).append(group)
+            form = re.sub(r"\d+([.,]\d+)*", "0", message) if condense else message
+            settings.setdefault(form, {})[position] = group
+            texts.setdefault(form, []).append(message)
     lines = []
-    for message, groups in sorted(settings.items(), key=lambda item: -len(item[1])):
+    for form, groups in sorted(settings.items(), key=lambda item: -len(item[1])):
         count = "1 run" if len(groups) == 1 else f"{len(groups)} runs"
-        whose = f"all {count}" if 1 < len(groups) == len(runs) else f"{list_names(groups)} ({count})"
-        lines.append(f"{whose}: {message}")
+        whose = f"all {count}" if 1 < len(groups) == len(runs) else f"{list_names(list(groups.values()))} ({count})"
+        lines.append(f"{whose}: {texts[form][0]}{' (or with other numbers)' * (len(set(texts[form])) > 1)}")
     return lines
 
 

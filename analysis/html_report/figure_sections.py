@@ -289,6 +289,8 @@ def _difference_section(
         f" seeds, even a large gap has one. {study.name_doubts(claim_differences(column, score, cells))}"
     )
     title = f"{task.name}: difference from {baseline}"
+    if study.comparison.is_ladder:  # the name of a setting would repeat the size and the length
+        title = f"{task.label}: difference from {column.baseline}"
     compared = set(table["group"])
     best = [group for group in (*task.ranked.index, *task.unranked) if group in compared][: paired_differences.MAX_ROWS]
     heading = title + (f"; the {len(best)} best of {len(table)} settings" if len(best) < len(table) else "")

@@ -329,7 +329,9 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     if len(set(loss_identities(runs))) > 1 and any(task.score_name == "loss" for task in scored):
         text += " The runs minimize different losses, whose values cannot be compared."
     text += "".join(
-        f" On {task.name}:" * (len(found) > 1) + _describe_best_setting(task) for task in scored[:_PREVIEW_ROWS]
+        (f" For {task.label}:" if task.length else f" On {task.name}:") * (len(found) > 1)
+        + _describe_best_setting(task)
+        for task in scored[:_PREVIEW_ROWS]
     )
     sentences = [text, *map(describe_unranked, scored)]
     if any(task.score_name == "loss" and not tables.rmse_replaces_loss(task.runs) for task in scored):

@@ -228,8 +228,8 @@ def compare_records(
     notes += [Note.advice(str(problem)) for problem in records.problems]
     if find_mixed_rules(shown):
         notes.append(Note.advice(MIXED_RULES_ADVICE))
-    notes += [Note.advice(text, is_warning=True) for text in describe_warnings(shown)]
-    notes += map(Note.advice, describe_notes(shown, join_shared=True))
+    notes += [Note.advice(text, is_warning=True) for text in describe_warnings(shown, condense=True)]
+    notes += map(Note.advice, describe_notes(shown, condense=True))
     doubts = _find_doubts(loaded, names, runs, shown, row_keys)
     return Comparison(records, names, shown, tasks, row_keys, notes, loaded, options, cells, runs[is_contested], doubts)
 

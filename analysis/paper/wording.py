@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _MAX_NAMES: Final = 3
+_MAX_NAME_WORDS: Final = 12  # of all these
 _NUMBERS: Final = ("No", "One", "Two", "Three", "Four", "Five", "Six", "Seven", "Eight", "Nine")
 _WORDS: Final = {
     "val": "validation", "valid": "validation", "eval": "evaluation", "train": "training", "acc": "accuracy",
@@ -43,14 +44,15 @@ def name_scores(scores: Iterable[str], conjunction: str = "and") -> str:
     for score in scores:
         column = COLUMNS.get(score)
         name = column.axis.removesuffix(" (s)") or column.heading if column and not column.is_score else ""
-        names.append(spell_out(name or metric_name(score)))
+        names.append("number of parameters" if score == "parameters" else spell_out(name or metric_name(score)))
     return _join(list(dict.fromkeys(names)), conjunction)
 
 
 def join_names(names: Iterable[str], conjunction: str = "and", too_many: str = "") -> str:
     """Name a few rows or columns in a sentence, where "SHADE, strength 0.1" is "SHADE (strength 0.1)"."""
     distinct = [re.sub(r"^([^,(\[]+), (.*)", r"\1 (\2)", name) for name in dict.fromkeys(names)]
-    return _join(distinct, conjunction) if len(distinct) <= _MAX_NAMES else too_many
+    text = _join(distinct, conjunction)
+    return text if len(distinct) <= _MAX_NAMES and len(text.split()) <= _MAX_NAME_WORDS else too_many
 
 
 def _join(names: Sequence[str], conjunction: str) -> str:

@@ -125,7 +125,7 @@ def describe_left_out(
         reasons = grouping.run_outcomes(lost).mask(grouping.is_averaged(lost), f"had no {needed} to compare")
         sentences.append(note_left_out(lost[ROW].tolist(), reasons))
     if len(lost) < len(runs):
-        sentences.append(Note.legend("Only seeds that the baseline has are compared."))
+        sentences.append(Note.legend("Only seeds shared with the baseline are compared."))
     # If the baseline has failed at a seed, the terminal says that instead.
     is_unpaired = is_finished & ~runs[_IS_PAIRED]
     for note, text, mask in (

@@ -242,7 +242,7 @@ def _describe_table(
     notes = [
         Note.legend(
             f"Speed-up over {baseline}: the {cost} that it needs to match a method's {scores}, divided by the "
-            f"method's own. The baseline is interpolated between its finished runs."
+            f"{cost} that the method took. The baseline is interpolated between its finished runs."
         ),
         note_ratios(numbers),
         choice,

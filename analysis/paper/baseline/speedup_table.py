@@ -151,6 +151,8 @@ def _describe_table(compared: Sequence[ColumnSpeedups], numbers: pd.DataFrame, c
     ]
     if numbers["never"].between(1, numbers["runs"] - 1).any():
         sentences.append(Note.legend("Parentheses count the seeds that got there."))
+    if (numbers["never"] == numbers["runs"]).any():
+        sentences.append(Note.legend("A cell says never if no seed got there."))
     if numbers["at_first_evaluation"].any():
         sentences.append(Note.legend("A dagger marks a score that was reached by the first evaluation."))
     if any(has_first_training(found.column.runs) for found in compared):

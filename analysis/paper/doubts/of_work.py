@@ -111,13 +111,16 @@ def _has_stopped_early(records: Records, runs: pd.DataFrame, counts: pd.DataFram
     unless it has ended at a number that one of its keys has.
     """
     is_early = runs["ended_by"] == "early_stopping"
-    for index, run in runs[is_script(runs)].iterrows():
-        given = {value for key, value in run.items() if str(key).startswith("config.") and grouping.is_number(value)}
-        monitor = run.get(MONITOR)
-        if not monitor or given.intersection(counts.loc[[index]].to_numpy().flat) - {run.get(grouping.SEED_COLUMN)}:
+    scripts = runs[is_script(runs)]
+    tables = [(rows, rows.groupby("run").indices) for rows in (records.epochs, records.steps) if len(scripts)]
+    for index, run in zip(scripts.index, scripts.to_dict("records"), strict=True):
+        keys = [key for key in run if str(key).startswith("config.") and key != grouping.SEED_COLUMN]
+        given, monitor = set(filter(grouping.is_number, map(run.get, keys))), run.get(MONITOR)
+        if not monitor or given.intersection(counts.loc[[index]].to_numpy().flat):
             continue
-        curves = [rows.loc[rows["run"] == run["run"], monitor].dropna() for rows in (records.epochs, records.steps)
-                  if monitor in rows]  # fmt: skip
+        curves = [
+            rows[monitor].iloc[of[run["run"]]].dropna() for rows, of in tables if monitor in rows and run["run"] in of
+        ]
         scores = max(curves, key=len, default=pd.Series()).to_numpy() * (1 if higher_is_better(runs, monitor) else -1)
         is_early.loc[[index]] |= len(scores) > 0 and scores.argmax() < len(scores) - _LEAST_PATIENCE
     return is_early

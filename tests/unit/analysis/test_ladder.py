@@ -220,6 +220,12 @@ def test_a_note_of_all_runs_names_none_of_them() -> None:
     assert "Muon" in own
 
 
+def test_notes_that_differ_only_in_their_numbers_are_one() -> None:
+    runs = pd.DataFrame({"group": ["A", "A", "B"], NOTES: ["1.5 passes\nown", "3 passes", "12 passes"]})
+    shared, own = describe_notes(runs, condense=True)
+    assert (shared.startswith("all 3 runs: 1.5 passes"), own) == (True, "A (1 run): own")
+
+
 def test_compute_follows_the_cuts_of_a_run(tmp_path, write_run, columns_of) -> None:
     columns = columns_of(4, 0, 0.4, 1)
     columns["epochs"] |= {"samples": [10, 20, 40, 50], "flops": [100, 60, 20, 20]}

@@ -139,7 +139,7 @@ def test_seeds_that_the_baseline_lacks_are_named(records, compare, tmp_path) -> 
     ratios = speedups.loc["Fast", "speedup"]
     assert ratios[MEAN] == pytest.approx(stats.gmean(ratios[list(DATA)]))
     for name in ("differences", "speedup"):
-        assert "seeds that the baseline has" in caption(tmp_path / f"t_{name}.tex")
+        assert "seeds shared with the baseline" in caption(tmp_path / f"t_{name}.tex")
         assert re.search(r"unpaired.*1 \(Fast", (tmp_path / f"t_{name}.tex").read_text())
 
 
