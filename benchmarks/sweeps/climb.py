@@ -34,8 +34,6 @@ from structlearn.jobs.sweep.climb import CLIMBERS, Climb, Score, make_axis, plan
 
 LANDSCAPE_SEEDS = 40
 TPE_AT_ONCE = 4
-SUBMITTED_EVERY = 8
-"""With nine starts for each grid, every eighth search covers all grids and all starts."""
 
 
 class Replay(NamedTuple):
@@ -131,13 +129,12 @@ def publish(title: str, measure: str, rows: Sequence[str]) -> None:
 
 def measure_steplaw(path: Path) -> None:
     problems = steplaw_problems(path)
-    searches: dict[str, Search] = CLIMBS | {"climb, no bounds": climb_without_bounds}
+    searches: dict[str, Search] = {"climb, through submit": submitted_climb, "climb, no bounds": climb_without_bounds}
+    searches["version 1"] = CLIMBS["version 1"]
     for trials in (16, 24):
         searches[f"random, {trials}"] = partial(random_search, trials=trials)
         searches[f"TPE, {trials}"] = partial(tpe_search, trials=trials)
     rows = [format_row(name, search, problems) for name, search in searches.items()]
-    submitted = problems[::SUBMITTED_EVERY]
-    rows.append(format_row(f"climb, {len(submitted)} of them through submit", submitted_climb, submitted))
     publish("The grids of Li et al. (2025), each with nine starts or seeds", "loss above the best, %", rows)
 
 
