@@ -194,7 +194,8 @@ def _write_for_caption(comparison: Comparison, doubts: Sequence[Doubt], leads: S
         found = [(doubt, *lead) for doubt, own in zip(doubts, leads, strict=True) for lead in own]
         if not found:
             return ""
-        leaders, others = (list(dict.fromkeys(entry[side] for entry in found)) for side in (1, 2))
+        leaders = list(dict.fromkeys(leader for _, leader, _ in found))
+        others = list(dict.fromkeys(other for *_, other in found))
         columns = [doubt.column for doubt in doubts if _holds_for_all(doubt, leaders, others)]
         if not {doubt.column for doubt, *_ in found} <= set(columns):
             start, conjunction = "In some cases, ", "or"

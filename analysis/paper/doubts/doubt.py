@@ -94,7 +94,8 @@ def favor_larger(doubt: Doubt, amounts: pd.Series[float], others: pd.Series[floa
     if favored.empty:
         return []
     text = f"{doubt.text}: {_list_amounts(amounts.dropna())}."
-    return [replace(doubt, text=text, favored=dict(favored.items()), harmed=dict(harmed.items()))]
+    ahead, behind = ({str(row): amount for row, amount in rows.items()} for rows in (favored, harmed))
+    return [replace(doubt, text=text, favored=ahead, harmed=behind)]
 
 
 def _list_amounts(amounts: pd.Series[float]) -> str:

@@ -122,7 +122,7 @@ def _has_stopped_early(records: Records, runs: pd.DataFrame, counts: pd.DataFram
             rows[monitor].iloc[of[run["run"]]].dropna() for rows, of in tables if monitor in rows and run["run"] in of
         ]
         scores = max(curves, key=len, default=pd.Series()).to_numpy() * (1 if higher_is_better(runs, monitor) else -1)
-        is_early.loc[[index]] |= len(scores) > 0 and scores.argmax() < len(scores) - _LEAST_PATIENCE
+        is_early.loc[[index]] |= len(scores) > 0 and int(scores.argmax()) < len(scores) - _LEAST_PATIENCE
     return is_early
 
 

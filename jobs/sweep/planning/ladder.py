@@ -41,7 +41,7 @@ def find_ladder(sources: Sequence[SweepSource]) -> Ladder:
     method, or only follows the length in a `zip`.
     """
     values: dict[tuple[str, str], set[str]] = defaultdict(set)
-    followers, variants = set(), set()
+    followers, variants = set[str](), set[str]()
     for source in sources:
         sweep = source.file.sweep
         (shared,) = source.kind.spell_keys([dict(_flatten(source.values))], [], source.values)
