@@ -16,4 +16,3 @@ sweep:
     - {variant: "ScaLP, lr_scale 1", epochs: 10}
     - {variant: "ScaLP, lr_scale 1", epochs: 100}
     - {variant: "ScaLP, lr_scale 4", model.widths: [128, 128]}
-    - {variant: Not pruned, model.widths: [512, 512], epochs: 100}
