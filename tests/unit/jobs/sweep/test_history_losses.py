@@ -202,7 +202,7 @@ def test_a_result_that_outlives_the_model_of_its_source_is_a_fault(monkeypatch):
 
 def test_a_full_disk_that_counts_as_a_failure_is_a_fault(monkeypatch):
     monkeypatch.setattr(job_controller, "stop_if_disk_is_full", lambda *_: None)
-    monkeypatch.setattr(job_controller, "reserve_room", lambda _: None)
+    monkeypatch.setattr(job_controller, "reserve_room", lambda *_, **__: None)
     draw = random.Random(0)
     monkeypatch.setattr(draw, "choice", lambda options: 100 if 0 in options or 100 in options else options[0])
     with history(TUNED, **ON_GPUS) as world:
