@@ -71,4 +71,4 @@ def _is_tfrecord(head: bytes) -> bool:
     if not found:
         return False
     inner = sum((byte & 0x7F) << 7 * place for place, byte in enumerate(found[2]))
-    return int.from_bytes(found[1], "little") == 1 + len(found[2]) + inner
+    return int.from_bytes(found[1], "little") == 1 + len(found[2]) + int(inner)
