@@ -63,11 +63,16 @@ class Climber(ABC):
                 for index, side in itertools.product(range(len(self._axes)), sides):
                     if has_diverged or not self._diverges_toward(index, side):
                         probes += self._probes(self._start, index, side, hops)
+                joint = []
                 if has_diverged and sides == (-1,):  # each of two keys may be too high by itself
-                    probes.append(self._shift(self._start, [-hops[-1] * hop for hop in self._hops()]))
-                self._rounds.run(probes)
+                    joint.append(self._shift(self._start, [-hops[-1] * hop for hop in self._hops()]))
+                self._run_scouts(probes, joint)
                 while not self._has_learned() and (middles := self._before_cliffs()):
                     self._rounds.run(middles)
+
+    def _run_scouts(self, probes: Sequence[Point], joint: Sequence[Point]) -> None:
+        """Try the probes along single keys, and the `joint` one that lowers all keys, if there is one."""
+        self._rounds.run([*probes, *joint])
 
     def _diverges_toward(self, index: int, side: int) -> bool:
         return any(self._rounds.outcome(point) == "diverged" for point in self._ray(self._start, index, side))

@@ -37,6 +37,7 @@ class WideClimber(Climber):
         super().__init__(rounds)
         self._keys = range(len(self._axes))
         self._center, self._may_look_out = self._start, True
+        self._later_scouts: Sequence[Point] = ()
 
     def climb(self) -> None:
         """Run rounds until the climb has ended. Raises RoundOpenError and TrialLimitError."""
@@ -59,6 +60,11 @@ class WideClimber(Climber):
         """Return the winner and the flat ranges. Along such a range, the earliest trial wins, and not a rounding."""
         flat_ranges = [flat for index in self._keys if (flat := self._find_flat_range(index))]
         return self._best() if flat_ranges else best, flat_ranges
+
+    def _run_scouts(self, probes: Sequence[Point], joint: Sequence[Point]) -> None:
+        """Lower all keys a round later, if no single one will do. Otherwise a high rate takes the momentum to 0."""
+        self._rounds.run([*probes, *self._later_scouts])
+        self._later_scouts = joint
 
     def _find_better(self, previous: Point, move: Sequence[int]) -> Point | None:
         """Run the rounds around the center until one gives a better center; return None if none does."""

@@ -13,7 +13,7 @@ from structlearn.jobs.sweep.climb.climber import Climber
 from structlearn.jobs.sweep.search.tuning.state import Study
 from tests.support.study_lab import Lab
 
-DIGESTS = {1: "d97f253eb2c17e5e", 2: "2ad8ad8a41802ceb"}
+DIGESTS = {1: "d97f253eb2c17e5e", 2: "4caabb491bcd6655"}
 
 
 def trials(version, axes, outcome):

@@ -112,3 +112,13 @@ def test_a_sharp_minimum_is_not_left_for_far_probes(start, erratic):
     result = finish_climb([axis(start)], loss(sharp))
     assert result.winner == {"x": 0.01}
     assert max(octaves(value, 0.01) for value in tried(result)) <= 4
+
+
+@pytest.mark.parametrize("y_limit", [math.inf, 0.1], ids=["one is too high", "both are"])
+def test_a_start_that_diverges_lowers_all_keys_only_if_one_is_not_enough(y_limit):
+    best = {"x": 0.02, "y": min(1, y_limit / 4)}
+    result = finish_climb(
+        [axis(1.0), axis(1.0, "y")], lambda at: "diverged" if at["x"] > 0.1 or at["y"] > y_limit else bowl(**best)(at)
+    )
+    assert ({"x": 0.0156, "y": 0.0156} in [trial.values for trial in result.trials]) == (y_limit < 1)
+    assert all(octaves(result.winner[key], best[key]) < 0.51 for key in best)
