@@ -48,7 +48,7 @@ class _Group(NamedTuple):
 def typical_trials(keys: int) -> int:
     """Return how many trials a climb is assumed to take.
 
-    In ``benchmarks/``, one key took 8 trials from a good start, two took 18, three 34 and four 54. Two keys took 29
+    In ``benchmarks/``, one key took 8 trials from a good start, two took 18, three 34 and four 54. Two keys took 28
     from a start that was 100 times off. The limit is far above these, and so says little about what a study will leave.
     """
     return max(1, math.ceil(keys * (7 + 1.5 * keys)))
