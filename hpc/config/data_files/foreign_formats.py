@@ -12,7 +12,7 @@ HEAD_BYTES: Final = 1 << 14
 """The beginning of a file that is looked at."""
 _WRITE: Final = "write the ids with numpy.save"
 _CONVERT: Final = f"{_WRITE}, as the guide 'Pre-train language models' shows"
-_LITDATA: Final = "a chunk of litdata, which LitGPT writes, or of MosaicML's streaming", _CONVERT
+_LITDATA: Final = "a chunk of litdata, which LitGPT writes", _CONVERT
 _SIGNATURES: Final = {
     rb"PK\x03\x04": ("a zip file, as torch.save and numpy.savez write", _WRITE),
     rb"\x80\x02\x8a\x0a\x6c\xfc|\x80[\x02\x03]cnumpy|\x80[\x04\x05]\x95.{4}\0{4}": ("a pickle", _WRITE),
@@ -35,6 +35,7 @@ _SIGNATURES: Final = {
 }
 """Each format and its remedy, by a pattern for its first bytes. It spans two ids or more, so none match by chance."""
 _MIN_OFFSETS: Final = 16
+_MDS_COLUMNS: Final = b'{"column_'
 
 
 def check_not_foreign(path: Path, head: bytes) -> None:
@@ -42,6 +43,8 @@ def check_not_foreign(path: Path, head: bytes) -> None:
     found = next((about for pattern, about in _SIGNATURES.items() if re.match(pattern, head, re.DOTALL)), None)
     if _has_offset_table(path, head) or _is_listed_chunk(path):
         found = _LITDATA
+    elif _is_mds_shard(path, head):
+        found = "a shard of MosaicML's streaming", _WRITE
     elif _is_tfrecord(head):
         found = "a TFRecord file", _WRITE
     if found:
@@ -55,6 +58,13 @@ def _has_offset_table(path: Path, head: bytes) -> bool:
     if not count or offsets[0] != 4 * (count + 2) or offsets != sorted(offsets):
         return False
     return len(offsets) >= _MIN_OFFSETS or int(offsets[-1]) == path.stat().st_size  # a few ids may rise by chance
+
+
+def _is_mds_shard(path: Path, head: bytes) -> bool:
+    """Return whether the names of columns follow the number of a file's samples and their offsets."""
+    with path.open("rb") as file:
+        file.seek(4 * (int.from_bytes(head[:4], "little") + 2))
+        return file.read(len(_MDS_COLUMNS)) == _MDS_COLUMNS
 
 
 def _is_listed_chunk(path: Path) -> bool:

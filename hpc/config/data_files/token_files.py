@@ -177,8 +177,8 @@ def _check_width(path: Path, head: bytes, size: int, kind: np.dtype[Any], *, is_
         width *= 2
     wider = "int64" if width == 8 else f"uint{8 * width}"
     raise ConfigError(
-        f"data.dtype: read as {kind.name}, every second id of {path} is about 0, so its type is wider; if it was "
-        f"written as bare {8 * width}-bit ids, set data.dtype: {wider}"
+        f"data.dtype: read as {kind.name}, every second id of {path} is about 0, so its type is wider (ids that "
+        f"really are like that need numpy.save); if it was written as bare {8 * width}-bit ids, set data.dtype: {wider}"
     )
 
 

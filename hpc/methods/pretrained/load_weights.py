@@ -19,6 +19,7 @@ from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.pretrained_checks import check_pretrained_weights
 from structlearn.hpc.config.model_differences import WIDTH_KEYS, find_model_differences
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.files.safetensors_state import read_safetensors
@@ -120,7 +121,10 @@ def make_weight_loader(
             _warn_of_other_keys(config, pretrained, warn_on_rank_0)
             raise
         # Where all shapes fit, other widths are those of a pruned model, or another way to write the same.
-        _warn_of_other_keys(config, pretrained, warn_on_rank_0, () if fresh or lost else WIDTH_KEYS)
+        # Of a custom model's options, only pruning is known to outdate the widths.
+        was_pruned = pretrained.config is not None and pretrained.config.pruning.removes_units
+        knows_widths = was_pruned or not isinstance(config.model, CustomModel)
+        _warn_of_other_keys(config, pretrained, warn_on_rank_0, WIDTH_KEYS if knows_widths and not fresh + lost else ())
         for text in lost:
             warn_on_rank_0(text)
         if not note and any(map(is_transformers_model, model.modules())):  # it may have reported new weights

@@ -176,6 +176,17 @@ def test_a_chunk_of_litdata_is_refused_as_such(tmp_path, documents, stored):
             read_token_layout(path, dtype)
 
 
+@pytest.mark.parametrize("documents", [1, 6000])
+def test_a_shard_of_mosaicml_is_refused_as_such(tmp_path, documents):
+    columns, ids = b'{"column_encodings": ["ndarray:int32"], "column_names": ["tokens"]}', IDS.astype("<i4")
+    offsets = np.linspace(0, ids.nbytes, documents + 1) + 4 * (documents + 2) + len(columns)
+    table = np.array([documents, *offsets]).astype("<u4")
+    (path := tmp_path / "shard.00000.mds").write_bytes(table.tobytes() + columns + ids.tobytes())
+    for dtype in (None, "uint16", "uint32"):
+        with pytest.raises(ConfigError, match="MosaicML"):
+            read_token_layout(path, dtype)
+
+
 def test_a_compressed_chunk_of_litdata_is_refused_as_such(tmp_path):
     (path := tmp_path / "chunk-0-0.zstd.bin").write_bytes(pa.compress(IDS.tobytes(), "zstd", asbytes=True))
     (tmp_path / "index.json").write_text(json.dumps({"chunks": [{"filename": path.name}]}))

@@ -11,8 +11,9 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.model_differences import find_model_differences
+from structlearn.hpc.data import load_dataset
 from structlearn.hpc.methods.build_model import describe_model
-from structlearn.hpc.methods.pretrained.load_weights import load_matching_layers
+from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights, load_matching_layers, make_weight_loader
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.run import build_components
 from structlearn.hpc.run_folder import WARNINGS_FILE
@@ -80,3 +81,14 @@ def test_a_run_keeps_the_warning_for_a_folder_and_for_its_export(tmp_path):
         freeze_config(config)
         build_components(config, SingleProcess(), SimpleNamespace(requested=False), lambda _: None)
         assert "model.activation: tanh (here relu)" in (tmp_path / f"after-{name}" / WARNINGS_FILE).read_text()
+
+
+def test_a_custom_option_that_is_named_like_a_width_is_compared():
+    def configure(**options):
+        return resolve_config({"model": MINE | options})
+
+    source, model, warnings = configure(embedding="fourier"), nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 10)), []
+    weights = PretrainedWeights("run", (model.state_dict(),) * 2, None, source, None, model=asdict(source.model))
+    data = load_dataset(source.data, 0)
+    make_weight_loader(configure(), SingleProcess(), weights, data, lambda _: None, warnings.append)(model)
+    assert "model.embedding: fourier (here left out)" in warnings[0]
