@@ -45,8 +45,11 @@ class Evaluation:
 
     For `text` and `tokens` with `steps`, `tokens` or `data.train_size`, the default is a quarter of the samples that
     one rank trains on between two evaluations, but from 2,048 to 10,485,760 tokens. With `tokens.per_parameter` and no
-    `every_steps`, it assumes 100 steps between them. A resumed run keeps its number. All runs of a sweep on text take
-    the smallest of their numbers, so that their scores can be compared, and keep it if you add runs to the file.
+    `every_steps`, it assumes 100 steps between them. A resumed run keeps its number.
+
+    All runs of a sweep on text take the smallest of their numbers, so that their scores can be compared, and keep it if
+    you add runs to the file, or variants from another file. Trials on a shorter proxy take the smallest of theirs. Each
+    run keeps its own number if the sweep varies `data.length`, or replaces this section as a whole.
     """
     subset: Literal["random", "first"] = "random"
     """Which samples `samples` keeps. `random`: they are drawn once from the seed, stratified by class. `first`: those

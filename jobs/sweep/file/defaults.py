@@ -42,22 +42,24 @@ def load_defaults_version(folder: Path) -> int | None:
         raise ConfigError(f"{folder / DEFAULTS_FILE}: {VERSION_KEY}: got {version}; {error}") from None
 
 
-def load_default_samples(folder: Path) -> int | None:
-    """Return the ``evaluation.samples`` that a sweep has last been given by default; None if there is none."""
+def load_default_samples(folder: Path) -> dict[str, int]:
+    """Return the ``evaluation.samples`` that a sweep has last been given by default, by their dotted keys."""
     try:
-        return int(json.loads((folder / DEFAULTS_FILE).read_text(encoding="utf-8"))[SAMPLES_KEY])
-    except (OSError, ValueError, LookupError, TypeError):
-        return None
+        stored = json.loads((folder / DEFAULTS_FILE).read_text(encoding="utf-8"))
+        return {key: int(number) for key, number in stored.items() if key.endswith(SAMPLES_KEY)}
+    except (OSError, ValueError, AttributeError, TypeError):
+        return {}
 
 
-def save_defaults_version(folder: Path, version: int | None, samples: int | None = None) -> None:
+def save_defaults_version(folder: Path, version: int | None, samples: Mapping[str, int] | None = None) -> None:
     """Store the number of a sweep's set, unless it is None or the folder has one. The caller holds the sweep's lock.
 
     `samples` is stored with it: the ``evaluation.samples`` that the sweep's runs have been given by default, if any.
     """
-    stored = load_defaults_version(folder)
-    if version is not None and (stored is None or samples not in {None, load_default_samples(folder)}):
-        content = {VERSION_KEY: stored or version} | ({SAMPLES_KEY: samples} if samples else {})
+    stored, earlier = load_defaults_version(folder), load_default_samples(folder)
+    numbers = {**earlier, **(samples or {})}
+    if version is not None and (stored is None or numbers != earlier):
+        content = {VERSION_KEY: stored or version} | numbers
         write_atomically(folder / DEFAULTS_FILE, json.dumps(content) + "\n")
 
 

@@ -21,7 +21,7 @@ from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, Code, script_has_code_key
 from structlearn.jobs.sweep.file.combinations import Combination, list_combinations
-from structlearn.jobs.sweep.file.common_samples import choose_common_samples, with_samples
+from structlearn.jobs.sweep.file.common_samples import choose_common_samples
 from structlearn.jobs.sweep.file.defaults import load_defaults_version
 from structlearn.jobs.sweep.file.exchange_in_label import show_exchange_options
 from structlearn.jobs.sweep.file.exclude_rules import expand_exclude_rule
@@ -76,7 +76,7 @@ class SweepSource(NamedTuple):
         file: these sections, validated.
         draws: the settings from `sweep.random`.
         searches: the variants' own searches, by their names.
-        default_samples: the ``evaluation.samples`` that has been added to `values` as a default, if any.
+        default_samples: the ``evaluation.samples`` that have been added to the file as defaults, by their dotted keys.
     """
 
     kind: RunKind[Any]
@@ -86,7 +86,7 @@ class SweepSource(NamedTuple):
     file: SweepFile
     draws: Sequence[dict[str, Any]]
     searches: Mapping[str, VariantSearch]
-    default_samples: int | None = None
+    default_samples: Mapping[str, int] = {}
 
     def with_kept_draws(self, draws: Mapping[str, Sequence[dict[str, Any]]]) -> Self:
         """Return a copy in which variants, by name, also try these earlier draws."""
@@ -154,15 +154,21 @@ def load_sweep_source(path: Path, overrides: Sequence[str] = (), *, defer_inputs
 def _with_common_samples(source: SweepSource) -> SweepSource:
     """Give all runs of a sweep on text one default of ``evaluation.samples``."""
 
-    def build_runs(values: dict[str, Any], version: int) -> list[SweepRun]:
-        unchecked, listed = source._replace(kind=TrainingKind(defer_inputs=True), values=values), source.combinations()
-        finals = [trial._replace(proxy={}) for trial in listed if trial.proxy]
-        return [cast("SweepRun", build_run(unchecked, combination, version)) for combination in (*listed, *finals)]
+    def with_keys(kind: RunKind[Any], keys: Mapping[str, int]) -> SweepSource:
+        typed = source.values | source.sections
+        for key, number in keys.items():
+            set_dotted_key(typed, key, number)
+        return parse_sweep(kind, source.folder, typed)._replace(default_samples=keys)
 
-    samples = choose_common_samples(source.values, source.sections, source.folder, build_runs)
-    if samples is None:
-        return source
-    return source._replace(values=with_samples(source.values, samples), default_samples=samples)
+    def build_runs(keys: Mapping[str, int], version: int) -> tuple[list[SweepRun], list[SweepRun]]:
+        unchecked = with_keys(TrainingKind(defer_inputs=True), keys)
+        listed = unchecked.combinations()
+        finals = [build_run(unchecked, combination._replace(proxy={}), version) for combination in listed]
+        trials = [build_run(unchecked, combination, version) for combination in listed if combination.proxy]
+        return cast("list[SweepRun]", finals), cast("list[SweepRun]", trials)
+
+    keys = choose_common_samples(source.values, source.sections, source.folder, build_runs)
+    return with_keys(source.kind, keys) if keys else source
 
 
 def parse_sweep(

@@ -83,3 +83,44 @@ def test_a_begun_sweep_keeps_all_samples_even_if_it_has_lost_its_number(expand, 
     assert expand(grid, defaults_version=13) == expand(grid) == {None}
     (tmp_path / "runs/sweep/defaults.json").unlink()
     assert expand(grid) == {None}
+
+
+def submit_for_samples(tmp_path, keys, **sweep):
+    """Return the numbers of the runs or trials, and of the file. Leave what a submission would."""
+    (tmp_path / "sweep.yaml").write_text(json.dumps(RUN | keys | {"run_dir": "runs", "sweep": sweep}))
+    expanded = expand_sweep(source := load_sweep_source(tmp_path / "sweep.yaml"))
+    (expanded.folder / "sweep").mkdir(parents=True, exist_ok=True)
+    save_defaults_version(expanded.folder, expanded.defaults_version, source.default_samples)
+    for run in expanded.runs:
+        freeze_config(run.config)
+        if run.variant:
+            (expanded.folder / run.id / "variant.json").write_text(json.dumps({"name": run.variant.name}))
+    return {run.config.evaluation.samples for run in expanded.runs}, source.values.get("evaluation", {}).get("samples")
+
+
+@pytest.mark.usefixtures("expand")
+@pytest.mark.parametrize(
+    ("length", "proxy", "expected"),
+    [
+        ({"tokens": 10_240_000}, 1_024_000, ({200}, 1000)),
+        ({"tokens": 1_024_000}, 10_240_000, ({200}, 200)),
+        ({"epochs": 3}, 1_024_000, ({200}, None)),
+    ],
+)
+def test_a_short_proxy_does_not_shrink_the_scores_of_final_runs(tmp_path, length, proxy, expected):
+    def submit(batches):
+        variants = {"A": {"tune": {"data.batch_size": batches}}}
+        return submit_for_samples(tmp_path, length, tuning={"proxy": {"tokens": proxy}}, variants=variants)
+
+    assert submit([4, 8]) == submit([4, 8]) == submit([4, 8, 3]) == expected
+
+
+@pytest.mark.usefixtures("expand")
+def test_a_second_file_in_the_folder_scores_the_same_samples(tmp_path):
+    first, second = {"A": {"tokens": 1_024_000}}, {"B": {"tokens": 4_096_000}}
+    for variants in (first, second, first | second):
+        assert submit_for_samples(tmp_path, {}, variants=variants) == ({200}, 200)
+
+
+def test_contexts_of_different_lengths_score_the_same_tokens(expand):
+    assert expand({"data.length": [32, 128]}, tokens=1_024_000) == {800, 200}
