@@ -8,6 +8,8 @@ from structlearn.jobs.sweep.climb.rounds import Point, Score
 
 _TIE: Final = 1e-4
 """Scores tie within this share of their size."""
+_MAX_NOISY_TIE: Final = 1e-3
+"""However noisy scores are, a difference beyond this share of their size may matter."""
 _CLEAR_MARGIN: Final = 3
 """Two scores differ clearly at this multiple of the noise."""
 _PLATEAU_SPREAD: Final = 10
@@ -27,10 +29,21 @@ def find_ties(scores: Mapping[Point, Score | None]) -> list[Point]:
 
 
 def clear_margin(values: Mapping[Point, float]) -> float:
-    """Return the difference that is neither a tie nor noise. A trial without a score has the value infinity.
+    """Return the difference that is neither a tie nor noise. A trial without a score has the value infinity."""
+    lowest, noise = min(values.values()), _estimate_noise(values)
+    is_plateau = max(values.values()) - lowest < _PLATEAU_SPREAD * noise
+    return max(noise * (_PLATEAU_SPREAD if is_plateau else _CLEAR_MARGIN), _TIE * abs(lowest))
 
-    Without noise, scores rise on both sides of a minimum, however sharp or lopsided it is. So the noise is taken to be
-    the highest *bump*: the amount by which a trial is worse than others on both of its sides.
+
+def noisy_tie_margin(values: Mapping[Point, float]) -> float:
+    """Return the difference that is both within the noise and too small to matter; 0 without noise."""
+    return min(_CLEAR_MARGIN * _estimate_noise(values), _MAX_NOISY_TIE * abs(min(values.values())))
+
+
+def _estimate_noise(values: Mapping[Point, float]) -> float:
+    """Return the highest *bump*: the amount by which a trial is worse than others on both of its sides.
+
+    Without noise, scores rise on both sides of a minimum, however sharp or lopsided it is.
     """
     lowest, noise = min(values.values()), 0.0
     for line in _list_lines({point: value for point, value in values.items() if math.isfinite(value)}):
@@ -38,8 +51,7 @@ def clear_margin(values: Mapping[Point, float]) -> float:
             bump = line[middle] - max(min(line[:middle]), min(line[middle + 1 :]))
             if line[middle] - lowest < _MAX_BUMP_LEVEL * bump:
                 noise = max(noise, bump)
-    is_plateau = max(values.values()) - lowest < _PLATEAU_SPREAD * noise
-    return max(noise * (_PLATEAU_SPREAD if is_plateau else _CLEAR_MARGIN), _TIE * abs(lowest))
+    return noise
 
 
 def _list_lines(values: Mapping[Point, float]) -> Iterator[Sequence[float]]:

@@ -3,7 +3,7 @@
 1. Try the start, and two steps to each side in each key. A single key tries its neighbors too. Scout if need be.
 2. Around the best trial, the *center*, try the neighbors, multiples of the last move, and the other keys' best values.
 3. Try half steps, and the diagonals that they promise. With one or two keys, they can share the neighbors' round.
-4. Where no trial on one side is clearly worse, try values far along that plateau.
+4. Where no trial on one side is clearly worse, try values far along that plateau, and further while gains grow.
 
 A key that is far off travels alone. Otherwise another makes up for it, and the climb ends on a ridge. With a momentum
 in the joint moves, climbs on the digits from a rate 500 times too low ended at 8.0 % error, against 6.1 % without.
@@ -18,7 +18,7 @@ from typing import Final
 from structlearn.arguments.tuning_messages import FlatRange
 from structlearn.jobs.sweep.climb.axis import STEP
 from structlearn.jobs.sweep.climb.climber import LOOKOUT_HOPS, SIDES, Climber, difference
-from structlearn.jobs.sweep.climb.differences import clear_margin, find_ties
+from structlearn.jobs.sweep.climb.differences import clear_margin, find_ties, noisy_tie_margin
 from structlearn.jobs.sweep.climb.rounds import Point, Rounds
 
 _FIRST_RATIO: Final = 4
@@ -28,6 +28,10 @@ _MAX_PAIRED_KEYS: Final = 4
 """Only the keys with the largest effects are tried in pairs, so that a round grows linearly with the number of keys."""
 _LOPSIDED: Final = 3
 """On a parabola, a half step gains if one neighbor falls behind the center by this multiple of what the other does."""
+_GROWING_GAIN: Final = 2
+"""A plateau is about to end if its last gain, however small, exceeds this multiple of the one before."""
+_MIN_NOISY_RANGE: Final = 64
+"""The ratio of values that noisy trials must span to show that a key has no effect."""
 
 
 class WideClimber(Climber):
@@ -58,8 +62,11 @@ class WideClimber(Climber):
 
     def conclude(self, best: Point) -> tuple[Point, list[FlatRange]]:
         """Return the winner and the flat ranges. Along such a range, the earliest trial wins, and not a rounding."""
-        flat_ranges = [flat for index in self._keys if (flat := self._find_flat_range(index))]
-        return self._best() if flat_ranges else best, flat_ranges
+        found = [self._find_flat_range(index) or self._find_noisy_flat_range(index) for index in self._keys]
+        flat_ranges = [flat for flat in found if flat]
+        winner = self._best() if flat_ranges else best
+        # Trials that have learned nothing tie whatever their values are.
+        return winner, flat_ranges if self._has_learned() else []
 
     def _run_scouts(self, probes: Sequence[Point], joint: Sequence[Point]) -> None:
         """Lower all keys a round later, if no single one will do. Otherwise a high rate takes the momentum to 0."""
@@ -169,7 +176,20 @@ class WideClimber(Climber):
             if self._axes[index].scale == "plain" and ray and max(map(self._value, ray)) <= ceiling:
                 is_probed = abs(ray[-1][index] - center[index]) >= self._hops()[index]
                 probes += self._probes(center, index, side, LOOKOUT_HOPS[1 if is_probed else 0])
-        return self._untried(probes) if self._may_look_out else []
+        probes = self._untried(probes) if self._may_look_out else []
+        return probes or self._follow_growing_gains()
+
+    def _follow_growing_gains(self) -> list[Point]:
+        """Return probes beyond each side's last trial, if that is its best one and the gains toward it grow."""
+        probes = []
+        for index, side in itertools.product(self._keys, SIDES):
+            ray = [self._center, *self._ray(self._center, index, side)]
+            values = [self._value(point) for point in ray]
+            if self._axes[index].scale != "plain" or len(ray) < 3 or values[-1] > min(values):
+                continue
+            if values[-2] - values[-1] > _GROWING_GAIN * (values[-3] - values[-2]) > 0:
+                probes += self._probes(ray[-1], index, side, (1, 2))
+        return self._untried(probes)
 
     def _find_flat_range(self, index: int) -> FlatRange | None:
         """Return the values at one end of a key's line that tie with its best trial, if they span more than a step."""
@@ -182,9 +202,26 @@ class WideClimber(Climber):
                 return FlatRange(axis.key, "both" if ties == line else side, *ends)
         return None
 
+    def _find_noisy_flat_range(self, index: int) -> FlatRange | None:
+        """Return the smallest values of a key's line, if its effect fades into the noise there.
+
+        Noise also hides a slope toward a bound. When any end of a line could count, over more than a step and within
+        `clear_margin`, a `max` beyond which each step gained the noise's standard deviation lost 30 of 44 warnings.
+        """
+        axis, line = self._axes[index], self._line(self._center, index)
+        ceiling = min(map(self._value, line)) + noisy_tie_margin(self._values())
+        flat = [
+            axis.value_at(point[index]) for point in itertools.takewhile(lambda at: self._value(at) < ceiling, line)
+        ]
+        if 0 < len(flat) < len(line) and flat[-1] >= _MIN_NOISY_RANGE * flat[0]:
+            return FlatRange(axis.key, "below", flat[0], flat[-1])
+        return None
+
     def _margin(self) -> float:
-        values = {trial.point: self._value(trial.point) for trial in self._rounds.trials}
-        return max(clear_margin(values), self._negligible_difference(self._center))
+        return max(clear_margin(self._values()), self._negligible_difference(self._center))
+
+    def _values(self) -> dict[Point, float]:
+        return {trial.point: self._value(trial.point) for trial in self._rounds.trials}
 
     def _better_side(self, center: Point, index: int) -> int:
         """Return the side of the better neighbor or, until both are known, of the best trial with another value."""

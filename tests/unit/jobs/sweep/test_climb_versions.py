@@ -51,6 +51,12 @@ def test_version_1_has_5_trials_and_25_for_each_key():
     assert [trial_limit(keys, 1) for keys in (1, 2)] == [30, 55]
 
 
+def test_version_2_probes_beyond_a_plateau_whose_gains_grow():
+    found = trials(2, [make_axis("tune", "decay", 1e-6)], lambda at: Score(3 - 0.2 * at["decay"] + at["decay"] ** 2))
+    assert [value for number, value in found if number == 3] == [1.56e-08, 1.95e-09, 6.4e-05, 0.000512]
+    assert [value for number, value in found if number == 4] == [0.0041, 0.0328]
+
+
 @pytest.mark.parametrize("version", CLIMBERS)
 def test_a_version_keeps_its_trials_on_many_problems(version):
     found = [trials(version, *random_problem(seed)) for seed in range(150)]

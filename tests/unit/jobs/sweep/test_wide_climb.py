@@ -77,6 +77,58 @@ def test_a_key_whose_best_value_is_0_ends_where_its_gains_are_ties(offset, low):
     assert len(result.trials) <= 16
 
 
+def noisy_climbs(axes, function, deviation):
+    return [
+        finish_climb(axes, lambda at, seed=seed: Score(function(at["x"]) + deviation * noise(seed, at)))
+        for seed in range(40)
+    ]
+
+
+@pytest.mark.parametrize("low", [None, 1e-5])
+def test_a_key_whose_effect_fades_into_slight_noise_mostly_gets_a_flat_range_and_no_edge(low):
+    results = noisy_climbs([axis(0.01, low=low)], lambda x: 4.7 + 1.5 * x, 0.001)
+    flats = [flat for result in results for flat in result.flat_ranges]
+    assert len(flats) > len(results) / 2
+    assert all(flat.side == "below" and 1.5 * flat.high < 0.001 * 4.7 for flat in flats)
+    assert sum(bool(result.edges) for result in results) <= 2
+
+
+@pytest.mark.parametrize(
+    ("bounds", "function", "deviation"),
+    [
+        ({"high": 0.08}, lambda x: 4.7 - 0.06 * x, 0.001),
+        ({"low": 0.00125}, lambda x: 4.7 + 0.002 * math.log2(x), 0.001),
+        ({}, lambda x: 4.7 + 0.005 * math.log2(x), 0.01),
+    ],
+    ids=["toward max", "toward min", "much noise"],
+)
+def test_a_slope_in_the_noise_seldom_passes_for_a_flat_range(bounds, function, deviation):
+    flats = [
+        flat for result in noisy_climbs([axis(0.01, **bounds)], function, deviation) for flat in result.flat_ranges
+    ]
+    # A few trials can tie by luck.
+    assert sum(abs(function(flat.high) - function(flat.low)) > deviation for flat in flats) <= 2
+
+
+def test_no_flat_range_is_reported_if_nothing_has_learned():
+    result = finish_climb([axis(0.01)], lambda at: Score(2.3 + 1e-6 * noise(0, at), at_chance=True))
+    assert (result.winner, [edge.kind for edge in result.edges], result.flat_ranges) == ({"x": 0.01}, ["chance"], ())
+
+
+@pytest.mark.parametrize(
+    ("start", "function"),
+    [
+        (1e-6, lambda x: 3 + 0.03 * ((x / 0.1) ** 2 - 2 * x / 0.1)),
+        (1e-8, lambda x: 2.3 - min(1, 10 * x) + max(0, x - 0.1)),
+    ],
+    ids=["parabola", "ramp"],
+)
+def test_tiny_gains_that_grow_lead_off_a_plateau(start, function):
+    result = finish_climb([axis(start)], loss(function))
+    assert octaves(result.winner["x"], 0.1) < 0.51
+    assert result.flat_ranges == ()
+
+
 def test_a_flat_range_can_lie_above_or_in_one_of_two_keys():
     result = finish_climb([axis(1.0), axis(1.0, "y")], loss(lambda x, y: 3 + octaves(x, 2) ** 2 + max(0, 4 - y)))
     assert (result.winner, result.flat_ranges) == ({"x": 2, "y": 4}, (FlatRange("y", "above", 4, 2050),))
