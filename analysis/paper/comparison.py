@@ -23,7 +23,7 @@ from structlearn.analysis.paper.notes import Note, Place, texts_for
 from structlearn.analysis.paper.planned_names import cell_name, name_missing_runs
 from structlearn.analysis.paper.tuning_notes import advise_on_final_runs, describe_tuning, select_cells
 from structlearn.analysis.paper.unit_counts import add_unit_counts
-from structlearn.analysis.paper.wording import count_runs, name_scores, note_left_out
+from structlearn.analysis.paper.wording import count_runs, list_left_out, name_scores, note_left_out
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.cost_estimates import METHODS
 from structlearn.analysis.records.record_schema import VARIANT
@@ -275,10 +275,8 @@ def describe_unaveraged(shown: pd.DataFrame) -> list[Note]:
     runs = group_by_cell(shown[~grouping.is_averaged(shown)])
     if runs.empty:
         return []
-    sentences = [
-        f"Runs left out of {name}: {_count_outcomes(cell)}." for name, cell in runs.groupby("group", sort=False)
-    ]
-    return [Note.caveat(" ".join(sentences)), note_left_out(runs[ROW].tolist(), grouping.run_outcomes(runs))]
+    outcomes = grouping.run_outcomes(runs)
+    return [Note.caveat(list_left_out(runs["group"].tolist(), outcomes)), note_left_out(runs[ROW].tolist(), outcomes)]
 
 
 def _describe_irregular(loaded: Records, records: Records, names: SettingLabels, shown: pd.DataFrame) -> list[Note]:

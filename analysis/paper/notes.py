@@ -31,12 +31,14 @@ class Note:
         places: Where it appears.
         is_warning: Whether it can change a conclusion.
         doubt: What a caption says of it, unless two other doubts come first. It has no keys and no lists.
+        is_in_methods: Whether the appendix has the fact under "Methods", and so does not need the sentence.
     """
 
     text: str
     places: Place
     is_warning: bool = False
     doubt: str = ""
+    is_in_methods: bool = False
 
     @classmethod
     def legend(cls, text: str) -> Note:
@@ -57,6 +59,11 @@ class Note:
     def detail(cls, text: str) -> Note:
         """Say in the appendix how the results came about."""
         return cls(text, Place.APPENDIX)
+
+    @classmethod
+    def method_detail(cls, text: str) -> Note:
+        """Give a detail of the methods where nothing describes them, as in the report or beside a single table."""
+        return cls(text, Place.APPENDIX, is_in_methods=True)
 
     @classmethod
     def advice(cls, text: str, *, is_warning: bool = False) -> Note:

@@ -90,8 +90,8 @@ def _describe_points(
     notes = [Note.legend(title), note_means(numbers["seeds"], "point", "bars show one standard deviation")]
     if numbers.duplicated([VARIANT, "column"]).any():
         chosen_by = name_scores((task.chosen_by for task in tasks), "or")
-        hollow = "" if numbers["front"].all() else ", and its other points are hollow"
-        notes.append(Note.legend(f"Each line joins a method's Pareto front by {chosen_by}{hollow}."))
+        hollow = "" if numbers["front"].all() else ", and dominated ones are hollow"
+        notes.append(Note.legend(f"Lines join each method's Pareto-optimal models by {chosen_by}{hollow}."))
     if any(task.score_name == "loss" for task in tasks):
         notes.append(note_loss(group_by_cell(comparison.finished)))
     return notes

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.paper.comparison import COLUMN
 from structlearn.analysis.paper.text_table import TableColumn
+from structlearn.analysis.paper.wording import size_heading
 from structlearn.analysis.setting_labels import format_tokens
 
 if TYPE_CHECKING:
@@ -32,9 +33,7 @@ def stack_sizes(comparison: Comparison, table: ScoreTable) -> ScoreTable:
         return table
     height = len(labels[0].cells)
     sizes = [text for size in by_size for text in _label_size(comparison, size, height)]
-    heading = (
-        "Size" if comparison.names.size_keys or comparison.names.column_key.startswith("config.model.") else "Task"
-    )
+    heading = size_heading(comparison.names)
     stacked = [TableColumn("", heading, sizes), replace(labels[0], cells=labels[0].cells * len(by_size), is_text=True)]
     stacked += [replace(column, cells=column.cells * len(by_size)) for column in labels[1:]]
     absent = TableColumn("", "", [MISSING if label else "" for label in labels[0].cells])

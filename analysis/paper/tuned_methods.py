@@ -15,6 +15,7 @@ from structlearn.analysis.paper.comparison import COLUMN, ROW, assign_columns, f
 from structlearn.analysis.paper.planned_names import name_searches
 from structlearn.analysis.paper.private_paths import without_folders
 from structlearn.analysis.paper.tuning_notes import select_cells
+from structlearn.analysis.paper.wording import size_heading
 from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import FINAL, STAGE
@@ -47,12 +48,16 @@ class Method:
 
 @dataclass(frozen=True)
 class TunedMethods:
-    """The methods of a study. `runs` has `ROW` and `COLUMN`, and a run of each method that has begun."""
+    """The methods of a study. `runs` has `ROW` and `COLUMN`, and a run of each method that has begun.
+
+    `column_heading` says what the methods' columns are, such as "Size".
+    """
 
     loaded: Records
     names: SettingLabels
     runs: pd.DataFrame
     methods: list[Method]
+    column_heading: str
 
     @property
     def cells(self) -> list[TunedCell]:
@@ -100,7 +105,7 @@ def arrange_methods(loaded: Records, options: ReportOptions) -> TunedMethods | N
         scores = {objective: float(mean.get((row, column), math.nan)) for objective, mean in means.items()}
         methods += tuned or [Method(str(row), str(column), None, scores)]
     methods += [Method(cell.label, "", cell, {}) for cell, run in zip(cells, examples, strict=True) if not run]
-    return TunedMethods(loaded, names, runs, methods)
+    return TunedMethods(loaded, names, runs, methods, size_heading(names))
 
 
 def arrange_searches(comparison: Comparison) -> TunedMethods | None:
@@ -126,7 +131,17 @@ def arrange_searches(comparison: Comparison) -> TunedMethods | None:
         methods.append(_place_method(comparison, own, None, scores))
     positions = {row: position for position, row in enumerate(comparison.rows)}
     methods.sort(key=lambda method: positions.get(method.row, len(positions)))
-    return replace(study, names=comparison.names, runs=runs, methods=methods)
+    heading = _ladder_heading(comparison, methods)
+    return replace(study, names=comparison.names, runs=runs, methods=methods, column_heading=heading)
+
+
+def _ladder_heading(comparison: Comparison, methods: Sequence[Method]) -> str:
+    """Say whether the columns of a ladder's methods are sizes, lengths or both."""
+    labels = "\n".join(method.column for method in methods)
+    tasks, size = comparison.tasks.values(), size_heading(comparison.names)
+    if not any(task.length and task.length in labels for task in tasks):
+        return size
+    return f"{size} and length" if any(task.size and task.size in labels for task in tasks) else "Length"
 
 
 def _place_method(

@@ -43,6 +43,8 @@ _MAX_PANELS: Final = 12  # of a figure; further panels make further figures
 _MAX_LEGEND_ENTRIES: Final = 16  # with more lines, the legend names their variants
 _MAX_TICKS: Final = 4
 _FAR_WORSE: Final = 6  # a score is off its panel if it trails the good scores by this many times their range
+_MIN_TRIALS_TO_CLIP: Final = 5  # with a score in a panel
+_TIE: Final = 1e-4  # scores that differ by at most this fraction do not get an axis to themselves
 
 
 class TuningFigure(NamedTuple):
@@ -125,7 +127,7 @@ def _value_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
     if any(cell.count("diverged") for cell in cells):
         notes.append(Note.legend("Crosses mark trials that diverged."))
     if any(_limits_without_outliers(panel) for panel in panels):
-        notes.append(Note.legend("Hollow triangles mark trials that lie beyond the axis."))
+        notes.append(Note.legend("Hollow triangles mark trials whose score is off the scale."))
     of_several = [(panel.key, cell) for panel in panels for _, cell in panel.cells if len(cell.space) > 1]
     if any(key not in cell.climbed_keys for key, cell in of_several):
         notes.append(Note.legend("In a grid search, lines follow the best trial at each value."))
@@ -360,7 +362,7 @@ def _limits_without_outliers(panel: _Panel) -> tuple[float, float] | None:
     """Return the limits of the y axis, if some trials are so bad that they would flatten all others."""
     factor = panel.scale if panel.high else -panel.scale
     gains = [factor * np.array([trial.score for trial in cell.trials]) for _, cell in panel.cells if cell.count("done")]
-    if not gains:
+    if sum(np.isfinite(scores).sum() for scores in gains) < _MIN_TRIALS_TO_CLIP:
         return None
     marked = [*panel.untuned.values(), *(cell.winner.score for _, cell in panel.cells if cell.winner)]
     shown = np.concatenate([*gains, factor * np.array(marked)])
@@ -368,7 +370,7 @@ def _limits_without_outliers(panel: _Panel) -> tuple[float, float] | None:
     medians = [np.nanquantile(scores, 0.5, method="higher") for scores in gains]
     least, best = np.nanmin([*medians, *(factor * score for score in marked)]), shown.max()
     worst = shown[shown >= least - _FAR_WORSE * (best - least)].min()
-    if worst in {shown.min(), best}:
+    if worst == shown.min() or math.isclose(worst, best, rel_tol=_TIE):
         return None
     low, high = worst - 0.2 * (best - worst), best + 0.1 * (best - worst)
     return (low, high) if panel.high else (-high, -low)

@@ -60,9 +60,10 @@ def describe_tuning(loaded: Records, cells: Sequence[TunedCell], names: SettingL
         for cell, seeds in _find_diverged_seeds(loaded, cells)
     ]
     refused = _count_trials([cell for cell in searches if cell.decided], "failed")
+    at_edge = [cell.label for cell in searches if cell.value_edges]
     # The terminal has remedies in place of the details.
     facts = [
-        (Note.detail, "Winners at the edge of their range", [cell.label for cell in searches if cell.value_edges]),
+        (Note.method_detail, "Winners at the edge of their range", at_edge),
         (Note.detail, "Searches that ended at their limit", [cell.label for cell in searches if cell.ended_at_limit]),
         (Note.detail, "Searches in which no trial beat chance", [cell.label for cell in searches if cell.is_at_chance]),
         (Note.detail, "Final runs that diverged with the chosen values", diverged),
@@ -149,6 +150,7 @@ def _find_diverged_seeds(loaded: Records, cells: Sequence[TunedCell]) -> list[tu
 def _describe_proxies(loaded: Records, cells: Sequence[TunedCell], names: SettingLabels) -> list[Note]:
     """Return a note for each proxy on which the cells' own or inherited values were tried."""
     variants: dict[tuple[str, ...], list[str]] = {}
+    unshown = set()  # the proxies of searches that are not selected, although others inherit their values
     for cell in cells:
         for origin in (cell, *loaded.study.extended_cells(cell)):
             if origin.space:
@@ -157,11 +159,14 @@ def _describe_proxies(loaded: Records, cells: Sequence[TunedCell], names: Settin
                     for key, value in flatten_config(without_folders(origin.proxy)).items()
                 )
                 variants.setdefault(proxy, []).append(names.value(VARIANT, cell.variant))
+                if not any((shown.variant, shown.proxy) == (origin.variant, origin.proxy) for shown in cells):
+                    unshown.add(proxy)
     notes = []
     for proxy, labels in variants.items():
         whose = f" of {list_names(labels, len(labels))}" if len(variants) > 1 else ""
         if proxy:
-            notes.append(Note.detail(f"Tuning{whose} used a proxy with {one_line(', '.join(proxy))}."))
+            note = Note.detail if proxy in unshown else Note.method_detail
+            notes.append(note(f"Tuning{whose} used a proxy with {one_line(', '.join(proxy))}."))
     return notes
 
 

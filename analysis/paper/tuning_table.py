@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import pandas as pd
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from structlearn.analysis.paper.tuned_methods import Method, TunedMethods
     from structlearn.analysis.records.sweep_files import TunedCell
 
+EDGE_LEGEND: Final = "Values marked (edge) lie at an end of the searched range."
+
 
 def build_tuning_table(study: TunedMethods, cost: str = "") -> ScoreTable:
     """Return a table with a row for each method on each data set. A counted `cost` of `--x` stands beside the hours."""
@@ -42,7 +44,8 @@ def build_tuning_table(study: TunedMethods, cost: str = "") -> ScoreTable:
         labels = [method.cell.label if method.cell else method.row for method in methods]
     columns = [TableColumn("", "Method", labels)]
     if any(method.column for method in methods):
-        columns.append(TableColumn("", "Task", [method.column or MISSING for method in methods], is_text=True))
+        places = [method.column or MISSING for method in methods]
+        columns.append(TableColumn("", study.column_heading, places, is_text=True))
     ended = zip(numbers["done"] + numbers["diverged"], numbers["trials"], strict=True)
     columns += [
         TableColumn("", "Chosen values", [describe_choice(study, method.cell) for method in methods], is_text=True),
@@ -55,10 +58,10 @@ def build_tuning_table(study: TunedMethods, cost: str = "") -> ScoreTable:
         sentences = [
             Note.legend(f"Hyperparameters of each method, chosen by {objectives or 'validation'}."),
             *note_proxy(study.cells),
-            Note.legend("Hours are the training time of all trials, without the final runs."),
+            Note.legend("Hours give the total training time of the trials, excluding the final runs."),
         ]
     if any(cell.value_edges for cell in study.cells):
-        sentences.append(Note.legend("Values marked (edge) lie at an end of the searched range."))
+        sentences.append(Note.legend(EDGE_LEGEND))
     if _trials_start_from_models(study):
         totals = numbers[total_column("hours")] = numbers["hours"] + _first_training_costs(study, hours)
         columns.append(TableColumn("", WITH_FIRST_TRAINING.capitalize(), [format_hours(value) for value in totals]))

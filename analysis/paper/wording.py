@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis.formatting import describe_seeds
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     import pandas as pd
+
+    from structlearn.analysis.setting_labels import SettingLabels
 
 _MAX_NAMES: Final = 3
 _MAX_NAME_WORDS: Final = 12  # of all these
@@ -75,6 +78,24 @@ def note_left_out(rows: Sequence[str], reasons: Iterable[str]) -> Note:
     """Return the caption's sentence on the runs that are in no number, given each one's row and its outcome."""
     why = _join(list(dict.fromkeys(_REASONS.get(reason, reason) for reason in reasons)), "or")
     return Note.legend(f"{count_runs(len(rows), of=rows)} left out because {'they' if rows[1:] else 'it'} {why}.")
+
+
+def list_left_out(settings: Sequence[str], outcomes: Iterable[str]) -> str:
+    """Return a sentence for each outcome of some runs that are in no number, with their count in each setting."""
+    reasons = _REASONS | {"running": "were still running", "stopped": "were stopped before their end"}
+    counts: dict[str, Counter[str]] = {}
+    for setting, outcome in zip(settings, outcomes, strict=True):
+        counts.setdefault(reasons.get(outcome, outcome), Counter())[setting] += 1
+    sentences = []
+    for reason, of_setting in counts.items():
+        listed = "; ".join(f"{count} of {setting}" for setting, count in of_setting.items())
+        sentences.append(f"Runs left out because they {reason}: {listed}.")
+    return " ".join(sentences)
+
+
+def size_heading(names: SettingLabels) -> str:
+    """Return the heading above the labels of a comparison's columns, apart from their lengths."""
+    return "Size" if names.size_keys or names.column_key.startswith("config.model.") else "Task"
 
 
 def note_means(seeds: pd.Series[int], item: str, spread: str = "") -> Note:

@@ -11,7 +11,7 @@ from structlearn.analysis.paper.appendix.run_values import is_script
 from structlearn.analysis.paper.appendix.splits import describe_splits
 from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first
-from structlearn.analysis.paper.tuning_table import describe_choice
+from structlearn.analysis.paper.tuning_table import EDGE_LEGEND, describe_choice
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import USED_VALUES
 from structlearn.analysis.what_ran import list_names
@@ -81,14 +81,10 @@ def _introduce_settings(comparison: Comparison) -> str:
 
 def describe_methods(comparison: Comparison, study: TunedMethods | None, fixed: FixedValues) -> list[Entry]:
     """Return an entry for each row of the table, and for each tuned cell that is in none."""
-    runs, names = comparison.runs, comparison.names
-    place_of = dict(zip(runs["run"], zip(runs[ROW], runs[COLUMN], strict=True), strict=True))
-    tuned: dict[str, dict[str, TunedCell]] = {}
-    for method in study.methods if study else ():
-        if cell := method.cell:
-            row, column = next((place_of[run] for run in cell.final if run in place_of), (cell.label, ""))
-            tuned.setdefault(row, {})[method.column if comparison.is_ladder else column] = cell
+    names, tuned = comparison.names, _place_cells(comparison, study) if study else {}
     entries = [("", [_CLIMB])] if any(cell.climbed_keys for cell in comparison.cells) else []
+    if study and any(cell.value_edges for cell in study.cells):
+        entries.append(("", [EDGE_LEGEND]))
     for row in dict.fromkeys([*comparison.rows, *tuned]):
         paragraphs = [f"Fixed: {_list_values(names, fixed.of_row[row])}"] if fixed.of_row.get(row) else []
         searches = []
@@ -102,6 +98,22 @@ def describe_methods(comparison: Comparison, study: TunedMethods | None, fixed: 
             searches = [*searches, *_describe_tuning(study, tuned.get(row, {}))] or ["Not tuned."]
         entries.append((row, [*paragraphs, *searches] or ["No further settings."]))
     return entries
+
+
+def _place_cells(comparison: Comparison, study: TunedMethods) -> dict[str, dict[str, TunedCell]]:
+    """Return the tuned cells by their row and their column."""
+    runs = comparison.runs
+    place_of = dict(zip(runs["run"], zip(runs[ROW], runs[COLUMN], strict=True), strict=True))
+    tuned: dict[str, dict[str, TunedCell]] = {}
+    for method in study.methods:
+        if cell := method.cell:
+            row, column = next((place_of[run] for run in cell.final if run in place_of), (cell.label, ""))
+            if comparison.is_ladder:
+                column = method.column
+            if column in tuned.get(row, {}):  # `--rows` has merged cells, and none of them has finished
+                row = cell.label
+            tuned.setdefault(row, {})[column] = cell
+    return tuned
 
 
 def _describe_rivals(names: SettingLabels, choice: Choice, column: str) -> list[str]:
@@ -141,8 +153,12 @@ def _describe_search(study: TunedMethods, cell: TunedCell) -> str:
     text = "; ".join(
         f"{study.key_label(key)} {_describe_space(study, key, space)}" for key, space in cell.space.items()
     )
-    proxy = ", ".join(f"{study.key_label(key)} = {study.value_label(key, value)}" for key, value in cell.proxy.items())
-    return f"{text}; on a proxy with {proxy}" if proxy else text
+    proxy = []
+    for key, value in cell.proxy.items():
+        # A label would round a number of tokens.
+        exact = grouping.value_text(value) if grouping.is_number(value) else study.value_label(key, value)
+        proxy.append(f"{study.key_label(key)} = {exact}")
+    return f"{text}; on a proxy with {', '.join(proxy)}" if proxy else text
 
 
 def _describe_space(study: TunedMethods, key: str, space: Any) -> str:

@@ -49,6 +49,8 @@ def appendix_path(folder: Path) -> Path:
 def appendix_text(file: Path, comparison: Comparison, study: TunedMethods | None, notes: Sequence[Note]) -> str:
     """Return the appendix as a section, with those `notes` of the tables and figures that belong there."""
     fixed = find_fixed_values(comparison)
+    if study:
+        notes = [note for note in notes if not note.is_in_methods]
     remarks = [*texts_for(Place.APPENDIX, notes), *_describe_unshown(comparison), *_describe_messages(comparison.runs)]
     if grouping.is_paused_at_rung(comparison.records.runs).any():
         remarks.append("A paused run was stopped early by successive halving.")

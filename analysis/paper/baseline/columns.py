@@ -106,11 +106,18 @@ def name_baseline(columns: Sequence[BaselineColumn]) -> str:
 
 
 def describe_left_out(
-    comparison: Comparison, columns: Sequence[BaselineColumn], counted: set[str], *, table: str, needed: str
+    comparison: Comparison,
+    columns: Sequence[BaselineColumn],
+    counted: set[str],
+    *,
+    table: str,
+    needed: str,
+    says_paired: bool = False,
 ) -> list[Note]:
     """Return sentences on the columns without a baseline, and on the runs that are not among the `counted` ones.
 
     A run with a partner lacks what the `table` has `needed`. The comparison's notes have those that did not learn.
+    With `says_paired`, the caption says already that the runs are paired by seed.
     """
     labels, sentences = [column.label for column in columns], []
     lacking = [label for label in comparison.tasks if label not in labels]
@@ -124,7 +131,7 @@ def describe_left_out(
     if len(lost):
         reasons = grouping.run_outcomes(lost).mask(grouping.is_averaged(lost), f"had no {needed} to compare")
         sentences.append(note_left_out(lost[ROW].tolist(), reasons))
-    if len(lost) < len(runs):
+    if len(lost) < len(runs) and not says_paired:
         sentences.append(Note.legend("Only seeds shared with the baseline are compared."))
     # If the baseline has failed at a seed, the terminal says that instead.
     is_unpaired = is_finished & ~runs[_IS_PAIRED]

@@ -84,11 +84,14 @@ def build_differences(
         if len({column.baseline for column in columns}) == 1:
             shown[-1].estimates[columns[0].baseline] = "baseline"
     counted = set.union(*map(_counted_runs, first))
-    left_out = describe_left_out(comparison, columns, counted, table="differences", needed="score")
+    has_means = numbers["seeds"].max() > 1
+    left_out = describe_left_out(
+        comparison, columns, counted, table="differences", needed="score", says_paired=has_means
+    )
     baseline, choice = note_baseline(columns)
     names = list(dict.fromkeys(score.name for score in compared))
     title = f"{capitalize_first(name_scores(names))} minus {'those' if names[1:] else 'that'} of {baseline}."
-    caption = _describe_table(title, numbers, has_gains=bool(gains))
+    caption = _describe_table(title, numbers, has_means=has_means, has_gains=bool(gains))
     claims = [claim_differences(score.column, score.name, numbers) for score in compared]
     if gains:  # the leader of the aggregate has profited in every column, also where it is behind
         overall = numbers.iloc[len(cells) :]
@@ -148,6 +151,8 @@ def _score_column(comparison: Comparison, score: _ComparedScore, numbers: pd.Dat
     cells = numbers[(numbers["column"] == label) & (numbers["score"] == score.name)]
     column = _format_column(label, heading, cells, factor, least_decimals_of(score.column.runs, score.name))
     column.estimates[score.column.baseline] = "baseline"
+    if heading.startswith("Valid ") and not comparison.names.headings.get(score.name):
+        return replace(column, printed_heading=heading.replace("Valid", "Validation", 1))
     return column
 
 
@@ -163,14 +168,16 @@ def _format_column(block: str, heading: str, cells: pd.DataFrame, factor: float,
     return column
 
 
-def _describe_table(title: str, numbers: pd.DataFrame, *, has_gains: bool) -> list[str]:
+def _describe_table(title: str, numbers: pd.DataFrame, *, has_means: bool, has_gains: bool) -> list[str]:
     sentences = [title, "Each cell compares two runs with the same seed."]
-    if numbers["seeds"].max() > 1:
+    if has_means:
         interval = ", with 95 % confidence intervals" if numbers["p"].notna().any() else ""
         sentences[1] = f"Cells show the mean over {count_seeds(numbers['seeds'])}, paired by seed{interval}."
     if numbers["p"].notna().any():
         subject = "Stars mark differences that are" if numbers["significant"].any() else "No difference is"
-        correction = f" after Holm's correction for {len(numbers)} comparisons" if len(numbers) > 1 else ""
+        correction = ""
+        if len(numbers) > 1:
+            correction = f" after Holm's correction for {len(numbers)} comparisons; the intervals are not corrected"
         if numbers["significant"].any() or not numbers["leader_failed"].any():
             sentences.append(f"{subject} significant at 5 %{correction}.")
     if has_gains:

@@ -47,6 +47,7 @@ _METHOD: Final = (
     "not improve with each length, the least length with a score counts. A seed that failed counts as the slowest "
     "other seed, with at most 1."
 )
+_MAX_REPEATED_WORDS: Final = 2  # of a baseline's name that a sentence says twice
 
 
 @dataclass
@@ -124,7 +125,9 @@ def build_finished_speedups(
             "a seed of the baseline; train them with the same sizes and seeds"
         )
     numbers = pd.DataFrame(rows)
-    notes = _describe_table(columns, numbers, [cell for _, cells in compared for cell in cells.values()], cost)
+    notes = _describe_table(columns, numbers, cost)
+    notes += _describe_marks([cell for _, cells in compared for cell in cells.values()])
+    notes += [*_describe_dashes(comparison, compared), Note.detail(_METHOD)]
     if uneven:
         where = f" ({list_names(uneven, len(uneven))})" if any(uneven) else ""
         text = f"At some seeds, a longer run of the baseline ends no better than a shorter one{where}."
@@ -235,27 +238,54 @@ def _format_column(heading: str, cells: Mapping[str, _Cell]) -> IntervalColumn:
     return column
 
 
-def _describe_table(
-    columns: Sequence[BaselineColumn], numbers: pd.DataFrame, cells: Sequence[_Cell], cost: str
-) -> list[Note]:
+def _describe_table(columns: Sequence[BaselineColumn], numbers: pd.DataFrame, cost: str) -> list[Note]:
     (baseline, choice), scores = note_baseline(columns), name_scores(numbers["score"], "or")
-    notes = [
-        Note.legend(
-            f"Speed-up over {baseline}: the {cost} that it needs to match a method's {scores}, divided by the "
-            f"{cost} that the method took. The baseline is interpolated between its finished runs."
-        ),
-        note_ratios(numbers),
-        choice,
-    ]
-    signs = " or ".join(sign for sign in "><" if any(cell.bound == sign for cell in cells))
+    subject = baseline if len(baseline.split()) <= _MAX_REPEATED_WORDS else "the baseline"
+    title = (
+        f"Speed-up over {baseline}: the number of {cost} that {subject} needs to reach a method's final {scores}, "
+        f"divided by the number that the method used. The baseline is interpolated between its finished runs."
+    )
+    return [Note.legend(title), note_ratios(numbers), choice]
+
+
+def _describe_marks(cells: Sequence[_Cell]) -> list[Note]:
+    """Explain the signs, the parentheses and the word `failed`, as far as the table has them."""
+    notes = []
+    bounds = {cell.bound for cell in cells if not math.isnan(cell.estimate[0])}
+    signs = " or ".join(sign for sign in "><" if sign in bounds)
     if signs:
         notes.append(Note.legend(f"Values with {signs} are bounds, because nothing is extrapolated."))
         text = (
             "a speed-up with > or < is a bound, and has no interval; for a number, train the baseline longer or shorter"
         )
         notes.append(Note.advice(text))
-    if any(len(cell.bound) > 1 for cell in cells):
-        notes.append(Note.legend("A dash means that the seeds lie beyond both ends of the baseline's runs."))
     if any(0 < cell.failed < len(cell.pairs) for cell in cells):
-        notes.append(Note.legend("Parentheses count the seeds that learned."))
-    return [*notes, Note.detail(_METHOD)]
+        notes.append(Note.legend("Parentheses give the number of seeds that learned."))
+    if any(cell.failed == len(cell.pairs) for cell in cells):
+        notes.append(Note.legend("“Failed” means that every seed diverged or did no better than chance."))
+    return notes
+
+
+def _describe_dashes(
+    comparison: Comparison, compared: Sequence[tuple[BaselineColumn, Mapping[str, _Cell]]]
+) -> list[Note]:
+    """Give each reason for which a cell of the table has a dash."""
+    tasks = [comparison.tasks[column.label] for column, _ in compared]
+    # Sizes share the columns of their lengths, so a length that one of them lacks has a dash in each of its rows.
+    has_gaps = len(tasks) < len({task.size for task in tasks}) * len({task.length for task in tasks})
+    lacks_baseline = any(column.baseline not in cells for column, cells in compared)
+    lacks_method = any(set(comparison.rows) - {column.baseline, *cells} for column, cells in compared)
+    all_cells = [cell for _, cells in compared for cell in cells.values()]
+    reasons = []
+    if has_gaps or lacks_method:
+        reasons.append("there is no run to compare")
+    if any(len(cell.pairs) / 2 <= cell.failed < len(cell.pairs) for cell in all_cells):
+        reasons.append("at most half of the seeds learned")
+    if any(len(cell.bound) > 1 for cell in all_cells):
+        reasons.append("the seeds lie beyond both ends of the baseline's runs")
+    sentences = []
+    if lacks_baseline:
+        sentences.append("A dash in the baseline's row means that its runs of that length are missing or left out.")
+    if reasons:
+        sentences.append(f"{'Any other' if lacks_baseline else 'A'} dash means that {', or that '.join(reasons)}.")
+    return list(map(Note.legend, sentences))

@@ -19,12 +19,20 @@ AGGREGATE_SOURCE: Final = "Fleming and Wallace 1986"
 
 @dataclass(frozen=True)
 class IntervalColumn:
-    """The headings of a column, and the text of the estimate and of the interval in each row that has them."""
+    """The headings of a column, and the text of the estimate and of the interval in each row that has them.
+
+    The `heading` names a column in the result of `paper.table`. A table prints `printed_heading`, if there is one.
+    """
 
     block: str
     heading: str
     estimates: dict[str, str] = field(default_factory=dict)
     intervals: dict[str, str] = field(default_factory=dict)
+    printed_heading: str = ""
+
+    def with_cells(self, cells: list[str]) -> TableColumn:
+        """Return a column of the printed table."""
+        return TableColumn(self.block, self.printed_heading or self.heading, cells)
 
     def in_one_line(self, rows: list[str]) -> list[str]:
         """Return each row's estimate with its interval."""
@@ -44,7 +52,7 @@ class IntervalTable:
         if len(self.columns) == 1:
             column = self.columns[0]
             estimates = [column.estimates.get(row, MISSING) for row in rows]
-            shown = [TableColumn("", heading, rows), TableColumn(column.block, column.heading, estimates)]
+            shown = [TableColumn("", heading, rows), column.with_cells(estimates)]
             if column.intervals:
                 intervals = [column.intervals.get(row, "") for row in rows]
                 shown.append(TableColumn(column.block, "95 % interval", intervals))
@@ -56,5 +64,5 @@ class IntervalTable:
                 lines.append(["", *(column.intervals.get(row, "") for column in self.columns)])
         shown = [TableColumn("", heading, [line[0] for line in lines])]
         for position, column in enumerate(self.columns, 1):
-            shown.append(TableColumn(column.block, column.heading, [line[position] for line in lines]))
+            shown.append(column.with_cells([line[position] for line in lines]))
         return ScoreTable(shown, self.numbers, self.notes)

@@ -150,11 +150,12 @@ def _describe_table(compared: Sequence[ColumnSpeedups], numbers: pd.DataFrame, c
         choice,
     ]
     if numbers["never"].between(1, numbers["runs"] - 1).any():
-        sentences.append(Note.legend("Parentheses count the seeds that got there."))
+        sentences.append(Note.legend("Parentheses give the number of seeds that reached the target."))
     if (numbers["never"] == numbers["runs"]).any():
-        sentences.append(Note.legend("A cell says never if no seed got there."))
+        sentences.append(Note.legend("“Never” means that no seed reached the target."))
     if numbers["at_first_evaluation"].any():
-        sentences.append(Note.legend("A dagger marks a score that was reached by the first evaluation."))
+        text = "A dagger marks a rough value, where a run had reached the target at its first evaluation."
+        sentences.append(Note.legend(text))
     if any(has_first_training(found.column.runs) for found in compared):
         sentences.append(Note.legend("Costs include the training of the initial model."))
     return [*sentences, Note.detail(_METHOD)]

@@ -191,6 +191,11 @@ def test_the_appendix_has_each_methods_values_and_the_resources(records, tmp_pat
     assert "0.5 (edge" not in entries["OldName"]
 
 
+@pytest.mark.parametrize("only", ["variant=OldName,No mask", "variant=No mask"])
+def test_the_appendix_names_a_proxy_once_also_if_its_search_is_not_shown(records, tmp_path, only) -> None:
+    assert appendix(records, tmp_path, only=only).count("proxy with steps = 20") == 1
+
+
 def test_the_appendix_names_what_was_left_out_or_switched_off(records, tmp_path) -> None:
     note = f"{ROOT}: left out 7 rows; give data.target; 255 is taken for no label"
     dropout = np.where(records.runs["variant"] == "Plain", 0, 0.5)

@@ -157,6 +157,29 @@ def test_a_failed_seed_of_a_row_counts_against_it_and_one_of_the_baseline_is_no_
     assert "left out" in table.caption
 
 
+@pytest.mark.parametrize(
+    ("failed", "meanings"),
+    [
+        ("", []),
+        ("Muon-256-1000000000-.", ["Failed"]),
+        ("AdamW-256-500000000-.", ["baseline's row"]),
+        ("Muon-256-1000000000-0", ["Parentheses", "half"]),
+    ],
+)
+def test_the_caption_explains_the_marks_that_the_table_has(ladder, failed, meanings) -> None:
+    caption = finished_speedups(edit(ladder, failed, failed="diverged", averaged=False)).caption
+    assert [
+        word for word in ("Failed", "baseline's row", "Parentheses", "half", "no run") if word in caption
+    ] == meanings
+
+
+def test_runs_that_are_left_out_are_listed_once_for_each_reason(ladder) -> None:
+    records = edit(ladder, "Muon-256-[12]000000000-.", failed="chance", averaged=False)
+    table = build_table(load_comparison(edit(records, "Slow-256-500000000-0", state="running")), ())
+    (warning,) = [text for text in table.warnings if "left out" in text]
+    assert [warning.count(words) for words in ("left out", "chance", "2 of Muon", "1 of Slow")] == [2, 1, 2, 1]
+
+
 def test_a_baseline_of_a_single_length_gives_only_bounds(ladder) -> None:
     table = finished_speedups(edit(ladder, "AdamW-256-[524]0+-.", state="running"))
     assert table.numbers.query("setting != 'AdamW'")["speedup"].isna().all()
@@ -304,6 +327,10 @@ def test_a_search_that_lengths_share_is_one_fact(ladder, tmp_path) -> None:
     ]  # fmt: skip
     appendix = appendix_text(tmp_path / "appendix.tex", comparison, searches, table.notes)
     assert re.findall("Winner of 2 trials with (.*), by", appendix) == ["embedding 256", "embedding 512"]
+    assert searches.column_heading == "Size"
+    assert (appendix.count("proxy"), appendix.count("proxy with tokens = 100000000")) == (1, 1)
+    assert "(edge)" in appendix
+    assert "Winners at the edge" not in appendix
     assert [text.partition(":")[0] for text in table.warnings if "edge" in text] == ["AdamW with embedding 512"]
     assert sum("not tuned" in text for text in table.warnings) == 1
     assert "For embedding 512, a tuned value of AdamW" in table.caption

@@ -61,9 +61,9 @@ def test_a_variant_that_diverged_keeps_its_row_and_is_named(study, caplog) -> No
     records = load(study)
     records.runs.loc[records.runs["variant"] == "Zeta", ["failed", "averaged"]] = ["diverged", False]
     assert paper.table(records, only="lr=0.1").iloc[0].tolist() == ["Zeta", "1", "–"]
-    assert "Runs left out of Zeta: 3 diverged." in caplog.messages
+    assert "Runs left out because they diverged: 3 of Zeta." in caplog.messages
     paper.table(records, rows="variant")
-    assert "Runs left out of Zeta: 6 diverged." in caplog.messages
+    assert "Runs left out because they diverged: 6 of Zeta." in caplog.messages
     assert "Zeta, lr 0.1 (best of 2)" not in caplog.text
 
 

@@ -139,8 +139,16 @@ def test_seeds_that_the_baseline_lacks_are_named(records, compare, tmp_path) -> 
     ratios = speedups.loc["Fast", "speedup"]
     assert ratios[MEAN] == pytest.approx(stats.gmean(ratios[list(DATA)]))
     for name in ("differences", "speedup"):
-        assert "seeds shared with the baseline" in caption(tmp_path / f"t_{name}.tex")
+        text = caption(tmp_path / f"t_{name}.tex")
+        assert text.count("seeds shared with the baseline") + text.count("paired by seed") == 1
         assert re.search(r"unpaired.*1 \(Fast", (tmp_path / f"t_{name}.tex").read_text())
+
+
+def test_a_printed_heading_spells_out_validation_and_the_returned_one_stays(records, tmp_path) -> None:
+    options = {"only": "data=digits", "score": "valid_accuracy,test_accuracy", "baseline": "variant=AdamW"}
+    table = paper.table(records, tmp_path / "t.tex", **options)
+    assert "differences: Valid acc. (pp) ↑" in table.columns
+    assert "& Validation acc." in (tmp_path / "t_differences.tex").read_text()
 
 
 def test_a_column_without_the_baseline_is_named(records, compare, tmp_path) -> None:

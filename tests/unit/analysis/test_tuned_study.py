@@ -213,6 +213,19 @@ def test_the_figure_of_values_marks_the_winner_the_diverged_and_the_untuned(reco
     assert [line.get_ydata()[0] for line in axes.lines if "SHADE" in line.get_label()] == pytest.approx([61, 41])
 
 
+@pytest.mark.parametrize(
+    ("scores", "is_clipped"),
+    [([0.9, 0.89, 0.88, 0.87, 0.1], True), ([0.9, 0.89, 0.88, 0.1], False), ([0.9, *[0.89999] * 3, 0.1], False)],
+)
+def test_a_far_trial_is_off_the_scale_unless_the_trials_are_few_or_the_others_tie(records, scores, is_clipped) -> None:
+    cell = records.study.cells[1]
+    trials = [replace(cell.trials[0], setting={"k": value}, score=score) for value, score in enumerate(scores)]
+    cell = replace(cell, trials=trials, winner=trials[0], space={"k": list(range(len(scores)))}, proxy={"steps": 1})
+    (part,) = build_tuning_figures(arrange_methods(with_cells(records, [cell]), read_options()))["tuned_values"]
+    assert (part.draw(7).axes[0].get_ylim()[0] > 10) == is_clipped
+    assert any("triangles" in note.text for note in part.notes) == is_clipped
+
+
 def test_values_may_be_texts_lists_and_sections_and_scores_may_be_minimized(records) -> None:
     cell, values = records.study.cells[1], ["$a", [1, 2], {"name": "b"}]
     trials = [replace(trial, setting={"k": value}) for trial, value in zip(cell.trials, values, strict=True)]
