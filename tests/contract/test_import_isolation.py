@@ -20,6 +20,7 @@ LABELS = {
     "structlearn.arguments.conditions",
     "structlearn.arguments.exchange_labels",
     "structlearn.arguments.figure_table",
+    "structlearn.arguments.ladder_file",
     "structlearn.arguments.score_names",
     "structlearn.arguments.secrets",
     "structlearn.arguments.selected_epoch",
