@@ -38,6 +38,7 @@ class EventFile:
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
         for file in list(folder.glob(FILE_PATTERN)):
+            _wait_past_second_of(file)
             if file.stat().st_size:
                 file.write_bytes(b"")
             elif time.time() - file.stat().st_mtime > _KEEP_EMPTY_S:
@@ -71,6 +72,16 @@ class EventFile:
         from tensorboard.compat.proto.event_pb2 import Event
 
         self._writer.add_event(Event(**fields))
+
+
+def _wait_past_second_of(file: Path) -> None:
+    """Wait for the next second if the file's name has the present one.
+
+    An open TensorBoard only moves on to a name that sorts later. Within a second, host and counter decide that order.
+    """
+    second, fraction = divmod(time.time(), 1)
+    if file.name.startswith(f"events.out.tfevents.{int(second)}."):
+        time.sleep(1 - fraction)
 
 
 def export_files(records: Records) -> Iterator[tuple[str, bytes]]:

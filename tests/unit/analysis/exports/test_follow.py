@@ -65,6 +65,16 @@ def test_an_open_tensorboard_loses_the_points_that_a_run_has_replaced(tmp_path):
     assert sorted(bool(file.read_bytes()) for file in tmp_path.iterdir()) == [False, True]
 
 
+def test_a_new_event_file_sorts_after_the_one_that_it_replaces(tmp_path, monkeypatch):
+    pytest.importorskip("tensorboard")
+    for host in ("node9", "node10", "node1"):
+        monkeypatch.setattr("socket.gethostname", lambda host=host: host)
+        live = open_live_run({"name": "tensorboard"}, tmp_path, {"epoch": 0}, print)
+        live.update(history(4), {"epoch": 0})
+        live.finish(None)
+    assert [bool(file.read_bytes()) for file in sorted(tmp_path.iterdir())] == [False, False, True]
+
+
 def test_a_second_log_in_the_same_epoch_is_appended(tmp_path):
     pytest.importorskip("tensorboard")
     live = open_live_run({"name": "tensorboard"}, tmp_path, {"epoch": 0}, print)
