@@ -133,7 +133,7 @@ def figure(
 def curves(source: Source, *, curve: str = "", zoom: float | None = None, **selection: Any) -> pd.DataFrame:
     """Return the points that `figure` draws with the same arguments, for a figure of your own.
 
-    The columns are `setting`, `panel`, `epoch` or `step` or the name given as `x`, `mean`, `std` and `seeds`.
+    The columns are `setting`, `panel`, `epoch`, `step`, `tokens` or the name given as `x`, `mean`, `std` and `seeds`.
     Accuracies are fractions. It has all points of a long line, which `figure` smooths.
     """
     comparison = load_comparison(source, **selection)

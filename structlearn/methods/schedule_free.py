@@ -181,7 +181,7 @@ class auto(ScheduleFreeMethod):
     """Whether the model trains against another one, as in a GAN. null: in your own loop, this is detected."""
     lr_scale: Positive = 1.0
     """A factor on all the learning rates that `auto` chooses. For a model that trains from scratch, try 0.5 before
-    2, and expect little. Try 0.3 if `auto` reports a divergence. For fine-tuning, try both directions. In a run
+    2. Try 0.3 if `auto` reports a divergence. For fine-tuning, try both directions. In a run
     that prunes a wide `mlp` by `scalp` without a `target`, the default is (width / 128)^0.75, up to 4."""
     averaged_ranks: Annotated[Count | None, IfNull(reason="the rates have no factor for other ranks")] = None
     """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The

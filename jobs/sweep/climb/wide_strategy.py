@@ -124,7 +124,7 @@ class WideClimber(Climber):
             yield points, probes
 
     def _is_at_rim(self, move: Sequence[int]) -> bool:
-        """Return whether a key can go on in the direction of a move, and no trial lies further that way."""
+        """Return whether a key can continue in the direction of a move, and no trial lies further that way."""
         for index in _moved(move):
             side = 1 if move[index] > 0 else -1
             neighbor = self._along(self._center, index, side * STEP)
