@@ -4,11 +4,11 @@ set -eu
 ln -sfn "$1" data
 structlearn init --study blot-shade-cifar10 --force
 
-# The rate falls to a hundredth in 80 epochs, where the study takes 460.
+# The rate falls to a hundredth in 40 epochs, where the study takes 460.
 structlearn submit blot-shade-cifar10.yaml --cluster debug --resources.gpus_per_rank 0 --run_dir runs/shade \
-  --data.root data/cifar10 --compute.threads 1 --checkpoint.min_interval_s 60 \
+  --data.root data/cifar10 --compute.threads 1 --checkpoint.min_interval_s 60 --evaluation.every_epochs 5 \
   --sweep.zip '{model: [{name: mlp, widths: [512, 512, 512], initialisation: glorot}],
-    optimizer.lr: [0.1], schedule.factor: [0.944], epochs: [80]}' \
+    optimizer.lr: [0.1], schedule.factor: [0.891], epochs: [40]}' \
   --sweep.variants '{
     No regularizer: {},
     Weight decay: {tune: {optimizer.weight_decay: [5.0e-5, 5.0e-4, 0.005]}},

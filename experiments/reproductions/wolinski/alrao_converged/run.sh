@@ -6,6 +6,7 @@ structlearn init --study wolinski-alrao-cifar10 --force
 
 structlearn submit wolinski-alrao-cifar10.yaml --cluster debug --resources.gpus_per_rank 0 --run_dir runs/alrao \
   --data.root data/cifar10 --compute '{threads: 1, channels_last: true}' --checkpoint.min_interval_s 60 \
+  --data.train_size 8000 --evaluation.samples 2000 \
   --sweep.seeds 3 --sweep.published null --sweep.grid '{model.name: [vgg11]}' \
   --model '{name: vgg11, width: 0.125, initialisation: torch, dropout: 0}' \
   --sweep.tuning null --sweep.variants.SGD.tune null --sweep.variants.SGD.optimizer.lr 0.1 \
