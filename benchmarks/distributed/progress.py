@@ -131,7 +131,7 @@ def growth(memory: list[tuple[float, int]]) -> dict[str, float]:
     """
     times, sizes = np.array([row for row in memory if row[0] > memory[-1][0] / 10]).T
     sizes, quarter = sizes / 1e6, (times[-1] - times[0]) / 4
-    first, last = np.median(sizes[times < times[0] + quarter]), np.median(sizes[times > times[-1] - quarter])
+    first, last = np.median(sizes[times <= times[0] + quarter]), np.median(sizes[times >= times[-1] - quarter])
     return {"first": float(first), "growth": float(last - first), "span": float(np.ptp(sizes)), "samples": len(sizes)}
 
 
@@ -173,13 +173,17 @@ def delivery(transport: str, found: dict[str, Any]) -> list[str]:
     inline = [turn["products"] for rank in found["turns"] for turn in rank["inline"]]
     for mode in MODES:
         turns = [turn for rank in found["turns"] for turn in rank[mode]]
-        sent_ns, came_ns, mixed_ns = np.array([row for turn in turns for row in turn["deliveries"]]).T
+        sent, skipped = (sum(turn[key] for turn in turns) for key in ("sent", "skipped"))
+        deliveries = [row for turn in turns for row in turn["deliveries"]]
+        if not deliveries:
+            rows.append(f"| {transport} | {mode} | 0 of {sent} |  |  |  |  |  | {skipped} |  |")
+            continue
+        sent_ns, came_ns, mixed_ns = np.array(deliveries).T
         came, mixed = (came_ns - sent_ns) / 1e6, (mixed_ns - sent_ns) / 1e6
         stops = np.array([row for turn in turns for row in turn["stops"]]).reshape(-1, 2)
         apart = came[~((stops[:, :1] < came_ns) & (stops[:, 1:] > sent_ns)).any(0)]
         work = [turn["products"] / other for turn, other in zip(turns, inline, strict=True)]
         middle, late = (f"{np.quantile(mixed, part, method='higher'):.0f}" for part in (0.5, 0.99))
-        sent, skipped = (sum(turn[key] for turn in turns) for key in ("sent", "skipped"))
         half, most = (f"{np.quantile(came, part, method='higher'):.1f}" for part in (0.5, 0.99))
         calm = f"{np.quantile(apart, 0.99, method='higher'):.1f} ({len(apart)})" if len(apart) else ""
         rows.append(

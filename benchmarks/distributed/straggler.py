@@ -55,7 +55,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 
 RANKS, MILLIONS, BATCH = 4, 1, 16
-ALONE_S, TOGETHER_S = 1.0, 2.0
+WARM_UP_S, ALONE_S, TOGETHER_S = 1.0, 1.0, 2.0
 STRATEGIES: dict[str, tuple[int, dict[str, Any]]] = {
     "gossip": (150, {"name": "gossip"}),
     "local_sgd": (30, {"name": "local_sgd"}),
@@ -87,9 +87,9 @@ class Worker(Trainer):
         self.backward()
 
     def train(self, seconds: float) -> Clock:
-        """Train without any exchange."""
-        start, ends = time.perf_counter(), []
-        while time.perf_counter() < start + seconds:
+        """Train without any exchange, for at least two steps."""
+        start, ends = time.perf_counter(), list[float]()
+        while len(ends) < 2 or time.perf_counter() < start + seconds:
             self.compute()
             self.update()
             ends.append(time.perf_counter())
@@ -136,7 +136,9 @@ def alone(comm: Communicator, worker: Worker) -> Clock:
 
 def rate(clock: Clock, until: float = float("inf")) -> float:
     """Samples a second of one rank, from its first step to its last before some time."""
-    ends = clock["ends"][: bisect(clock["ends"], until)]
+    ends = clock["ends"][: max(1, bisect(clock["ends"], until))]
+    if len(ends) == 1:  # on a busy machine
+        ends = [clock["start"], *ends]
     return BATCH * (len(ends) - 1) / (ends[-1] - ends[0])
 
 
@@ -170,7 +172,7 @@ def body(arguments: argparse.Namespace) -> None:
     device_s = arguments.device_ms / 1e3
     worker = Worker(comm.rank, device_s)
     for _ in range(2):  # the first time warms up
-        ends = worker.train(1.0)["ends"]
+        ends = worker.train(WARM_UP_S)["ends"]
     if comm.rank == comm.size - 1:
         host_s = statistics.median(late - early for early, late in pairwise(ends)) - device_s
         device_s = worker.device_s = arguments.slower * (device_s + host_s) - host_s

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.distributed.sides import start_gloo
 from benchmarks.measure import format_median, format_ratio, format_table, interleave, make_parser, publish_section
 from structlearn import models
 from structlearn.hpc.comm.communicator import Communicator
@@ -115,9 +116,9 @@ def main() -> None:
     torch.set_num_threads(1)
     keep_freed_memory()  # as a rank does; for all sides
     comm = connect_ranks(300.0)
-    os.sched_setaffinity(0, {sorted(os.sched_getaffinity(0))[comm.local_rank]})  # gloo's threads will follow
-    port = comm.all_gather(20000 + int.from_bytes(os.urandom(2)) % 20000, "agree on a port")[0]
-    dist.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=comm.rank, world_size=comm.size)
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, {cores[comm.local_rank % len(cores)]})  # gloo's threads will follow
+    start_gloo(comm)
     names, against = (SWEPT, ("2 MiB", "none")) if arguments.sweep else (SIDES, ("DDP", "blocking"))
     lines = [
         f"{comm.vendor}; load at the start {os.getloadavg()[0]:.1f}; {rounds} rounds", "",

@@ -34,6 +34,7 @@ CASES: dict[str, tuple[str, dict[str, Any], tuple[int, ...], int, int]] = {
     "ResNet-18, batch 32": ("resnet18", {}, (3, 32, 32), 32, 1),
 }
 """Network, its options, the shape of a sample, the size of a batch, and the steps of a round."""
+SCORED: tuple[str, dict[str, Any], tuple[int, ...], int] = ("resnet50", {}, (3, 224, 224), 16)
 Batch = tuple[Tensor, Tensor]
 
 
@@ -92,7 +93,7 @@ def removal(rounds: int) -> Iterator[str]:
             for layer in prunable_layers(dense).values():
                 layer.module.reset_parameters()
             sides = {"cut": stepping(run, batch, times), "dense": stepping(structlearn.prepare(dense), batch, times)}
-            found = interleave(sides | {"plain": plain}, rounds // 2 if times == 1 else 2 * rounds)
+            found = interleave(sides | {"plain": plain}, max(1, rounds // 2) if times == 1 else 2 * rounds)
             over = " | ".join(format_ratio(found["cut"], found[other]) for other in ("plain", "dense"))
             yield f"| {name} | {100 * (1 - share):g} % | {size_of(dense):,} of {size_of(net):,} | {over} |"
 
@@ -100,7 +101,7 @@ def removal(rounds: int) -> Iterator[str]:
 def scoring(rounds: int) -> Iterator[str]:
     yield "| network | step, ms | scores over a step | all of prepare (99 %) over a step |"
     yield "|---|---|---|---|"
-    net, batch = case("resnet50", {}, (3, 224, 224), 16, 1000)
+    net, batch = case(*SCORED, classes=1000)
     alone = Collectives(torch.device("cpu"))
     sides = {
         "step": stepping(structlearn.prepare(net), batch, 1),

@@ -33,7 +33,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=200)
     parser.add_argument("--epochs", type=int, default=115, help="of digits; choose so many that they take 5 s")
     given = parser.parse_args()
-    with tempfile.TemporaryDirectory() as name:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
         folder, file = SweepFolder(Path(name, "runs")), Path(name, "sweep.yaml")
         values = {"run_dir": str(folder.path), "epochs": given.epochs, "sweep": {"seeds": list(range(given.runs))}}
         file.write_text(yaml_io.dump_yaml(values | {"optimizer": {"name": "sgd"}}))

@@ -92,10 +92,11 @@ def main() -> None:
             peaks: dict[str, list[float]] = {name: [] for name in readers}
             found = interleave({name: partial(side, read, path, peaks[name]) for name, read in readers.items()}, rounds)
             here, there = map(statistics.median, peaks.values())
+            memory_ratio = f"{here / there:.2f}" if there else ""  # a small table fits into what the process holds
             lines.append(
                 f"| {rows:,} x {columns:,}, {kind} | {format_median(found['ours'])} | "
                 f"{format_median(found['pandas'])} | "
-                f"{format_ratio(found['ours'], found['pandas'])} | {here:.0f} | {there:.0f} | {here / there:.2f} |"
+                f"{format_ratio(found['ours'], found['pandas'])} | {here:.0f} | {there:.0f} | {memory_ratio} |"
             )
     publish_table("tables", "A csv file as a data set against pandas alone: median [quartiles]", lines)
 

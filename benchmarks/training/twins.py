@@ -105,17 +105,17 @@ class StopAt(structlearn.Callback):
         Reference(context.optimizer, context.step, self.steps, context.rank)
 """
 SCRIPT = """
-import gzip, sys, time
+import sys, time
 import torch
 import structlearn
+from structlearn.hpc.config.data_files.locate import locate_data_files
+from structlearn.hpc.config.sections.data import ImageFiles
+from structlearn.hpc.data.published.mnist import read_idx
 from structlearn.models import mlp
 from user import Reference
 
-def read(name, header):
-    with gzip.open(f"/usr/share/datasets/fashion-mnist/train-{name}-ubyte.gz") as file:
-        return torch.frombuffer(bytearray(file.read()[header:]), dtype=torch.uint8)
-
-images, labels = read("images-idx3", 16).view(-1, 1, 28, 28).float(), read("labels-idx1", 8).long()
+files = locate_data_files(ImageFiles(name="fashion-mnist"))
+images, labels = read_idx(files["train_images"], 3).unsqueeze(1).float(), read_idx(files["train_labels"], 1).long()
 images = (images - images.mean()) / images.std()
 model = mlp((1, 28, 28), 10)
 optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0, fused=True)
