@@ -50,6 +50,7 @@ SECTIONS = {
 }
 STEPS = 20
 SLEEP_S, SPREAD = 0.04, 0.3
+SLEEPING_RANKS = (2, 8)
 
 
 class Sleeper(Trainer):
@@ -180,7 +181,7 @@ def main() -> None:
     lines = ["| ranks | link | parameters | step alone: ms, spread | exchange | expected | measured | ratio |"]
     lines.append("|---" * 8 + "|")
     lines += [f"| 2, {way} | {row} |" for way in TRANSPORTS for row in run("training", 2, way)]
-    lines += [f"| {ranks}, asleep | {row} |" for ranks in (2, 8) for row in run("waiting", ranks)]
+    lines += [f"| {ranks}, asleep | {row} |" for ranks in SLEEPING_RANKS for row in run("waiting", ranks)]
     title = f"A step over a step alone: median [quartiles] of {given.rounds} rounds"
     publish_table("forecast", title, [*lines, "", *run("costs", 1)])
 

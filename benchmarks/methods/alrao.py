@@ -57,6 +57,7 @@ STEPS: dict[str, tuple[float, float | None]] = {
 }
 RATES = {"lr_min": 1e-8, "lr_max": 1e-6}  # small: a benchmark trains for ever on one batch
 LOOKS = ("aten::_local_scalar_dense", "aten::nonzero")
+PROFILED_CALLS = 10
 
 
 def build(name: str) -> nn.Module:
@@ -79,13 +80,13 @@ def timed(call: Callable[[], Any], times: int) -> Callable[[], float]:
     return measure
 
 
-def looks(call: Callable[[], Any], times: int = 10) -> float:
+def looks(call: Callable[[], Any]) -> float:
     """Numbers that a call copies to the host."""
     call()
     with profile(activities=[ProfilerActivity.CPU]) as seen:
-        for _ in range(times):
+        for _ in range(PROFILED_CALLS):
             call()
-    return sum(event.count for event in seen.key_averages() if event.key in LOOKS) / times
+    return sum(event.count for event in seen.key_averages() if event.key in LOOKS) / PROFILED_CALLS
 
 
 # --- sides ---------------------------------------------------------------------------------------------------

@@ -18,13 +18,14 @@ MODELS = {
     "CNN": {"name": "cnn", "channels": [16, 32, 64], "hidden": [64]},
 }
 PRUNING = {"uncut": {}, "25 % of the FLOPs": {"pruning": {"name": "budget", "flops": 0.25}}}
+TRAIN_SIZE = 5000
 COLUMNS = {"test_accuracy": ".2%", "bytes": ",", "ms": "g", "batch_ms": "g"}
 
 
 def main(root: str) -> None:
     """Train the four models, export each, and publish a table of float / int8."""
     torch.set_num_threads(1)
-    data = {"name": "fashion-mnist", "root": root, "train_size": 5000, "validation": 0.02, "batch_size": 64}
+    data = {"name": "fashion-mnist", "root": root, "train_size": TRAIN_SIZE, "validation": 0.02, "batch_size": 64}
     rows = ["| model | test accuracy | bytes | ms for one sample | ms for 256 |", "|---|---|---|---|---|"]
     for name, model in MODELS.items():
         for size, pruning in PRUNING.items():

@@ -24,6 +24,7 @@ from structlearn.regularizers import Shade
 from structlearn.structure import Structure
 
 STEPS = 50
+TINY_NETWORK_ROUNDS = 60
 
 
 def sides(name: str, batch: int, *, with_methods: bool) -> dict[str, Callable[[], float]]:
@@ -94,7 +95,7 @@ def added() -> float:
             theirs.zero_grad()
         return (time.perf_counter() - start) * 1e4
 
-    found = interleave({"prepare": with_prepare, "by hand": by_hand}, 60)
+    found = interleave({"prepare": with_prepare, "by hand": by_hand}, TINY_NETWORK_ROUNDS)
     return min(found["prepare"]) - min(found["by hand"])
 
 

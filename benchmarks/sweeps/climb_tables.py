@@ -16,7 +16,8 @@ import numpy as np
 from structlearn.jobs.sweep.climb import Outcome, Score
 
 Values = dict[str, Any]
-DIGITS_SEEDS = 10
+STEPLAW_STARTS = tuple(itertools.product((0.0003, 0.001, 0.003), (32, 128, 512)))
+DIGITS_SEEDS, DIGITS_STEPS = 10, 150
 
 
 @dataclass(frozen=True)
@@ -42,8 +43,7 @@ def steplaw_problems(path: Path) -> list[Problem]:
     with path.open(newline="") as file:
         for row in csv.DictReader(file):
             grids[row["N"], row["D"]][float(row["lr"]), int(row["bs"])] = float(row["smooth loss"])
-    starts = list(itertools.product((0.0003, 0.001, 0.003), (32, 128, 512)))
-    return [_steplaw_problem(grid, start) for grid in grids.values() for start in starts]
+    return [_steplaw_problem(grid, start) for grid in grids.values() for start in STEPLAW_STARTS]
 
 
 def _steplaw_problem(grid: dict[tuple[float, int], float], start: tuple[float, int]) -> Problem:
@@ -127,7 +127,7 @@ def train_digits(rate: float, momentum: float, seed: int) -> Outcome:
         return hidden, logits - np.log(np.exp(logits).sum(1, keepdims=True))
 
     with np.errstate(all="ignore"):
-        for rows in generator.integers(0, 1200, (150, 32)):
+        for rows in generator.integers(0, 1200, (DIGITS_STEPS, 32)):
             hidden, log_probabilities = forward(rows)
             outer = (np.exp(log_probabilities) - np.eye(10)[labels[rows]]) / len(rows)
             inner = outer @ weights[2].T * (hidden > 0)

@@ -24,6 +24,7 @@ from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.script_code import ScriptCode, script_names
 
+FILES = 5000
 RUN_DIR = Path("runs/0123456789ab")
 
 
@@ -39,7 +40,7 @@ def cpu_seconds(work: Callable[[], object]) -> float:
 
 
 def write_project() -> None:
-    for index in range(5000):
+    for index in range(FILES):
         file = Path(f"part{index % 50}", f"module{index}.py")
         file.parent.mkdir(exist_ok=True)
         file.write_text("".join(f"value_{line} = {index}  # one of the settings\n" for line in range(100)))
@@ -92,7 +93,7 @@ def main() -> None:
         for file in Path().glob("part*/*.py"):
             file.touch()
         lines.append(f"| a run after every file was touched | {run_cost(launch, rounds)} |")
-    publish_table("code_copy", "The copy of a project of 5,000 files", lines)
+    publish_table("code_copy", f"The copy of a project of {FILES:,} files", lines)
 
 
 if __name__ == "__main__":

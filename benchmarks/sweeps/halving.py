@@ -18,6 +18,8 @@ from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
+RUN_COUNTS = (100, 1000, 10_000, MAX_TRIALS)
+
 
 def finished(folder: SweepFolder, count: int) -> None:
     """Write the ladder of a sweep that is over: all rungs are full, so a decision takes longest."""
@@ -35,7 +37,7 @@ def finished(folder: SweepFolder, count: int) -> None:
 def main() -> None:
     gc.freeze()  # a job has not imported torch, whose objects would slow each garbage collection
     lines = ["| runs | median, ms | range, ms | bytes of the state |", "|---|---|---|---|"]
-    for count in (100, 1000, 10_000, MAX_TRIALS):
+    for count in RUN_COUNTS:
         with tempfile.TemporaryDirectory() as path:
             finished(folder := SweepFolder(Path(path)), count)
             ladder, times = HalvingState.read(folder), []

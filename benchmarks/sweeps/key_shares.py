@@ -20,6 +20,7 @@ from structlearn.analysis.compare.search_results import SearchResults
 
 SIZES: Final = (20, 40, 81, 200)
 SEEDS: Final = 3
+TRUTH_SETTINGS: Final = 400_000
 CATEGORICAL: Final = "cliff, categorical b"
 
 
@@ -54,7 +55,7 @@ def ranked(scores: np.ndarray) -> np.ndarray:
 
 def true_shares(case: str) -> np.ndarray:
     """Return the variance of the mean rank in 300 bins of each key, over the variance of all ranks."""
-    keys, scores = simulate(case, 400_000, np.random.default_rng(0))
+    keys, scores = simulate(case, TRUTH_SETTINGS, np.random.default_rng(0))
     ranks = pd.Series(ranked(scores))
     return np.array([ranks.groupby((300 * key).astype(int)).transform("mean").var() / ranks.var() for key in keys])
 

@@ -33,6 +33,10 @@ SPACE = {
     "data.batch_size": {"choice": [16, 32, 64, 128]},
 }
 SEEDS = 20
+QUALITY_SEARCHES = ((20, 2), (60, 6), (60, 20))
+"""The runs of a search, and how many of them train at once."""
+DECISION_SEARCHES = ((100, 1), (MAX_SETTINGS, 1), (MAX_SETTINGS, MAX_SEARCH_RUNS // MAX_SETTINGS))
+"""The settings of a search, and the seeds of each."""
 
 
 def excess_loss(setting: Mapping[str, Any]) -> float:
@@ -60,7 +64,7 @@ def best_of_tpe(seed: int, runs: int, concurrent: int) -> float:
 
 def measure_quality() -> None:
     lines = ["| runs | at once | random search | tpe | seeds on which tpe wins, ties, loses |", "|---|---|---|---|---|"]
-    for runs, concurrent in ((20, 2), (60, 6), (60, 20)):
+    for runs, concurrent in QUALITY_SEARCHES:
         plain = [min(map(excess_loss, sample_settings(SPACE, runs, seed))) for seed in range(SEEDS)]
         learned = [best_of_tpe(seed, runs, concurrent) for seed in range(SEEDS)]
         signs = [(ours > theirs) - (ours < theirs) for ours, theirs in zip(learned, plain, strict=True)]
@@ -107,7 +111,7 @@ def time_decision(folder: SweepFolder) -> float:
 
 def measure_decision() -> None:
     lines = ["| settings | runs | CPU seconds |", "|---|---|---|"]
-    for settings, seeds in ((100, 1), (MAX_SETTINGS, 1), (MAX_SETTINGS, MAX_SEARCH_RUNS // MAX_SETTINGS)):
+    for settings, seeds in DECISION_SEARCHES:
         with tempfile.TemporaryDirectory() as path:
             nearly_finished(folder := SweepFolder(Path(path)), settings, seeds, left=5)
             _, *times = (time_decision(folder) for _ in range(5))  # jobs import Optuna before they lock

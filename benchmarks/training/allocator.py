@@ -18,6 +18,8 @@ from structlearn import models
 from structlearn.hpc.startup.process_setup import keep_freed_memory
 
 CASES = {"mlp": ((1, 28, 28), 128), "lenet": ((1, 28, 28), 128), "resnet18": ((3, 224, 224), 4)}
+MIN_SECONDS = 0.5
+"""The least time for which each network trains."""
 KEEP = {"BENCHMARK_KEEP": "1"}
 SETTINGS = {
     "none": {},
@@ -36,7 +38,7 @@ def steps() -> dict[str, float]:
     for name, (shape, batch) in CASES.items():
         net, inputs, times = models.build(name, shape, 10), torch.randn(batch, *shape), list[float]()
         optimizer = torch.optim.SGD(net.parameters(), lr=1e-4, momentum=0.9, fused=True)
-        while len(times) < 6 or sum(times) < 0.5:
+        while len(times) < 6 or sum(times) < MIN_SECONDS:
             began = time.perf_counter()
             optimizer.zero_grad()
             net(inputs).square().mean().backward()

@@ -36,6 +36,8 @@ from structlearn import methods, models
 from structlearn.schedule_free.auto_rate import SNAPSHOT_EVERY
 
 Batch = tuple[Tensor, Tensor] | dict[str, Tensor]
+BERT_SIZES = {"hidden_size": 384, "num_hidden_layers": 6, "num_attention_heads": 12, "intermediate_size": 1536}
+TABLE_ROWS, TABLE_BATCH = 500_000, 4096
 
 
 class Case(NamedTuple):
@@ -62,8 +64,7 @@ def gpt() -> nn.Module:
 
 
 def bert() -> nn.Module:
-    config = BertConfig(hidden_size=384, num_hidden_layers=6, num_attention_heads=12, intermediate_size=1536)
-    return BertForSequenceClassification(config)
+    return BertForSequenceClassification(BertConfig(**BERT_SIZES))
 
 
 def images(size: int, *shape: int) -> Batch:
@@ -143,9 +144,11 @@ def line_row(case: Case, rounds: int) -> str:
 
 
 def sparse_row(rounds: int) -> str:
-    table = partial(nn.Embedding, 500_000, 64, sparse=True)
+    table = partial(nn.Embedding, TABLE_ROWS, 64, sparse=True)
     case = Case(
-        "500,000 rows of 64, batch 4,096", table, lambda: (torch.randint(500_000, (4096,)), torch.randint(64, (4096,)))
+        f"{TABLE_ROWS:,} rows of 64, batch {TABLE_BATCH:,}",
+        table,
+        lambda: (torch.randint(TABLE_ROWS, (TABLE_BATCH,)), torch.randint(64, (TABLE_BATCH,))),
     )
     plain, ours, batches = table(), table(), [case.batch() for _ in range(SNAPSHOT_EVERY)]
     loops = {

@@ -25,10 +25,12 @@ from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.models import build
 from structlearn.torch_utils.state_tree import flatten_state
 
+WIDTH = 1.0
+
 
 def state() -> dict[str, Any]:
     """VGG19 for CIFAR-10 after one step of SGD with momentum: 2 x 20,040,522 floats and the buffers."""
-    model = build("vgg19", (3, 32, 32), 10)
+    model = build("vgg19", (3, 32, 32), 10, width=WIDTH)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     model(torch.randn(2, 3, 32, 32)).sum().backward()
     optimizer.step()

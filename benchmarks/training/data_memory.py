@@ -87,7 +87,7 @@ def peak_megabytes(case: str, megabytes: int) -> float:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, file_name)
         write_data(path, megabytes)
-        command = [str(Path(sys.executable).with_name("structlearn")), "train", "--run_dir", f"{folder}/run"]
+        command = [sys.executable, "-m", "structlearn.jobs", "train", "--run_dir", f"{folder}/run"]
         command += ["--steps", "5", "--data", json.dumps({"name": name, "root": str(path), "batch_size": 8})]
         command += ["--model.name", f"{MODULE}:model", "--evaluation.samples", "16", "--compute.device", "cpu"]
         command += ["--optimizer.name", "sgd"]

@@ -58,6 +58,9 @@ RUNS: dict[str, dict[str, Any]] = {
     "5,000 images, MLP": {"epochs": 6, "data": IMAGES},
 }
 SCORED = {**RUNS, "5,000 images, LeNet": {"data": IMAGES, "model": {"name": "lenet"}}}
+MINUTE_S = 60.0
+MINUTE_MODELS: dict[str, dict[str, Any]] = {"digits, MLP": {}, "digits, MLP of 17 M": {"widths": [4096, 4096]}}
+GROWN_EPOCHS = (10, 100, 1000, 10_000)
 _load = cache(data.load_dataset)
 
 
@@ -124,10 +127,10 @@ def minute() -> Iterator[str]:
     """Yield the table of runs that take a minute."""
     yield "| run | epochs | checkpoints | their share of the run, % |"
     yield "|---|---|---|---|"
-    for name, model in {"digits, MLP": {}, "digits, MLP of 17 M": {"widths": [4096, 4096]}}.items():
+    for name, model in MINUTE_MODELS.items():
         with engine_of({"epochs": 10**6, "model": {"name": "mlp", **model}}, SingleProcess()) as engine:
             costs_ms = _track_checkpoint_costs(engine)
-            threading.Timer(60.0, setattr, (engine.components.stop, "requested", True)).start()
+            threading.Timer(MINUTE_S, setattr, (engine.components.stop, "requested", True)).start()
             run_ms = timed(partial(engine.run, SilentDisplay()))
             yield f"| {name} | {engine.state.progress.epoch:,} | {len(costs_ms)} | {100 * sum(costs_ms) / run_ms:.2f} |"
 
@@ -181,7 +184,7 @@ def growth(rounds: int) -> Iterator[str]:
         rest = timed(engine.components.checkpoints.wait_for_save)
         return taken + rest if wait else taken
 
-    for epochs in (10, 100, 1000, 10_000):
+    for epochs in GROWN_EPOCHS:
         with engine_of({"epochs": 1, "record": {"every_steps": 10}}, SingleProcess()) as engine:
             engine.run(SilentDisplay())
             record = engine.state.record

@@ -23,24 +23,29 @@ from benchmarks.operator_counter import Counts, OperatorCounter
 from benchmarks.training import counted_steps
 from structlearn import models
 
+GPT2_LAYERS = 12
+RESNET_BATCH = 256
+LLAMA_LAYERS, LLAMA_VOCABULARY = 16, 128256
+SHARDED_WIDTHS = (256, 1024)
+
 
 def gpt2() -> tuple[nn.Module, counted_steps.Batch]:
-    model = models.gpt((1024,), 50304, embedding=768, layers=12, heads=12, tied=True)
+    model = models.gpt((1024,), 50304, embedding=768, layers=GPT2_LAYERS, heads=12, tied=True)
     tokens = torch.zeros(12, 1024, dtype=torch.int64)
     return model, (tokens, tokens)
 
 
 def resnet50() -> tuple[nn.Module, counted_steps.Batch]:
     model = models.resnet50((3, 224, 224), 1000).to(memory_format=torch.channels_last)
-    images = torch.empty(256, 3, 224, 224, memory_format=torch.channels_last)
-    return model, (images, torch.zeros(256, dtype=torch.int64))
+    images = torch.empty(RESNET_BATCH, 3, 224, 224, memory_format=torch.channels_last)
+    return model, (images, torch.zeros(RESNET_BATCH, dtype=torch.int64))
 
 
 def llama_weights() -> tuple[nn.Module]:
     """Return weights in the shapes of Llama 3.2 1B. An exchange needs no forward pass."""
     attention = [(2048, 2048), (512, 2048), (512, 2048), (2048, 2048)]
     block = [*attention, (8192, 2048), (8192, 2048), (2048, 8192), (2048,), (2048,)]
-    return (nn.ParameterList(torch.empty(shape) for shape in [(128256, 2048), *block * 16]),)
+    return (nn.ParameterList(torch.empty(shape) for shape in [(LLAMA_VOCABULARY, 2048), *block * LLAMA_LAYERS]),)
 
 
 ROWS = {
@@ -99,7 +104,7 @@ def main() -> None:
     lines += [count_row(name, counter, by_line=options.lines) for name in ROWS if name in chosen]
     if "sharded" in chosen:
         lines += ["", "| row | counted | one rank's share of the matrix products |", "|---|---|---|"]
-        lines += [sharded_share(width) for width in (256, 1024)]
+        lines += [sharded_share(width) for width in SHARDED_WIDTHS]
     title = "What a step asks of a GPU, in counts"
     if options.only:
         print(format_table(title, lines))

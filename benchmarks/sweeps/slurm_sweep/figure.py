@@ -39,7 +39,7 @@ def where_time_went(sweep: dict[str, float], runs: pd.DataFrame) -> pd.DataFrame
 def costs(sweep: dict[str, float]) -> pd.DataFrame:
     """Return the times waited for, and those of the same runs by hand."""
     rows = {
-        "structlearn submit, 24 runs": sweep["submit_s"],
+        f"structlearn submit, {sweep['runs']:.0f} runs": sweep["submit_s"],
         "from submit to the end of the last run": sweep["wall_s"],
         "structlearn collect": sweep["collect_s"],
         f"{sweep['by_hand_runs']:.0f} runs (seed 0) in jobs of the sweep": sweep["the_same_in_the_sweep_s"],

@@ -38,7 +38,8 @@ class Commands:
     """The command `structlearn`, as a user of the cluster gives it."""
 
     def __init__(self, env: dict[str, str], folder: Path) -> None:
-        self.env, self._folder = env | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "COLUMNS": "120"}, folder
+        path = os.pathsep.join(filter(None, [str(ROOT), env.get("PYTHONPATH")]))
+        self.env, self._folder = env | {"OMP_NUM_THREADS": "1", "PYTHONPATH": path, "COLUMNS": "120"}, folder
         self.env["FORCE_COLOR"] = "1"  # as in a terminal
 
     def __call__(self, *arguments: str, fails: bool = False) -> str:
