@@ -19,7 +19,6 @@ import sys
 import tempfile
 import traceback
 from pathlib import Path
-from unittest.mock import MagicMock
 
 from torch.nn.modules.module import register_module_forward_pre_hook
 
@@ -40,8 +39,6 @@ PRELOADED = (
     "structlearn.jobs.sweep.file.expansion",
 )
 """What several scripts import. Each start would otherwise load it again, which takes seconds for transformers."""
-INSTALLED_BY_HAND = ("torch_pruning",)
-"""What the pages tell the reader to install first."""
 TIMEOUT_S = 300
 
 
@@ -137,8 +134,5 @@ def start(folder, arguments, is_rank, python_path=""):
 if __name__ == "__main__":
     for library in PRELOADED:
         importlib.import_module(library)
-    for library in INSTALLED_BY_HAND:
-        if importlib.util.find_spec(library) is None:
-            sys.modules[library] = MagicMock(__spec__=importlib.util.spec_from_loader(library, None))
     gc.freeze()  # a collection in a fork would copy all that is loaded
     print(json.dumps([start(*command) for command in json.load(sys.stdin)]))

@@ -98,7 +98,7 @@ def test_speedup_rule_compares_each_shape_of_curves(run_benchmark):
 
 @pytest.mark.parametrize(("mode", "cuts"), [("", 8), ("--cut ResNet-50", 4)], ids=["default", "cut"])
 def test_structure_cuts_beside_torch_pruning(run_benchmark, mode, cuts):
-    pytest.importorskip("torch_pruning", reason="needs: pip install torch-pruning")
+    pytest.importorskip("torch_pruning")
     networks = (
         "{name: (kind, options | {'width': 0.125}, (shape[0], 32, 32), 2)"
         " for name, (kind, options, shape, _) in NETWORKS.items()}"
