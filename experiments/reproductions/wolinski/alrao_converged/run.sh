@@ -12,5 +12,8 @@ structlearn submit wolinski-alrao-cifar10.yaml --cluster debug --resources.gpus_
   --sweep.tuning null --sweep.variants.SGD.tune null --sweep.variants.SGD.optimizer.lr 0.1 \
   '--sweep.variants.Default Alrao' '{optimizer: {name: alrao}}'
 
+# Each epoch has scored 2,000 images. This scores the selected models on all 10,000.
+structlearn evaluate runs/alrao --data data/cifar10
+
 structlearn collect runs/alrao --out alrao.h5
-structlearn paper alrao.h5 --score test_accuracy,test_loss --baseline variant=SGD
+structlearn paper alrao.h5 --score test_accuracy_on_cifar10,test_loss_on_cifar10 --baseline variant=SGD
