@@ -23,11 +23,15 @@ SECTIONS = {
     "compressed gossip": {"name": "gossip", "rho": 1.0, "compress": "int8", "progress": "inline"},
     "async_mean": {"name": "async_mean", "progress": "inline"},
 }
+IN_STEP = ("local_sgd", "compressed local_sgd", "easgd in step")
 
 
 @pytest.mark.cpu("the ranks are threads that do not wait for a device")
 @pytest.mark.parametrize("name", SECTIONS)
-def test_mixed_weights_are_divided_by_their_largest_singular_value(name):
+def test_mixed_weights_are_divided_by_their_largest_singular_value(name, monkeypatch):
+    if name not in IN_STEP:
+        # The threads' timing decides the weights, so the old vectors can be nearly orthogonal to the new ones.
+        monkeypatch.setattr("structlearn.torch_utils.spectral_norm.POWER_ITERATIONS", 100)
     config = validate_config({"exchange": SECTIONS[name]})
     layers = [spectral_norm(nn.Linear(6, 4, bias=False)) for _ in range(RANKS)]
     layers[1].load_state_dict(layers[0].state_dict())

@@ -211,9 +211,8 @@ def test_failures_and_waiting_runs_leave_room_for_those_that_train():
 def test_the_time_left_gives_way_if_that_keeps_a_label_on_one_line(width, has_time_left):
     scores = live_scores({"train_loss": [0.9, 0.5541], "val_loss": [0.9, 0.6639]}, "val_loss")
     run = RunStatus("ee8a8cda4a17", "lr=0.003 dropout=0.2", "running", epoch=20, epochs=180, seconds_left=229, **scores)
-    text = "\n".join(screen_lines([run], width, 24))
-    assert run.label in text
-    assert ("3:49" in text) == has_time_left
+    (row,) = [line for line in screen_lines([run], width, 24) if run.label in line]  # another line has the time of day
+    assert ("3:49" in row) == has_time_left
 
 
 def test_an_ascii_terminal_gets_ascii_curves():
