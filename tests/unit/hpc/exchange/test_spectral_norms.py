@@ -23,15 +23,18 @@ SECTIONS = {
     "compressed gossip": {"name": "gossip", "rho": 1.0, "compress": "int8", "progress": "inline"},
     "async_mean": {"name": "async_mean", "progress": "inline"},
 }
-IN_STEP = ("local_sgd", "compressed local_sgd", "easgd in step")
+
+
+def ratio_after_15_iterations(weight, start):
+    """Return what power iteration from a left vector gives, over the true singular value, in closed form."""
+    vectors, values, _ = torch.linalg.svd(weight.detach().double(), full_matrices=False)
+    shares, relative = (vectors.T @ start.double()) ** 2, values / values[0]
+    return ((shares @ relative**60) / (shares @ relative**58)).sqrt().item()
 
 
 @pytest.mark.cpu("the ranks are threads that do not wait for a device")
 @pytest.mark.parametrize("name", SECTIONS)
-def test_mixed_weights_are_divided_by_their_largest_singular_value(name, monkeypatch):
-    if name not in IN_STEP:
-        # The threads' timing decides the weights, so the old vectors can be nearly orthogonal to the new ones.
-        monkeypatch.setattr("structlearn.torch_utils.spectral_norm.POWER_ITERATIONS", 100)
+def test_mixed_weights_are_divided_by_their_largest_singular_value(name):
     config = validate_config({"exchange": SECTIONS[name]})
     layers = [spectral_norm(nn.Linear(6, 4, bias=False)) for _ in range(RANKS)]
     layers[1].load_state_dict(layers[0].state_dict())
@@ -40,7 +43,7 @@ def test_mixed_weights_are_divided_by_their_largest_singular_value(name, monkeyp
     deadline = time.monotonic() + channel.PATIENCE_S
 
     def train(comm):
-        """Return the estimate over the true singular value, after each step in which the weights were mixed."""
+        """Return the estimate over the true singular value and its closed form, after each step that mixed weights."""
         layer = layers[comm.rank]
         weight, norm = layer.parametrizations.weight.original, layer.parametrizations.weight[0]
         optimizer = torch.optim.SGD([weight], lr=1.0)
@@ -53,11 +56,12 @@ def test_mixed_weights_are_divided_by_their_largest_singular_value(name, monkeyp
             step += 1
             exchange.after_backward()
             optimizer.step()
-            unmixed = weight.detach().clone()
+            unmixed, start = weight.detach().clone(), norm._u.clone()
             barrier.wait()
             exchange.after_step(step)
             if not torch.allclose(weight, unmixed, atol=1e-4):
-                ratios.append((norm._u @ weight @ norm._v / torch.linalg.matrix_norm(weight, 2)).item())
+                ratio = (norm._u @ weight @ norm._v / torch.linalg.matrix_norm(weight, 2)).item()
+                ratios.append((ratio, ratio_after_15_iterations(weight, start)))
         while exchange.check_pause(step, requested=True) is None:
             step += 1
             exchange.after_step(step)
@@ -67,4 +71,7 @@ def test_mixed_weights_are_divided_by_their_largest_singular_value(name, monkeyp
 
     ratios = [ratio for of_rank in channel.together(channel.World(RANKS), train) for ratio in of_rank]
     assert ratios
-    assert ratios == pytest.approx([1.0] * len(ratios), abs=0.1)
+    for ratio, closed_form in ratios:
+        # The threads' timing decides the weights, so the old vector can be nearly orthogonal to the new one.
+        expected = pytest.approx(closed_form, abs=1e-3) if closed_form < 0.901 else pytest.approx(1.0, abs=0.1)
+        assert ratio == expected
