@@ -180,8 +180,8 @@ class auto(ScheduleFreeMethod):
     adversarial: Annotated[Flag | None, IfNull(reason="the model has no opponent")] = None
     """Whether the model trains against another one, as in a GAN. null: in your own loop, this is detected."""
     lr_scale: Positive = 1.0
-    """A factor on all the learning rates that `auto` chooses. For a model that trains from scratch, try 0.5 before
-    2. Try 0.3 if `auto` reports a divergence. For fine-tuning, try both directions. In a run
+    """A factor on all the learning rates that `auto` chooses. To tune it, try both directions: 0.5 and 2 for a model
+    that trains from scratch, and 0.3 and 3 for fine-tuning. Try 0.3 if `auto` reports a divergence. In a run
     that prunes a wide `mlp` by `scalp` without a `target`, the default is (width / 128)^0.75, up to 4."""
     averaged_ranks: Annotated[Count | None, IfNull(reason="the rates have no factor for other ranks")] = None
     """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The
