@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import cache
 
 import numpy as np
 import pytest
@@ -28,16 +29,22 @@ def student(xi, degrees=9):
 
 
 SMOOTH = {
-    "normal": (Gaussian(0.09), stats.norm(scale=0.3)),
-    "logistic": (ByCharacteristicFunction(logistic, stats.logistic.logpdf, "logistic"), stats.logistic()),
-    "logistic inverted": (ByCharacteristicFunction(logistic), stats.logistic()),
-    "gumbel": (ByCharacteristicFunction(gumbel, stats.gumbel_r.logpdf, "gumbel"), stats.gumbel_r()),
+    "normal": lambda: (Gaussian(0.09), stats.norm(scale=0.3)),
+    "logistic": lambda: (ByCharacteristicFunction(logistic, stats.logistic.logpdf, "logistic"), stats.logistic()),
+    "logistic inverted": lambda: (ByCharacteristicFunction(logistic), stats.logistic()),
+    "gumbel": lambda: (ByCharacteristicFunction(gumbel, stats.gumbel_r.logpdf, "gumbel"), stats.gumbel_r()),
 }
+
+
+@cache
+def smooth(name):
+    """Ours and SciPy's. An inversion takes seconds, which every process that collects this file would pay."""
+    return SMOOTH[name]()
 
 
 @pytest.mark.parametrize("name", SMOOTH)
 def test_moments_and_entropies_are_scipys(name):
-    ours, wanted = SMOOTH[name]
+    ours, wanted = smooth(name)
     assert ours.entropy == pytest.approx(float(wanted.entropy()), rel=1e-10)
     for order in range(7):
         assert ours.moment(order) == pytest.approx(wanted.moment(order), rel=1e-7, abs=1e-9)
@@ -46,12 +53,12 @@ def test_moments_and_entropies_are_scipys(name):
 
 @pytest.mark.parametrize(("name", "exact"), [("logistic", 1e-14), ("logistic inverted", 1e-7)])
 def test_a_high_moment_in_closed_form(name, exact):
-    assert SMOOTH[name][0].moment(6) == pytest.approx(31 * math.pi**6 / 21, rel=exact)
+    assert smooth(name)[0].moment(6) == pytest.approx(31 * math.pi**6 / 21, rel=exact)
 
 
 @pytest.mark.parametrize("name", SMOOTH)
 def test_nodes_and_characteristic_function_belong_together(name):
-    ours, wanted = SMOOTH[name]
+    ours, wanted = smooth(name)
     x, weights = ours.nodes
     for xi in np.array([0.0, 0.1, 0.7, 2.0]) / wanted.std():
         assert complex(ours.characteristic(np.array([xi]))[0]) == pytest.approx((weights * np.exp(1j * xi * x)).sum())
