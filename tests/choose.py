@@ -7,26 +7,26 @@ function that runs it already.
 
 import heapq
 import sqlite3
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import closing
-from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import numpy as np
 
-from tests.support.importable.suite_plugin import COSTLY_FILE, function_of
+from tests.support.importable.suite_plugin import COSTLY_FILE, file_of, function_of
 from tests.support.warm.cost_log import read_cases
 
 ROOT = Path(__file__).parents[1]
 MEASURED = [ROOT / "build/measured/unit", ROOT / "build/measured/ranks"]
 LAST_MAIN = ROOT / "build/costs/main"
-"""Recording lines inflates the costs, so those of the last ``make test`` count where they are lower."""
 
-BUDGET_S = 360
-"""CPU-seconds for all cases of ``make test``, on a machine that imports torch in 1.4 seconds. Imports and collection
-come on top, and the whole command must stay within 800 on a machine that is half as slow again."""
-CHEAP_S = 0.05
+BUDGET_S = 480
+"""CPU-seconds for all cases of ``make test``, on a machine that imports torch in 3 seconds. Imports and collection
+come on top."""
+CHEAP_S = 0.025
+CHEAP_WITHOUT_LINES_S = 0.9
+"""The checks of the repository and of imports record no line, so they cannot earn their place by lines."""
 FIRST_OF_FILE_S = 2.5
 """A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
 NEWEST_RELEASE = "0.5.0"
@@ -49,6 +49,8 @@ REQUIRED = (
     "*::test_sync_on_two_ranks_follows_one_rank_with_twice_the_batch??",
     "*::test_an_interrupted_run_ends_bit_identical?sync, ScaLP-2-kill?",
     "*::test_an_interrupted_run_ends_bit_identical?persyn, budget-2-term?",
+    "*::test_a_run_that_was_stopped_or_killed_goes_on_with_all_that_it_had?term-thread?",
+    "*::test_a_run_goes_on_with_fewer_ranks_and_then_with_more?easgd in step?",
     "*::test_every_rank_holds_one_structure_*async_mean-2-scalp?",
     "*::test_auto_trains_exports_and_resumes_as_without_shards",
     # checks of lines that many other cases run without checking them
@@ -57,62 +59,34 @@ REQUIRED = (
     "*::test_each_batch_script_is_kept_*",
 )
 """Patterns of the cases that stay whatever they cost. A question mark stands for a bracket."""
-CENTRAL = {
-    "methods": [
-        f"structlearn/{folder}/"
-        for folder in (
-            *("alrao", "budget", "methods", "penalties", "priors", "pruning", "regularizers", "scala"),
-            *("schedule_free", "shrinknets", "sparse", "training"),
-        )
-    ],
-    "exchanges": ["hpc/exchange/", "hpc/comm/", "hpc/own_loop/"],
-    "checkpoints": ["hpc/files/", "hpc/recovery/", "hpc/state/"],
-    "sweeps": ["jobs/sweep/", "jobs/clusters/", "jobs/ranks/"],
-    "statistics": ["analysis/compare/", "analysis/records/"],
-}
-"""The folders in which a fault most easily changes a result. Their lines count more than others."""
-CENTRAL_WEIGHT = 3.0
 REPETITION_EXPONENT = 1.5
 """A line that n chosen functions run counts 1 / (n + 1) to this power."""
+NO_LINES = np.empty(0, np.int32)
 HEADER = """\
 # The test cases that `make test` leaves out, under their files. A function without brackets stands for all its cases.
 # `make test-costs` writes this file. In between, add a costly new test by hand.
 """
 
 
-@dataclass
-class Case:
-    name: str
-    seconds: float
-    fixtures: set[str] = field(default_factory=set)
-    """The fixtures that it shares with other cases."""
-    lines: np.ndarray = field(default_factory=lambda: np.empty(0, np.int32))
-    """The source lines that it runs, as indices into the weights."""
+def read_costs(folders):
+    """Return each case's CPU-seconds, with an equal part of the fixtures that it shares within its file."""
+    costs = {}
+    for folder in folders:
+        entries, users, paid = read_cases(folder), Counter(), Counter()
+        for entry in entries:
+            file = file_of(entry["case"])
+            users.update((file, name) for name in entry["fixtures_used"])
+            paid.update({(file, name): seconds for name, seconds in entry["fixture_seconds"].items()})
+        for entry in entries:
+            fixtures = [(file_of(entry["case"]), name) for name in entry["fixtures_used"]]
+            costs[entry["case"]] = entry["seconds"] + sum(paid[fixture] / users[fixture] for fixture in fixtures)
+    return costs
 
 
-def read_costs(folders, corrections):
-    """Return the cases by name, and the seconds of each shared fixture."""
-    entries = [entry for folder in folders for entry in read_cases(folder)]
-    fixture_seconds = defaultdict(float)
-    for entry in entries:
-        for fixture, seconds in entry["fixture_seconds"].items():
-            fixture_seconds[fixture] = max(fixture_seconds[fixture], seconds)
-    scopes = defaultdict(list)
-    for fixture in fixture_seconds:
-        scope, _, name = fixture.rpartition("::")
-        scopes[name].append(scope)
-
-    cases = {}
-    for entry in entries:
-        case = cases[entry["case"]] = Case(entry["case"], entry["seconds"])
-        for name in entry["fixtures_used"]:
-            case.fixtures |= {f"{scope}::{name}" for scope in scopes[name] if case.name.startswith(scope)}
-    for entry in read_cases(corrections):
-        for fixture, seconds in entry["fixture_seconds"].items():
-            fixture_seconds[fixture] = min(fixture_seconds.get(fixture, seconds), seconds)
-        if entry["case"] in cases and entry["outcome"] == "passed":
-            cases[entry["case"]].seconds = min(cases[entry["case"]].seconds, entry["seconds"])
-    return cases, fixture_seconds
+def read_corrected_costs():
+    """Recording lines inflates the costs, so those of the last ``make test`` replace them."""
+    corrections = read_costs([LAST_MAIN])
+    return {case: corrections.get(case, cost) for case, cost in sorted(read_costs(MEASURED).items())}
 
 
 def read_lines(folders):
@@ -132,19 +106,17 @@ def read_lines(folders):
     return found
 
 
-def attach_lines(cases, found):
-    """Give each case its lines, and return the weight of every line."""
+def number_lines(found):
+    """Return each case's lines as an array, numbered through all source files."""
     sizes = defaultdict(int)
     for files in found.values():
         for path, bits in files.items():
             sizes[path] = max(sizes[path], bits.bit_length())
     starts = dict(zip(sizes, np.cumsum([0, *sizes.values()]), strict=False))
-    for name in cases.keys() & found.keys():
-        parts = [starts[path] + _set_bits(bits) for path, bits in found[name].items()]
-        cases[name].lines = np.concatenate(parts).astype(np.int32)
-    central = tuple(f"{ROOT}/{folder}" for folders in CENTRAL.values() for folder in folders)
-    is_central = [path.startswith(central) for path in sizes]
-    return np.repeat(np.where(is_central, CENTRAL_WEIGHT, 1.0), list(sizes.values()))
+    return {
+        case: np.concatenate([starts[path] + _set_bits(bits) for path, bits in files.items()]).astype(np.int32)
+        for case, files in found.items()
+    }
 
 
 def _set_bits(bits):
@@ -152,83 +124,64 @@ def _set_bits(bits):
     return np.flatnonzero(np.unpackbits(packed, bitorder="little"))
 
 
-class Choice:
-    """The cases that are chosen so far, what they cost, and what a further one would add."""
+def choose_by_rule(costs, lines, required):
+    """Return the cases that stay whatever lines they add."""
+    chosen = {case for case, cost in costs.items() if cost < (CHEAP_S if case in lines else CHEAP_WITHOUT_LINES_S)}
+    for pattern in required:
+        matches = [case for case in costs if fnmatchcase(case, pattern)]
+        assert matches, f"no measured case matches {pattern}; correct REQUIRED"
+        chosen.update(matches)
+    files = {file_of(case) for case in chosen}
+    for case in sorted(costs, key=costs.get):
+        if file_of(case) not in files and costs[case] <= FIRST_OF_FILE_S:
+            chosen.add(case)
+            files.add(file_of(case))
+    return chosen
 
-    def __init__(self, weights, fixture_seconds):
-        self.names = set()
-        self.seconds = 0.0
-        self._weights = weights
-        self._unpaid = dict(fixture_seconds)
-        self._functions_per_line = np.zeros(len(weights))
-        self._lines_of_function = defaultdict(lambda: np.empty(0, np.int32))
 
-    def cost(self, case):
-        return case.seconds + sum(self._unpaid.get(fixture, 0) for fixture in case.fixtures)
+class CoveredLines:
+    """The lines that the chosen cases run, and what a further case would add."""
 
-    def gain_per_second(self, case):
-        lines = self._new_lines(case)
-        gain = (self._weights[lines] / (self._functions_per_line[lines] + 1) ** REPETITION_EXPONENT).sum()
-        return float(gain) / max(self.cost(case), CHEAP_S)
+    def __init__(self, lines):
+        self._lines = lines
+        self._functions_per_line = np.zeros(1 + max(numbers.max(initial=0) for numbers in lines.values()))
+        self._lines_of_function = defaultdict(lambda: NO_LINES)
 
-    def add_cheap(self, cases):
-        for case in cases:
-            if case.name not in self.names and self.cost(case) < CHEAP_S:
-                self.add(case)
-
-    def add_first_of_files(self, cases):
-        by_file = defaultdict(list)
-        for case in cases:
-            by_file[case.name.partition("::")[0]].append(case)
-        for members in by_file.values():
-            cheapest = min(members, key=self.cost)
-            if self.names.isdisjoint(case.name for case in members) and self.cost(cheapest) <= FIRST_OF_FILE_S:
-                self.add(cheapest)
+    def gain(self, case):
+        return float(((self._functions_per_line[self._new_lines(case)] + 1) ** -REPETITION_EXPONENT).sum())
 
     def add(self, case):
-        if case.name in self.names:
-            return
-        self.names.add(case.name)
-        self.seconds += self.cost(case)
-        for fixture in case.fixtures:
-            self._unpaid.pop(fixture, None)
-        lines, function = self._new_lines(case), function_of(case.name)
+        lines, function = self._new_lines(case), function_of(case)
         self._functions_per_line[lines] += 1
         self._lines_of_function[function] = np.concatenate([self._lines_of_function[function], lines])
 
     def _new_lines(self, case):
         """Its lines that no chosen case of the same function runs: those would make the same checks."""
-        return case.lines[~np.isin(case.lines, self._lines_of_function[function_of(case.name)])]
+        lines = self._lines.get(case, NO_LINES)
+        return lines[~np.isin(lines, self._lines_of_function[function_of(case)])]
 
 
-def choose(cases, weights, fixture_seconds, budget_s=BUDGET_S, required=REQUIRED):
+def choose(costs, lines, budget_s=BUDGET_S, required=REQUIRED):
     """Return the cases of ``make test``."""
-    choice = Choice(weights, fixture_seconds)
-    for pattern in required:
-        matches = [case for case in cases if fnmatchcase(case.name, pattern)]
-        assert matches, f"no measured case matches {pattern}; correct REQUIRED"
-        for case in matches:
-            choice.add(case)
-    choice.add_cheap(cases)
-    choice.add_first_of_files(cases)
-    choice.add_cheap(cases)  # those whose fixtures are paid for now
+    chosen, covered = choose_by_rule(costs, lines, required), CoveredLines(lines)
+    for case in chosen:
+        covered.add(case)
+    left_s = budget_s - sum(costs[case] for case in chosen)
 
     # A gain only falls as cases are added, so only the first of the queue needs to be looked at again.
-    queue = sorted((-choice.gain_per_second(case), index) for index, case in enumerate(cases))
+    queue = sorted((-covered.gain(case) / costs[case], case) for case in costs.keys() - chosen)
     while queue:
-        _, index = heapq.heappop(queue)
-        case = cases[index]
-        priority = -choice.gain_per_second(case)
-        if priority == 0 or choice.seconds + choice.cost(case) > budget_s:
+        _, case = heapq.heappop(queue)
+        priority = -covered.gain(case) / costs[case]
+        if priority == 0 or costs[case] > left_s:
             continue
         if queue and priority > queue[0][0]:
-            heapq.heappush(queue, (priority, index))
+            heapq.heappush(queue, (priority, case))
             continue
-        pays_a_fixture = choice.cost(case) > case.seconds
-        choice.add(case)
-        if pays_a_fixture:
-            choice.add_cheap(cases)
-    return choice
+        chosen.add(case)
+        covered.add(case)
+        left_s -= costs[case]
+    return chosen
 
 
 def costly_text(names, chosen):
@@ -246,11 +199,11 @@ def costly_text(names, chosen):
 
 
 def main():
-    cases, fixture_seconds = read_costs(MEASURED, LAST_MAIN)
-    weights = attach_lines(cases, read_lines(MEASURED))
-    choice = choose([cases[name] for name in sorted(cases)], weights, fixture_seconds)
-    (ROOT / COSTLY_FILE).write_text(costly_text(cases, choice.names), encoding="utf-8")
-    print(f"`make test` keeps {len(choice.names):,} of {len(cases):,} cases, for {choice.seconds:.0f} CPU-seconds")
+    costs = read_corrected_costs()
+    chosen = choose(costs, number_lines(read_lines(MEASURED)))
+    (ROOT / COSTLY_FILE).write_text(costly_text(costs, chosen), encoding="utf-8")
+    seconds = sum(costs[case] for case in chosen)
+    print(f"`make test` keeps {len(chosen):,} of {len(costs):,} cases, for {seconds:.0f} CPU-seconds")
 
 
 if __name__ == "__main__":

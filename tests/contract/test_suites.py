@@ -13,7 +13,7 @@ import suite_plugin
 import yaml
 
 from structlearn.hpc.machine.gpus import count_cuda_devices
-from tests.choose import Case, choose, costly_text
+from tests.choose import choose, costly_text, read_costs
 from tests.support.warm.cost_log import read_cases
 
 ROOT = Path(__file__).parents[2]
@@ -192,28 +192,39 @@ def test_the_gate_ends_with_totals_that_include_forked_processes(tmp_path, plugi
     assert re.fullmatch(r"FAILED \(main\): 1 passed, 1 failed, 1 skipped, .* 3,\d\d\d CPU-seconds", totals), done.stdout
     forks, fails, _ = read_cases(tmp_path / "build/costs/main")
     assert (forks["seconds"] // 1000, fails["seconds"] // 1000) == (1, 0)
-    assert forks["fixture_seconds"]["test_costs.py::shared"] // 1000 == 2
+    assert forks["fixture_seconds"]["shared"] // 1000 == 2
+    with_fixture = read_costs([tmp_path / "build/costs/main"])
+    assert [seconds // 1000 for seconds in with_fixture.values()] == [2, 1, 0]
 
 
 def test_the_budget_goes_to_the_cases_that_add_most_lines_for_a_second(tmp_path):
-    def case(name, seconds, lines, fixtures=()):
-        return Case(f"tests/test_a.py::{name}", seconds, set(fixtures), np.array(lines, np.int32))
-
-    cases = [
-        case("test_cheap", 0.01, [0, 1]),
-        case("test_cheap_after_its_fixture", 0.01, [0], ["costly"]),
-        case("test_cheapest_repetition", 0.5, [0, 1]),
-        case("test_grid[1]", 1.0, [2, 3, 4]),
-        case("test_grid[2]", 1.0, [2, 3, 4]),
-        case("test_new_lines", 2.0, [5, 6, 7, 8]),
-        case("test_required", 5.0, []),
-    ]
-    choice = choose(cases, np.ones(9), {"costly": 9.0}, budget_s=8.2, required=["*required"])
-    assert choice.seconds == pytest.approx(8.01)
+    cases = {
+        "a.py::test_cheap": (0.01, [0, 1]),
+        "a.py::test_cheapest_repetition": (0.5, [0, 1]),
+        "a.py::test_grid[1]": (1.0, [2, 3, 4]),
+        "a.py::test_grid[2]": (1.0, [2, 3, 4]),
+        "a.py::test_new_lines": (2.0, [5, 6, 7, 8]),
+        "a.py::test_required": (5.0, []),
+        "a.py::test_of_the_repository": (0.5, []),
+        "a.py::test_slow_without_lines": (1.0, []),
+        "b.py::test_dearer_of_its_file": (1.5, [0]),
+        "b.py::test_cheaper_of_its_file": (1.0, [0]),
+        "c.py::test_too_costly_for_its_file": (9.0, [0]),
+    }
+    costs = {case: seconds for case, (seconds, _) in cases.items()}
+    lines = {case: np.array(numbers) for case, (_, numbers) in cases.items() if numbers}
+    chosen = choose(costs, lines, budget_s=9.7, required=["*required"])
+    assert sum(costs[case] for case in chosen) == pytest.approx(9.51)
     (tmp_path / "tests").mkdir()
-    (tmp_path / suite_plugin.COSTLY_FILE).write_text(costly_text([case.name for case in cases], choice.names))
+    (tmp_path / suite_plugin.COSTLY_FILE).write_text(costly_text(costs, chosen))
     left_out = {entry.partition("::test_")[2] for entry in suite_plugin.read_costly(tmp_path)}
-    assert left_out == {"cheap_after_its_fixture", "cheapest_repetition", "grid[2]"}
+    assert left_out == {
+        "cheapest_repetition",
+        "grid[2]",
+        "slow_without_lines",
+        "dearer_of_its_file",
+        "too_costly_for_its_file",
+    }
 
 
 def test_the_workflow_needs_nothing_that_a_pull_request_from_a_fork_lacks():

@@ -13,14 +13,28 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.choose import CENTRAL, LAST_MAIN, MEASURED, ROOT, read_costs, read_lines
+from tests.choose import MEASURED, ROOT, read_corrected_costs, read_lines
 from tests.stress.planted_faults.mutations import mutations
-from tests.support.importable.suite_plugin import is_in_main
+from tests.support.importable.suite_plugin import file_of, is_in_main
 from tests.support.warm.cost_log import read_cases
 from tests.touched import find_tests, mirrors_of, module_of
 
 HERE = Path(__file__).parent
 TEST_TIMEOUT_S = 150
+CENTRAL = {
+    "methods": [
+        f"structlearn/{folder}/"
+        for folder in (
+            *("alrao", "budget", "methods", "penalties", "priors", "pruning", "regularizers", "scala"),
+            *("schedule_free", "shrinknets", "sparse", "training"),
+        )
+    ],
+    "exchanges": ["hpc/exchange/", "hpc/comm/", "hpc/own_loop/"],
+    "checkpoints": ["hpc/files/", "hpc/recovery/", "hpc/state/"],
+    "sweeps": ["jobs/sweep/", "jobs/clusters/", "jobs/ranks/"],
+    "statistics": ["analysis/compare/", "analysis/records/"],
+}
+"""The folders in which a fault most easily changes a result."""
 
 
 def draw_faults(count, seed):
@@ -47,25 +61,25 @@ def near_files(file):
     return {str(test) for test in [*mirrors_of(file, tests), *importing]}
 
 
-def related_cases(file, mutation, cases, lines):
+def related_cases(file, mutation, costs, lines):
     """Return the cases that ran the line, and those of files that mirror or import its module; the nearest first."""
     near = near_files(file.relative_to(ROOT))
     wanted = sum(1 << line for line in range(mutation.node.lineno, mutation.node.end_lineno + 1))
     ranked = []
-    for name, case in cases.items():
-        is_near = name.partition("::")[0] in near
+    for name, seconds in costs.items():
+        is_near = file_of(name) in near
         ran_the_line = bool(lines.get(name, {}).get(str(file), 0) & wanted)
         if ran_the_line or is_near:
-            ranked.append((not (is_near and ran_the_line), not is_near, case.seconds, name))
+            ranked.append((not (is_near and ran_the_line), not is_near, seconds, name))
     return [name for *_, name in sorted(ranked)]
 
 
-def within(names, cases, limit_s):
+def within(names, costs, limit_s):
     taken, seconds = [], 0.0
     for name in names:
-        if seconds + cases[name].seconds <= limit_s:
+        if seconds + costs[name] <= limit_s:
             taken.append(name)
-            seconds += cases[name].seconds
+            seconds += costs[name]
     return taken
 
 
@@ -73,7 +87,7 @@ def first_failure(names):
     """Run these cases until one fails, and return its name. The files come in the order of their first cases."""
     if not names:
         return ""
-    files = list(dict.fromkeys(name.partition("::")[0] for name in names))
+    files = list(dict.fromkeys(file_of(name) for name in names))
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "cases.json").write_text(json.dumps(names), encoding="utf-8")
         env = os.environ | {"OMP_NUM_THREADS": "1", "PYTEST_COSTS": folder, "PLANTED_CASES": f"{folder}/cases.json"}
@@ -86,12 +100,12 @@ def first_failure(names):
     return failed[0] if failed else f"exit code {done.returncode}: {done.stdout.splitlines()[-1:]}"
 
 
-def try_fault(file, mutation, cases, lines, limit_s):
+def try_fault(file, mutation, costs, lines, limit_s):
     source = file.read_text(encoding="utf-8")
-    related = related_cases(file, mutation, cases, lines)
+    related = related_cases(file, mutation, costs, lines)
     main = [name for name in related if is_in_main(name, ROOT)]
     others = [name for name in related if not is_in_main(name, ROOT)]
-    tried_main, tried_others = within(main, cases, limit_s), within(others, cases, limit_s)
+    tried_main, tried_others = within(main, costs, limit_s), within(others, costs, limit_s)
     try:
         file.write_text(mutation.apply(source), encoding="utf-8")
         by_main = first_failure(tried_main)
@@ -113,20 +127,20 @@ def try_fault(file, mutation, cases, lines, limit_s):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--faults", type=int, default=20)
+    parser.add_argument("--faults", type=int, default=30)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--limit", type=float, default=200, help="CPU-seconds for each suite's tests of one fault")
     parser.add_argument("--results", type=Path, default=HERE / "results")
     options = parser.parse_args()
-    cases, _ = read_costs(MEASURED, LAST_MAIN)
-    if not cases:
+    costs = read_corrected_costs()
+    if not costs:
         sys.exit("nothing is measured yet: run `make test-costs`")
     lines = read_lines(MEASURED)
     options.results.mkdir(parents=True, exist_ok=True)
     log = options.results / f"seed-{options.seed}.json"
     results = json.loads(log.read_text(encoding="utf-8")) if log.exists() else []
     for area, file, mutation in list(draw_faults(options.faults, options.seed))[len(results) :]:
-        results.append({"area": area} | try_fault(file, mutation, cases, lines, options.limit))
+        results.append({"area": area} | try_fault(file, mutation, costs, lines, options.limit))
         log.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
         print(results[-1], flush=True)
     by_main = sum(bool(result["caught_by_main"]) for result in results)

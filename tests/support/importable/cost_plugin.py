@@ -43,14 +43,14 @@ class CostLogger:
         return total - sum(self._fixtures.values())
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_fixture_setup(self, fixturedef, request):
+    def pytest_fixture_setup(self, fixturedef):
         if fixturedef.scope == "function":
             return (yield)
         start = self._seconds()
         try:
             return (yield)
         finally:
-            name = f"{request.node.nodeid}::{fixturedef.argname}"
+            name = fixturedef.argname
             self._fixtures[name] = self._fixtures.get(name, 0) + self._seconds() - start
 
     def pytest_runtest_logreport(self, report):

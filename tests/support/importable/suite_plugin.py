@@ -26,6 +26,10 @@ NAMED_CASES = pytest.StashKey[list[str]]()
 UNKNOWN_CASES = pytest.StashKey[list[str]]()
 
 
+def file_of(case):
+    return case.partition("::")[0]
+
+
 def function_of(case):
     """Return a case's id without its parameters."""
     return case.partition("[")[0]
@@ -120,7 +124,7 @@ def pytest_collection_modifyitems(config, items):
     also = set(also_file.read_text(encoding="utf-8").splitlines()) if also_file else set()
     selected, others = [], []
     for item in items:
-        is_added = item.nodeid in also or item.nodeid.partition("::")[0] in also
+        is_added = item.nodeid in also or file_of(item.nodeid) in also
         is_in_share = share is None or share_of(item.nodeid) == share or is_added
         is_selected = SUITES[suite](item) and is_in_share
         (selected if is_selected else others).append(item)
