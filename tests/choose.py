@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[1]
 MEASURED = [ROOT / "build/measured/unit", ROOT / "build/measured/ranks"]
 LAST_MAIN = ROOT / "build/costs/main"
 
-BUDGET_S = 480
+BUDGET_S = 470
 """CPU-seconds for all cases of ``make test``, on a machine that imports torch in 3 seconds. Imports and collection
 come on top."""
 CHEAP_S = 0.025
