@@ -1,6 +1,7 @@
 """The deadline of NCCL's collectives, with stand-ins for its group and its work."""
 
 import queue
+import weakref
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -83,3 +84,12 @@ def test_no_gradient_is_kept_while_the_host_runs_ahead_of_the_device(request):
     group.start_sum(gradient, "a sum", 2).wait()
     del gradient
     assert storage.expired()
+
+
+@pytest.mark.parametrize("end", [TorchGroup.close, TorchGroup.abandon])
+def test_a_group_that_has_ended_is_not_kept_for_the_exit(end):
+    group = TorchGroup(SimpleNamespace(size=lambda: 2), lambda: 600)
+    reference = weakref.ref(group)
+    end(group)
+    del group
+    assert reference() is None

@@ -308,6 +308,17 @@ def test_a_server_has_no_part_in_the_mean_of_what_workers_hold(by_itself):
         torch.testing.assert_close(found, torch.tensor([2.5 if by_itself else 2.0, 4.0]))
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_weight_averages_of_16_bits_get_their_mean(dtype):
+    def body(comm: Rank) -> torch.Tensor:
+        held = [torch.tensor([1.0 + comm.rank, 4.0], dtype=dtype)]
+        build("persyn", comm, net(0)).merge_weight_averages(held)
+        return held[0]
+
+    for found in together(2, body):
+        assert found.tolist() == [1.5, 4.0]
+
+
 def test_without_exchange_the_network_of_rank_0_is_taken_exactly():
     models = [net(rank) for rank in range(2)]
     expected = {name: value for name, value in values(models[0]).items() if is_float(name)}

@@ -475,6 +475,14 @@ def test_analysis_reads_the_file_as_it_reads_the_folder(folder, tmp_path, load) 
     assert damaged.got.startswith("left out when it was collected: record.h5 cannot be read (")
 
 
+def test_a_run_whose_group_cannot_be_opened_is_reported(folder, tmp_path, load) -> None:
+    collect_sweep(folder.path, tmp_path / "all.h5", as_json=False)
+    with h5py.File(tmp_path / "all.h5", "a") as file:
+        del file["run7"]
+        file["run7"] = h5py.SoftLink("/nowhere")
+    assert [problem.path.parent.name for problem in load(tmp_path / "all.h5").problems] == ["run7"]
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("one_layout")
 def test_a_report_of_the_file_is_that_of_the_folder(folder, tmp_path, load) -> None:

@@ -111,6 +111,18 @@ def test_bfloat16_follows_within_its_rounding():
     torch.testing.assert_close(found, list(by_the_paper(start.double(), gradients.double())), rtol=0.02, atol=0.01)
 
 
+def test_an_amended_step_moves_the_average_as_a_step_of_z_does():
+    parameter, change = nn.Parameter(random(5)), random(5, seed=2)
+    optimizer = ScheduleFreeAdamW([parameter], lr=0.1, betas=(0.9, 0.999))
+    for gradient in random(4, 5, seed=1):
+        parameter.grad = gradient
+        optimizer.step()
+    before = parameter.detach() - optimizer.lead(parameter)
+    with optimizer.amending_step():  # the fourth z is a quarter of x, and y = 0.9 x + 0.1 z
+        parameter.detach().add_((0.9 / 4 + 0.1) * change)
+    torch.testing.assert_close(parameter.detach() - optimizer.lead(parameter), before + change / 4)
+
+
 def test_the_rate_zero_moves_nothing():
     start = random(5)
     assert all(each.equal(start) for each in stepped(start.clone(), random(3, 5), lr=0.0, weight_decay=0.1))

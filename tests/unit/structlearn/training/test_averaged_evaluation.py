@@ -410,3 +410,14 @@ def test_generate_and_save_pretrained_use_the_average(tmp_path):
     expected, generated, loaded = (model.generate(tokens, **options).logits for model in models)
     torch.testing.assert_close(generated, expected, rtol=0, atol=0)
     torch.testing.assert_close(loaded, expected)
+
+
+def test_a_first_step_through_the_parts_does_not_count_as_training_in_evaluation_mode():
+    source, run = train(prepared()), prepared()
+    run.load_state_dict(source.state_dict())
+    outputs = INPUTS[6]
+    for layer in run.model:
+        outputs = layer(outputs)
+    run.loss(outputs, CLASSES[6]).backward()
+    run.active_optimizer.step()
+    torch.testing.assert_close(evaluate(run, torch.enable_grad), evaluate(run))
