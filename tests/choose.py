@@ -2,20 +2,24 @@
 
 Cheap cases, required ones and one case of nearly each file stay. The rest of the budget goes to the cases that add the
 most for a CPU-second: a case adds each source line that it runs, and the line counts less with every chosen test
-function that runs it already.
+function that runs it already. Many tests run a line without checking it, so it counts once more among the tests that
+mirror or import its module.
 """
 
+import ast
 import heapq
 import sqlite3
 from collections import Counter, defaultdict
 from contextlib import closing
 from fnmatch import fnmatchcase
+from functools import cache
 from pathlib import Path
 
 import numpy as np
 
 from tests.support.importable.suite_plugin import COSTLY_FILE, file_of, function_of
 from tests.support.warm.cost_log import read_cases
+from tests.touched import find_tests, mirrors_of, module_of
 
 ROOT = Path(__file__).parents[1]
 MEASURED = [ROOT / "build/measured/unit", ROOT / "build/measured/ranks"]
@@ -104,6 +108,34 @@ def read_lines(folders):
         for case, path, bits in rows:
             found[case][path] |= int.from_bytes(bits, "little")
     return found
+
+
+@cache
+def _imports():
+    """Return each test file with the modules and names that it imports with ``from``."""
+    found = {test: set() for test in find_tests(ROOT)}
+    for test, names in found.items():
+        for node in ast.walk(ast.parse((ROOT / test).read_text(encoding="utf-8"))):
+            if isinstance(node, ast.ImportFrom):
+                names.update([node.module, *(f"{node.module}.{alias.name}" for alias in node.names)])
+    return found
+
+
+@cache
+def near_tests(path):
+    """Return the test files that mirror a source file, or import from it."""
+    file = Path(path).relative_to(ROOT)
+    module = "structlearn." + ".".join(module_of(file).parts).removeprefix("structlearn.")
+    importing = [test for test, names in _imports().items() if module in names]
+    return {str(test) for test in [*mirrors_of(file, list(_imports())), *importing]}
+
+
+def repeat_near_lines(found):
+    """Return the lines, with a second copy of each source file for the cases that are near it."""
+    return {
+        case: files | {f"near {path}": bits for path, bits in files.items() if file_of(case) in near_tests(path)}
+        for case, files in found.items()
+    }
 
 
 def number_lines(found):
@@ -200,7 +232,7 @@ def costly_text(names, chosen):
 
 def main():
     costs = read_corrected_costs()
-    chosen = choose(costs, number_lines(read_lines(MEASURED)))
+    chosen = choose(costs, number_lines(repeat_near_lines(read_lines(MEASURED))))
     (ROOT / COSTLY_FILE).write_text(costly_text(costs, chosen), encoding="utf-8")
     seconds = sum(costs[case] for case in chosen)
     print(f"`make test` keeps {len(chosen):,} of {len(costs):,} cases, for {seconds:.0f} CPU-seconds")

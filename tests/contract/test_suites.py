@@ -13,7 +13,7 @@ import suite_plugin
 import yaml
 
 from structlearn.hpc.machine.gpus import count_cuda_devices
-from tests.choose import choose, costly_text, read_costs
+from tests.choose import choose, costly_text, number_lines, read_costs, repeat_near_lines
 from tests.support.warm.cost_log import read_cases
 
 ROOT = Path(__file__).parents[2]
@@ -225,6 +225,21 @@ def test_the_budget_goes_to_the_cases_that_add_most_lines_for_a_second(tmp_path)
         "dearer_of_its_file",
         "too_costly_for_its_file",
     }
+
+
+def test_a_line_is_left_to_a_test_that_imports_its_module_although_others_run_it(monkeypatch):
+    near, far = "tests/unit/analysis/test_pruned_study.py", "tests/unit/analysis/test_digits.py"
+    monkeypatch.setattr("tests.choose.find_tests", lambda _: [Path(near), Path(far)])
+    costs = {
+        f"{far}::test_cheap": 0.01,
+        f"{far}::test_other": 0.4,
+        f"{near}::test_cheap": 0.01,
+        f"{near}::test_it": 0.5,
+    }
+    ran = {str(ROOT / "analysis/compare/counted_evaluations.py"): 0b110}
+    found = dict.fromkeys(costs.keys() - {f"{near}::test_cheap"}, ran)
+    chosen = choose(costs, number_lines(repeat_near_lines(found)), budget_s=0.6, required=[])
+    assert costs.keys() - chosen == {f"{far}::test_other"}
 
 
 def test_the_workflow_needs_nothing_that_a_pull_request_from_a_fork_lacks():

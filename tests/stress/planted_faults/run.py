@@ -7,17 +7,15 @@ import argparse
 import json
 import os
 import random
-import re
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-from tests.choose import MEASURED, ROOT, read_corrected_costs, read_lines
+from tests.choose import MEASURED, ROOT, near_tests, read_corrected_costs, read_lines
 from tests.stress.planted_faults.mutations import mutations
 from tests.support.importable.suite_plugin import file_of, is_in_main
 from tests.support.warm.cost_log import read_cases
-from tests.touched import find_tests, mirrors_of, module_of
 
 HERE = Path(__file__).parent
 TEST_TIMEOUT_S = 150
@@ -51,19 +49,9 @@ def draw_faults(count, seed):
         yield area, file, chance.choice(choices)
 
 
-def near_files(file):
-    """Return the test files that mirror a source file, or import it."""
-    tests = find_tests(ROOT)
-    *folders, name = "structlearn", *module_of(file).as_posix().removeprefix("structlearn/").split("/")
-    package = re.escape(".".join(folders))
-    line = re.compile(rf"^\s*(?:(?:from|import) {package}\.{name}\b|from {package} import .*\b{name}\b)", re.MULTILINE)
-    importing = [test for test in tests if line.search((ROOT / test).read_text(encoding="utf-8"))]
-    return {str(test) for test in [*mirrors_of(file, tests), *importing]}
-
-
 def related_cases(file, mutation, costs, lines):
     """Return the cases that ran the line, and those of files that mirror or import its module; the nearest first."""
-    near = near_files(file.relative_to(ROOT))
+    near = near_tests(file)
     wanted = sum(1 << line for line in range(mutation.node.lineno, mutation.node.end_lineno + 1))
     ranked = []
     for name, seconds in costs.items():
