@@ -11,6 +11,7 @@ these reference steps, and divided by their sum. A background write that slows b
 """
 
 import os
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -34,6 +35,7 @@ PLAIN = {
     "callbacks": [{"name": "user:StopAt", "steps": []}],
 }
 INTERRUPTED = {"callbacks": [{"name": "user:StopAt", "steps": [STEPS // 3, 2 * STEPS // 3]}]}
+SCRIPT_COMMAND = f"{shlex.quote(sys.executable)} script.py {STEPS}"
 RUNS: dict[str, dict[str, Any]] = {
     "plain": {},
     "plain again": {},
@@ -41,9 +43,9 @@ RUNS: dict[str, dict[str, Any]] = {
     "interrupted twice": INTERRUPTED,
     "50 evaluations": {"evaluation": {"every_steps": STEPS // 50, "samples": 2000}},
     "5 checkpoints": {"checkpoint": {"every_steps": STEPS // 5}},
-    "a swept script": {"command": f"python script.py {STEPS} 64 {{seed}}", "sweep": {"seeds": 1}},
+    "a swept script": {"command": f"{SCRIPT_COMMAND} 64 {{seed}}", "sweep": {"seeds": 1}},
     "batches of 256": {"data": {"name": "fashion-mnist", "batch_size": 256}},
-    "a swept script with batches of 256": {"command": f"python script.py {STEPS} 256 {{seed}}", "sweep": {"seeds": 1}},
+    "a swept script with batches of 256": {"command": f"{SCRIPT_COMMAND} 256 {{seed}}", "sweep": {"seeds": 1}},
     "two ranks": {"ranks": 2},
     "two ranks, interrupted twice": {"ranks": 2} | INTERRUPTED,
     "two ranks, 50 evaluations": {"ranks": 2, "evaluation": {"every_steps": STEPS // 50, "samples": 2000}},
