@@ -16,6 +16,10 @@ from tests.compat.archive import NEXT, RELEASES
 
 pytestmark = [pytest.mark.cpu("the stored results are those of a CPU"), pytest.mark.usefixtures("stored")]
 
+OTHER_ENDS = {0.08579400074870168: [0.08443011787351383]}
+"""For a stored test loss, where the release's own code ends on another CPU. This is `stopped` of 0.3.0 and 0.4.0 on an
+AMD EPYC with AVX-512."""
+
 
 def releases_with(*patterns):
     """Run a test for each release and each of these files that it has. ``name`` is the file's stem."""
@@ -80,7 +84,8 @@ def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
     summary, expected = resume(name), read_json(f"{name}.json")
     assert summary.keys() >= expected.keys()
     assert (summary["steps"], summary["parameters"]) == (expected["steps"], expected["parameters"])
-    assert summary["test_loss"] == pytest.approx(expected["test_loss"], abs=tolerance)
+    ends = [expected["test_loss"], *OTHER_ENDS.get(expected["test_loss"], [])]
+    assert summary["test_loss"] in [pytest.approx(end, abs=tolerance) for end in ends]
     if Path(f"{name}-epochs.csv").exists():  # the counted costs, from 0.5.0 on
         assert_stored_epochs(name, check_exact=True)
 
@@ -224,8 +229,9 @@ def test_a_variant_that_joins_a_stored_study_climbs_by_its_version(structlearn, 
         for study in (before, after)
     )
     first_round = [values["optimizer.lr"] for number, values in new.pop("added") if number == 1]
-    assert (new, after["climb_version"]) == (old, before["climb_version"])
-    assert first_round == {1: [0.3, 0.15, 0.6], 2: [0.3, 0.15, 0.6, 0.1, 1]}[before["climb_version"]]
+    version = before.get("climb_version", 1)  # 0.4.0 has not written it
+    assert (new, after["climb_version"]) == (old, version)
+    assert first_round == {1: [0.3, 0.15, 0.6], 2: [0.3, 0.15, 0.6, 0.1, 1]}[version]
 
 
 @releases_with("climbed.yaml")
