@@ -176,7 +176,7 @@ class Trainings:
         """Return whether a folder that has had `answer: last` may have a shorter run's evaluations at other steps."""
         stored, run_dir = self._stored[identifier], self._folder.run_dir(identifier)
         changes_now = stored.rule.answer == "last"
-        if not (changes_now or selection_rule.read_request(run_dir)):
+        if not (changes_now or _has_unchecked_request(run_dir)):
             return False
         from structlearn.jobs.sweep.state import reselection  # loads numpy
 
@@ -253,6 +253,16 @@ class Trainings:
 
 def _have_same_monitor(first: Training, second: Training) -> bool:
     return (first.rule.monitor, first.rule.mode) == (second.rule.monitor, second.rule.mode)
+
+
+def _has_unchecked_request(run_dir: Path) -> bool:
+    """Return whether a run has had another rule, unless `answer: best` was applied since: that checks its record."""
+    requested = selection_rule.read_request(run_dir)
+    if requested is None:
+        return False
+    status = read_status(run_dir)
+    is_applied = selection_rule.has_result(status) and not selection_rule.is_due(requested, status)
+    return not (is_applied and requested.answer == "best")
 
 
 def _find_unrecorded(run: SweepRun, training: Training, source: SweepSource) -> Iterator[str]:
