@@ -16,9 +16,11 @@ from tests.compat.archive import NEXT, RELEASES
 
 pytestmark = [pytest.mark.cpu("the stored results are those of a CPU"), pytest.mark.usefixtures("stored")]
 
-OTHER_ENDS = {0.08579400074870168: [0.08443011787351383]}
-"""For a stored test loss, where the release's own code ends on another CPU. This is `stopped` of 0.3.0 and 0.4.0 on an
-AMD EPYC with AVX-512."""
+OTHER_ENDS = {
+    0.08579400074870168: [0.08443011787351383],  # `stopped` of 0.3.0 and 0.4.0, on an AMD EPYC with AVX-512
+    0.1141443188158662: [0.11482241958802523],  # `stopped` of 0.5.0, on an AMD EPYC with AVX2
+}
+"""For a stored test loss, where the release's own code ends on another CPU."""
 
 
 def releases_with(*patterns):
