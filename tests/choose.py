@@ -25,13 +25,13 @@ ROOT = Path(__file__).parents[1]
 MEASURED = [ROOT / "build/measured/unit", ROOT / "build/measured/ranks"]
 LAST_MAIN = ROOT / "build/costs/main"
 
-BUDGET_S = 470
-"""CPU-seconds for all cases of ``make test``, on a machine that imports torch in 3 seconds. Imports and collection
+BUDGET_S = 240
+"""CPU-seconds for all cases of ``make test``, on a machine that imports torch in 1.7 seconds. Imports and collection
 come on top."""
-CHEAP_S = 0.025
-CHEAP_WITHOUT_LINES_S = 0.9
+CHEAP_S = 0.013
+CHEAP_WITHOUT_LINES_S = 0.45
 """The checks of the repository and of imports record no line, so they cannot earn their place by lines."""
-FIRST_OF_FILE_S = 2.5
+FIRST_OF_FILE_S = 1.3
 """A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
 NEWEST_RELEASE = "0.5.0"
 REQUIRED = (
@@ -61,6 +61,7 @@ REQUIRED = (
     "tests/unit/hpc/exchange/test_spectral_norms.py::*",
     "*::test_a_record_that_is_due_does_not_wait_*",
     "*::test_each_batch_script_is_kept_*",
+    "*::test_a_rank_that_saves_alone_is_told",
 )
 """Patterns of the cases that stay whatever they cost. A question mark stands for a bracket."""
 REPETITION_EXPONENT = 1.5
@@ -88,9 +89,11 @@ def read_costs(folders):
 
 
 def read_corrected_costs():
-    """Recording lines inflates the costs, so those of the last ``make test`` replace them."""
-    corrections = read_costs([LAST_MAIN])
-    return {case: corrections.get(case, cost) for case, cost in sorted(read_costs(MEASURED).items())}
+    """Recording lines inflates the costs. Those of the last ``make test`` replace them, and scale the others."""
+    measured, plain = read_costs(MEASURED), read_costs([LAST_MAIN])
+    both = measured.keys() & plain.keys()
+    scale = sum(plain[case] for case in both) / sum(measured[case] for case in both) if both else 1
+    return {case: plain.get(case, scale * cost) for case, cost in sorted(measured.items())}
 
 
 def read_lines(folders):

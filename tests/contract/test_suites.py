@@ -197,7 +197,9 @@ def test_the_gate_ends_with_totals_that_include_forked_processes(tmp_path, plugi
     assert [seconds // 1000 for seconds in with_fixture.values()] == [2, 1, 0]
 
 
-def test_the_budget_goes_to_the_cases_that_add_most_lines_for_a_second(tmp_path):
+def test_the_budget_goes_to_the_cases_that_add_most_lines_for_a_second(tmp_path, monkeypatch):
+    for name, seconds in {"CHEAP_S": 0.025, "CHEAP_WITHOUT_LINES_S": 0.9, "FIRST_OF_FILE_S": 2.5}.items():
+        monkeypatch.setattr(f"tests.choose.{name}", seconds)
     cases = {
         "a.py::test_cheap": (0.01, [0, 1]),
         "a.py::test_cheapest_repetition": (0.5, [0, 1]),
