@@ -238,3 +238,9 @@ def test_one_entry_in_the_table_takes_a_new_column_to_the_paper(write, tmp_path)
     assert selected[0].items() >= shown.items()
     assert (last[0]["Zero weights (%)"], last[0]["Energy (k)"]) == ("40.0", "20.0")
     assert axis == [*(5000 * EPOCHS), *(10_000 * EPOCHS)]
+
+
+@pytest.mark.parametrize("devices", ["[CPU", '"CPU"', "[1]"], ids=["no JSON", "no list", "no texts"])
+def test_devices_that_are_no_list_of_texts_are_refused(tmp_path, write_run, devices) -> None:
+    with pytest.raises(RecordError, match="attribute devices"):
+        load(write_run(tmp_path / "a", epochs=1, devices=devices))

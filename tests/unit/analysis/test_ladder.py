@@ -197,6 +197,12 @@ def test_a_baseline_that_gets_worse_counts_with_its_least_length_and_is_named(la
     assert math.isnan(cell_of(table, "Muon", "2B tokens")["speedup"])
 
 
+def test_between_two_runs_the_error_is_that_of_a_loss_that_falls_with_the_inverse_of_the_length() -> None:
+    needed = FinishedRuns([(1, -1 / 1), (4, -1 / 4)]).length_to(-1 / 2)
+    assert needed.length == pytest.approx(4 ** (2 / 3))
+    assert needed.length * needed.error == pytest.approx(2)
+
+
 @pytest.mark.parametrize("against", ["tokens", "tokens.per_parameter"])
 def test_tokens_per_parameter_are_lengths_too(ladder, against) -> None:
     runs = ladder.runs.rename(columns={"config.tokens": "config.tokens.per_parameter"})

@@ -6,6 +6,7 @@ import pytest
 from scipy import stats
 
 from structlearn.analysis.compare.importance import (
+    MIN_SEGMENT,
     _key_basis,
     _numeric_ranks,
     _orthonormal_span,
@@ -145,6 +146,18 @@ def test_the_breakpoint_is_the_best_of_all_least_squares_fits(rng) -> None:
     _, found = best_breakpoint(ranks, span, score - span @ (span.T @ score))
     steps = [ranks > cut for cut in set(ranks) if 2 <= (ranks > cut).sum() <= 33]
     assert unexplained(found) == pytest.approx(min(unexplained(np.column_stack([up, up * ranks])) for up in steps))
+
+
+def test_a_cliff_has_the_p_value_of_its_f_test_times_the_number_of_positions(rng) -> None:
+    ranks = np.arange(1.0, 21)
+    score, span = (ranks > 12) + rng.normal(0, 0.05, 20), _orthonormal_span([ranks], 20)
+    residuals = score - span @ (span.T @ score)
+    log_p, columns = best_breakpoint(ranks, span, residuals)
+    assert columns[:, 0].tolist() == (ranks > 12).tolist()
+    (unexplained,) = np.linalg.lstsq(np.column_stack([span, columns]), score, rcond=None)[1]
+    statistic = (residuals @ residuals - unexplained) / 2 / (unexplained / 16)
+    positions = len(ranks) - 2 * MIN_SEGMENT + 1
+    assert log_p == pytest.approx(np.log(positions * stats.f.sf(statistic, 2, 16)))
 
 
 def test_a_strong_key_is_found_among_many_idle_ones_in_a_small_search(rng) -> None:

@@ -11,7 +11,9 @@ import pytest
 from structlearn.analysis.grouping import group_runs
 from structlearn.analysis.load import load
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths, mean_widths
+from structlearn.analysis.records.reader import read_record
 from structlearn.analysis.records.record_schema import RecordError
+from structlearn.analysis.records.run_summary import summarize_run
 from structlearn.analysis.report import report
 from structlearn.analysis.style import render_figure
 
@@ -128,6 +130,14 @@ def test_a_run_is_shown_with_the_network_that_it_answers_with(tmp_path: Path, wr
             assert run[name] == row[name]
         assert run["parameters"] == (7 if answer else 3)
         assert run["epochs"] == 4
+
+
+def test_a_summary_has_the_size_of_the_model_at_the_epoch_of_its_answer(tmp_path: Path, write_run: Make) -> None:
+    file = write_run(tmp_path / "a", epochs=3, answer_epoch=2)
+    with h5py.File(file, "a") as handle:
+        handle["epochs/parameters"][...] = [9, 7, 5]
+    summary = summarize_run("a", "a", read_record(file))
+    assert (summary["answer_epoch"], summary["parameters"], summary["epochs"]) == (2, 7, 3)
 
 
 @pytest.mark.parametrize("answer", [-1, "two"])

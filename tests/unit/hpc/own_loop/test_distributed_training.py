@@ -100,6 +100,14 @@ def test_steps_and_states_need_the_ranks_own_weights():
         train(run, optimizer)
 
 
+def test_no_level_begins_after_the_training_has_finished():
+    run = prepared(m.local_sgd(tau=2), m.ticket())
+    train(run, run.optimizer(torch.optim.SGD, lr=0.1), INPUTS[:1])
+    run.finish()
+    with pytest.raises(RuntimeError, match=r"next_level\(\).*finish\(\)"):
+        run.next_level()
+
+
 def test_distributed_data_parallel_is_refused():
     run = prepared(m.local_sgd(tau=2))
     optimizer = run.optimizer()

@@ -18,9 +18,10 @@ def watch(monkeypatch, tmp_path):
     monkeypatch.setattr(lost_hosts, "atexit", Mock())
     monkeypatch.setattr(lost_hosts, "exclude_ranks", lambda _, ranks: events.put(ranks))
 
-    def start(hosts, silent):
-        monkeypatch.setattr(lost_hosts, "HostLinks", lambda *_: Mock(silent=set(silent), ended=set(), connect=list))
-        comm = Mock(rank=0, mark_failed=lambda _: False)
+    def start(hosts, silent, hidden=(), rank=0):
+        links = Mock(silent=set(silent), ended=set(), connect=lambda: list(hidden))
+        monkeypatch.setattr(lost_hosts, "HostLinks", lambda *_: links)
+        comm = Mock(rank=rank, mark_failed=lambda _: False)
         started.append(lost_hosts.HostWatch(tmp_path, comm, list(hosts), 60, events.put))
         return started[0], events
 
@@ -42,3 +43,12 @@ def test_after_a_split_the_larger_side_acts_first_or_else_that_with_the_lowest_r
     host_watch, _ = watch("abcd", silent="")
     assert host_watch._goes_first(lost=second)
     assert not host_watch._goes_first(lost=first)
+
+
+@pytest.mark.parametrize(("rank", "hidden", "notices"), [(0, ["node7"], 1), (1, ["node7"], 0), (0, [], 0)])
+def test_the_first_rank_names_a_host_that_it_cannot_connect_to(watch, capsys, rank, hidden, notices):
+    host_watch, _ = watch(["node6", "node6", "node7"], silent=(), hidden=hidden, rank=rank)
+    host_watch.close()
+    host_watch._thread.join(60)
+    lines = capsys.readouterr().err.splitlines()
+    assert ["node7" in line for line in lines] == [True] * notices

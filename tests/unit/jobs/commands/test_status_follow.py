@@ -140,6 +140,16 @@ def test_a_scheduler_that_does_not_respond_is_waited_for_but_not_forever(cluster
     assert capsys.readouterr().out.count("the scheduler does not respond") == 1
 
 
+@pytest.mark.parametrize(("state", "jobs"), [("stopped", {}), ("done", None)], ids=["stopped", "done, in an outage"])
+def test_watching_ends_at_once_if_no_run_can_be_requeued(cluster, state, jobs):
+    for name in "abc":
+        cluster.report(name, state, None)
+    cluster.jobs = jobs
+    snapshot = run_watcher.SweepWatcher(cluster.folder).poll()
+    assert [each.kind for each in snapshot.states] == [state] * 3
+    assert (snapshot.ended, snapshot.unreachable) == (True, jobs is None)
+
+
 def test_ctrl_c_prints_the_last_table(cluster, capsys):
     for name in "bc":  # without it, advice on a purge would follow the table
         cluster.folder.run_dir(name).mkdir(exist_ok=True)

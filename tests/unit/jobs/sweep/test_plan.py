@@ -4,6 +4,7 @@ import json
 import shutil
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -165,6 +166,16 @@ def test_jobs_take_the_runs_that_a_full_queue_has_refused(limited, sweep):
     assert [state.kind for state in query_run_states(limited.folder)] == ["pending"] * 3
     assert limited.finish().keys() == {"done"}
     assert set(limited.starts.values()) == {1}
+
+
+def test_a_waiting_run_that_is_submitted_again_and_rejected_waits_no_longer(limited, monkeypatch):
+    with pytest.raises(RunError):
+        limited.send(variants=FIXED, seeds=3)
+    assert len(Backlog.read(limited.folder).runs) == 1
+    monkeypatch.setattr(limited, "submit", Mock(side_effect=RunError("no such account")))
+    with pytest.raises(RunError, match="no such account"):
+        limited.send(variants=FIXED, seeds=3)
+    assert [state.kind for state in query_run_states(limited.folder)] == ["pending", "pending", "new"]
 
 
 def test_jobs_that_start_together_ask_the_cluster_once_in_an_interval(limited, monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -298,3 +299,14 @@ def test_features_that_overflow_are_not_the_heads_fault() -> None:
 def test_adopting_gives_a_network_and_its_optimiser() -> None:
     net, optimizer = adopt(perceptron(), optimizer="adam", task="regression", heads=4, lr_max=0.1)
     assert (net.task, net.switch.count, len(optimizer.rates["model.2"])) == ("regression", 4, 4)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [({}, {}), ({"tie_word_embeddings": True}, {"tie_word_embeddings": False})]
+)
+def test_untying_changes_a_config_only_if_it_declares_the_tie(before: dict, after: dict) -> None:
+    model = nn.Sequential(nn.Embedding(5, 4), nn.Linear(4, 5, bias=False))
+    model[1].weight, model.config = model[0].weight, SimpleNamespace(**before)
+    net = Alrao(model, heads=K)
+    assert net.untied
+    assert vars(net.model.config) == after

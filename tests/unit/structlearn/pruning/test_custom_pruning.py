@@ -13,6 +13,7 @@ from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.method import Method
 from structlearn.pruning.unit_tensors import UnitTensors
 from structlearn.regularizers import Regularizer
+from structlearn.regularizers.parameter_state import ParameterStateHook
 from structlearn.structure import Structure
 
 
@@ -216,6 +217,14 @@ def regularizer_with(**hooks):
 def test_a_hook_that_cannot_be_called_is_refused(method, words):
     with pytest.raises(ValueError, match=words):
         start(method)
+
+
+def test_the_parameter_state_of_a_regularizer_starts_on_the_device_of_its_parameter():
+    model = nn.Linear(2, 3, device="meta")
+    regularizer = type("Term", (Regularizer,), {"loss": nothing})(model)
+    regularizer.parameter_state["bias"] = {"start": torch.zeros(3)}
+    ParameterStateHook(model, regularizer)
+    assert regularizer.parameter_state["bias"]["start"].is_meta
 
 
 def test_helpers_may_look_like_hooks_and_optional_hooks_may_be_missing():

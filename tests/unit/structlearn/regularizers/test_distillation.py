@@ -59,6 +59,15 @@ def test_a_segmentation_has_its_classes_on_axis_1(task):
     torch.testing.assert_close(distillation.loss(y), expected)
 
 
+def test_coarse_logits_are_compared_at_the_resolution_of_the_masks():
+    student, teacher = nn.Conv2d(2, 3, 2, stride=2), nn.Conv2d(2, 3, 4, stride=4)
+    x, y = torch.randn(2, 2, 8, 12), torch.randint(3, (2, 8, 12)).index_fill(1, torch.tensor([0]), -100)
+    distillation = Distillation(student, teacher, task="segmentation")
+    enlarged = (nn.functional.interpolate(net(x), (8, 12), mode="bilinear") for net in (student, teacher))
+    expected = divergence(*(each.movedim(1, -1) for each in enlarged))[:, 1:].mean()
+    torch.testing.assert_close(distillation.loss(y), expected)
+
+
 def test_labels_have_the_binary_form_and_a_regression_the_squared_error():
     x, y = torch.randn(2, 4), torch.tensor([[1.0, 0, -100], [-100, 1, 1]])
     student, teacher = mlp(0), mlp(1)

@@ -1,6 +1,7 @@
 """Compressed gossip among simulated ranks: one thread steps them in a seeded order, and none can wait."""
 
 import random
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.compressed.gossip import OfferSchedule, neighbors_of
 from structlearn.hpc.exchange.compressed.rounds import GossipPass, Outgoing, Rounds
 from structlearn.hpc.exchange.messages import message_format
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.weight_parts import Part
 from tests.support import channel
 
@@ -49,11 +51,11 @@ class Ranks:
 
     def run(self, ticks, speeds=None, noise=0.0):
         """Return the sum of the ranks' own steps."""
-        made = torch.zeros(NUMEL, dtype=torch.float64)
+        made = torch.zeros_like(self.models[0][0])
         for _ in range(ticks):
             for rank in self.draw.sample(range(len(self.models)), len(self.models)):
                 if self.draw.random() < (speeds or {}).get(rank, 1):
-                    made += (change := noise * self.noise())
+                    made += (change := noise * self.noise()[: len(made)])
                     self.models[rank][0].detach().add_(change)
                     self.steps[rank] += 1
                     self.exchanges[rank].after_step(self.steps[rank])
@@ -85,6 +87,20 @@ def test_the_sum_of_the_weights_is_exact_and_every_message_arrives(size, options
     counters = [each.counters for each in ranks.exchanges]
     assert sum(each.sent for each in counters) == sum(each.received for each in counters) > 5 * size
     assert [each.mass for each in counters] == [1 / size] * size
+
+
+def test_after_a_cut_the_ranks_mix_the_remaining_weights_under_a_new_structure_version():
+    ranks, kept = Ranks(2, spread=1.0, compress="bf16"), 200
+    cut = CutTransform(SimpleNamespace(carry=lambda _, value: value[:kept].clone()), {})
+    for model, exchange in zip(ranks.models, ranks.exchanges, strict=True):
+        model[0] = nn.Parameter(cut.carry("0", model[0].detach()))
+        exchange.restructure(cut)
+    assert [each.structure_version for each in ranks.exchanges] == [1, 1]
+    expected, spread = ranks.weights.sum(0), ranks.spread
+    ranks.run(4)
+    ranks.quiesce()
+    torch.testing.assert_close(ranks.weights.sum(0), expected, rtol=0, atol=1e-12)
+    assert ranks.spread < spread / 2
 
 
 @pytest.mark.cpu

@@ -6,8 +6,10 @@ import pytest
 import torch
 from torch import nn
 
+from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.exchange.messages import flat_weights
+from structlearn.hpc.exchange.messages.weight_parts import PartReader, Placed
 
 
 @pytest.fixture(autouse=True)
@@ -46,6 +48,13 @@ def test_a_large_weight_is_changed_in_place_also_after_its_data_was_replaced():
         (part,) = weights.parts()
         assert part.blocks.data_ptr() == model[0].data_ptr()
         model[0].data = model[0].data.clone()
+
+
+@pytest.mark.parametrize(("blocks", "is_viewed"), [(2, False), (3, True)])
+def test_a_weight_is_changed_in_place_only_from_the_given_size(blocks, is_viewed):
+    weight = torch.ones(blocks * CODEC_BLOCK)
+    (part,) = PartReader(weight, min_viewed=3 * CODEC_BLOCK).read([[Placed(0, weight)]])
+    assert (part.blocks.data_ptr() == weight.data_ptr()) == is_viewed
 
 
 @pytest.mark.parametrize("rows", [2, 200])
