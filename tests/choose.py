@@ -1,9 +1,9 @@
 """Write ``tests/costly.txt``, the cases that ``make test`` leaves out, from what ``make test-costs`` has measured.
 
-Cheap cases, required ones and one case of nearly each file stay. The rest of the budget goes to the cases that add the
-most for a CPU-second: a case adds each source line that it runs, and the line counts less with every chosen test
-function that runs it already. Many tests run a line without checking it, so it counts once more among the tests that
-mirror or import its module.
+Cheap cases, required ones, and one case of each cheap function and of nearly each file stay. The rest of the budget
+goes to the cases that add the most for a CPU-second: a case adds each source line that it runs, and the line counts
+less with every chosen test function that runs it already. Many tests run a line without checking it, so it counts once
+more among the tests that mirror or import its module.
 """
 
 import ast
@@ -25,12 +25,14 @@ ROOT = Path(__file__).parents[1]
 MEASURED = [ROOT / "build/measured/unit", ROOT / "build/measured/ranks"]
 LAST_MAIN = ROOT / "build/costs/main"
 
-BUDGET_S = 290
+BUDGET_S = 308
 """CPU-seconds for all cases of ``make test``, on a machine that imports torch in 1.7 seconds. Imports and collection
 come on top."""
 CHEAP_S = 0.013
 CHEAP_WITHOUT_LINES_S = 0.45
 """The checks of the repository and of imports record no line, so they cannot earn their place by lines."""
+FIRST_OF_FUNCTION_S = 0.08
+"""A function has checks of its own even if it adds no line, so its cheapest case stays up to this cost."""
 FIRST_OF_FILE_S = 1.3
 """A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
 NEWEST_RELEASE = "0.5.0"
@@ -166,11 +168,12 @@ def choose_by_rule(costs, lines, required):
         matches = [case for case in costs if fnmatchcase(case, pattern)]
         assert matches, f"no measured case matches {pattern}; correct REQUIRED"
         chosen.update(matches)
-    files = {file_of(case) for case in chosen}
-    for case in sorted(costs, key=costs.get):
-        if file_of(case) not in files and costs[case] <= FIRST_OF_FILE_S:
-            chosen.add(case)
-            files.add(file_of(case))
+    for group_of, limit_s in ((function_of, FIRST_OF_FUNCTION_S), (file_of, FIRST_OF_FILE_S)):
+        groups = {group_of(case) for case in chosen}
+        for case in sorted(costs, key=costs.get):
+            if group_of(case) not in groups and costs[case] <= limit_s:
+                chosen.add(case)
+                groups.add(group_of(case))
     return chosen
 
 

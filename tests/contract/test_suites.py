@@ -229,6 +229,13 @@ def test_the_budget_goes_to_the_cases_that_add_most_lines_for_a_second(tmp_path,
     }
 
 
+def test_a_cheap_function_keeps_its_cheapest_case_although_it_adds_no_line(monkeypatch):
+    monkeypatch.setattr("tests.choose.FIRST_OF_FUNCTION_S", 0.3)
+    costs = {"a.py::test_first": 0.1, "a.py::test_grid[1]": 0.25, "a.py::test_grid[2]": 0.2, "a.py::test_dear": 0.4}
+    lines = {case: np.array([0]) for case in costs}
+    assert choose(costs, lines, budget_s=0, required=[]) == {"a.py::test_first", "a.py::test_grid[2]"}
+
+
 def test_a_line_is_left_to_a_test_that_imports_its_module_although_others_run_it(monkeypatch):
     near, far = "tests/unit/analysis/test_pruned_study.py", "tests/unit/analysis/test_digits.py"
     monkeypatch.setattr("tests.choose.find_tests", lambda _: [Path(near), Path(far)])
