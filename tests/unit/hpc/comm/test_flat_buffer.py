@@ -93,7 +93,7 @@ def test_other_tensors_of_the_same_shapes_may_be_packed():
 
 @pytest.mark.parametrize("wrong", [[torch.zeros(2)], [torch.zeros(2), torch.zeros(4)]])
 def test_tensors_of_other_shapes_are_refused(wrong):
-    with pytest.raises(RuntimeError):
+    with pytest.raises((RuntimeError, ValueError)):  # on a device, zip notices a missing tensor before torch does
         FlatBuffer([torch.zeros(2), torch.zeros(3)]).pack(wrong)
 
 
