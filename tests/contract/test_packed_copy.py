@@ -178,3 +178,10 @@ def test_no_changed_byte_leaves_the_copy_valid_and_a_cut_is_an_error(sweep, copy
     for length in range(end + 1, len(content)):
         with pytest.raises(ValueError, match="truncated file"):
             copy_in(content[:length])
+
+
+def test_a_record_that_is_large_or_holds_objects_gets_no_copy():
+    assert writer.pack_record({"run_id": "abc"}, {"a": np.zeros(writer.MAX_PACKED_BYTES, "u1")})
+    assert not writer.pack_record({"run_id": "abc"}, {"a": np.zeros(writer.MAX_PACKED_BYTES + 1, "u1")})
+    assert not writer.pack_record({"run_id": "abc"}, {"a": np.array(["of variable", "length"], object)})
+    assert not writer.pack_record({"run_id": ["abc"]}, {"a": np.zeros(2)})

@@ -344,3 +344,10 @@ def test_a_record_that_is_being_written_can_be_read(tmp_path: Path, write_run: M
     file = write_run(tmp_path / "a")
     with h5py.File(file, "a"):
         assert isinstance(load(file).epochs, pd.DataFrame)
+
+
+def test_a_link_to_a_folder_of_runs_is_followed(tmp_path: Path, write_run: Make) -> None:
+    write_run(tmp_path / "scratch" / "a")
+    (tmp_path / "runs").mkdir()
+    (tmp_path / "runs" / "more").symlink_to("../scratch")
+    assert load(tmp_path / "runs").runs["run"].tolist() == ["more/a"]

@@ -16,7 +16,7 @@ from structlearn.analysis.compare.importance import (
     varying_factors,
 )
 from structlearn.analysis.compare.paired_differences import format_differences, paired_differences
-from structlearn.analysis.compare.search_results import SearchResults
+from structlearn.analysis.compare.search_results import SearchResults, effect_figure
 from structlearn.analysis.plots.pareto import front
 from structlearn.analysis.seed_statistics import t_critical_value
 
@@ -203,3 +203,18 @@ def test_the_jackknife_is_a_fit_without_each_row(rng) -> None:
         left, right = np.delete(design, row, 0), np.delete(score, row)
         fit, _, rank, _ = np.linalg.lstsq(left, right, rcond=1e-9)
         assert variance == pytest.approx(((left @ fit - right) ** 2).sum() / (19 - rank))
+
+
+def test_the_share_of_a_cliff_does_not_depend_on_the_unit_of_the_score():
+    rng = np.random.default_rng(0)
+    x = pd.DataFrame({"a": rng.random(40)})
+    score = (x.a > 0.3) + 0.05 * rng.normal(size=40)
+    pd.testing.assert_frame_equal(key_importance(x, 1e-8 * score), key_importance(x, score))
+
+
+def test_the_figure_of_a_search_has_the_shares_and_a_panel_for_the_key():
+    settings = pd.DataFrame({"width": [8, 16] * 10}, dtype=object)
+    found = SearchResults(settings, np.tile([1.0, 2.0], 10) + np.arange(20) / 100, "valid_loss", None)
+    shares, panel = effect_figure(found, "search").axes
+    assert [label.get_text() for label in shares.get_yticklabels()] == ["width"]
+    assert panel.get_xlabel() == "width"

@@ -4,6 +4,7 @@ import json
 import shutil
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import h5py
 import numpy as np
@@ -12,7 +13,13 @@ import pytest
 
 from structlearn import analysis
 from structlearn.analysis.compare.unlike_scores import describe_unlike_scores
-from structlearn.analysis.records.record_schema import RecordError
+from structlearn.analysis.records.record_schema import (
+    SCORE_CODE,
+    SCORED_SAMPLES,
+    SELECTED_EPOCH,
+    SPLIT_SIZES,
+    RecordError,
+)
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.run import train_run
@@ -239,3 +246,15 @@ def test_damaged_checksums_are_reported():
         file.attrs["score_code"] = '{"loss": 1}'
     with pytest.raises(RecordError, match="score_code"):
         analysis.load("runs")
+
+
+def test_evaluate_is_named_as_a_cause_only_if_it_has_scored_some_of_the_rows():
+    runs = pd.DataFrame({"run": ["a", "b"], "group": ["A", "B"], "seed": 0, SELECTED_EPOCH: 1, "test_loss": 0.5})
+    sizes, checksums = ['{"test": 10}', '{"test": 20}'], ['{"test": "x:1"}', '{"test": "x:2"}']
+    sources = pd.DataFrame({"run": ["a", "b"], SPLIT_SIZES: sizes, SCORED_SAMPLES: checksums, SCORE_CODE: ""})
+    of_b = {"run": "b", "score": "test_loss", "epoch": 1, "value": 0.5, "samples": 20, "samples_checksum": "x:2"}
+    evaluations = pd.DataFrame([of_b | {"code": ""}])
+    for count in (0, 1):
+        records = SimpleNamespace(sources=sources, evaluations=evaluations[:count])
+        [(sentence, _)] = describe_unlike_scores(records, runs, "test_loss")
+        assert ("evaluate" in sentence) == bool(count)

@@ -313,3 +313,13 @@ def test_a_flipped_bit_is_an_error_and_never_a_wrong_figure(path):
         except (OSError, RuntimeError, KeyError):
             errors += 1
     assert errors > len(content) / 29 / 2
+
+
+def test_a_restored_record_has_the_series_of_its_methods():
+    record, restored = Record(), Record()
+    record.declare_series(["spread"])
+    record["epochs"].append(**row("epochs", 0), spread=7.0)
+    record["steps"].append(**row("steps", 0), spread=3.0)
+    restored.load_state_dict(record.state_dict())
+    assert restored.series == ["spread"]
+    assert (restored["epochs"].last()["spread"], restored["steps"].last()["spread"]) == (7.0, 3.0)

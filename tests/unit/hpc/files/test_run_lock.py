@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -196,3 +197,20 @@ def test_survivors_take_over_although_the_lost_rank_0_keeps_its_flock(tmp_path, 
             holder.kill()
             holder.wait()
             assert is_locked(tmp_path)
+
+
+def test_a_wait_for_a_silent_holder_is_announced_once(tmp_path, monkeypatch, capsys):
+    clock, acquire = SimpleNamespace(now=0.0), run_lock.Lease.try_acquire
+
+    def sleep(_):
+        clock.now += run_lock.TAKEOVER_S / 10
+
+    def acquire_after_silence(lease, **options):
+        return acquire(lease, **options) if clock.now >= run_lock.TAKEOVER_S else None
+
+    monkeypatch.setattr(run_lock, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=sleep))
+    monkeypatch.setattr(run_lock.Lease, "try_acquire", acquire_after_silence)
+    with lock_run_dir(tmp_path, SingleProcess()):
+        [notice] = capsys.readouterr().err.splitlines()
+    assert str(tmp_path) in notice
+    assert "heartbeat" in notice

@@ -1,13 +1,16 @@
 """A run forked from the fork server equals one in a new process. Queues, slots and signals: test_local.py."""
 
 import json
+import os
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 from devices import ON_CUDA
 
+from structlearn.jobs.ranks import fork_server
 from structlearn.jobs.sweep.state.attempts import read_attempts
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.identical import differences
@@ -75,3 +78,18 @@ def test_a_command_starts_anew_where_a_fork_would_be_wrong(before, after, kind, 
     said = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=cold, text=True)
     assert said.splitlines()[-1] == f"{kind} 2"
     assert "--nonsense" in (tmp_path / "said").read_text()
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # pytest's workers have threads
+def test_a_forked_command_has_only_the_environment_that_it_is_given(tmp_path, monkeypatch):
+    def report_environment(_):
+        os.write(1, json.dumps(sorted(os.environ)).encode())
+        os._exit(0)
+
+    monkeypatch.setenv("OF_THE_SERVER", "1")
+    monkeypatch.setattr(fork_server, "_module_mtimes", {__file__: Path(__file__).stat().st_mtime_ns})
+    monkeypatch.setattr(fork_server, "_run_module", report_environment)
+    with (tmp_path / "said").open("wb") as file:
+        child = fork_server.start_process([sys.executable, "-m", "structlearn.jobs"], {"OWN": "1"}, file, bound=True)
+    assert child.wait(60) == 0
+    assert json.loads((tmp_path / "said").read_text()) == ["OWN"]

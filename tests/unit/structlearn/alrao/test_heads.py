@@ -100,3 +100,11 @@ def test_low_precision_features_are_taken_and_have_gradients_of_their_own_kind(k
         outputs.sum().backward()
     assert low.grad.dtype == torch.bfloat16
     torch.testing.assert_close(outputs, heads(z), rtol=0.02, atol=0.02)
+
+
+def test_a_head_with_infinite_weights_gives_the_features_no_gradient() -> None:
+    heads, z = Heads(layer(nn.Linear), 2), features(nn.Linear).requires_grad_()
+    with torch.no_grad():
+        heads.weight[1] = torch.inf
+    heads(z).unflatten(0, (2, 2, 2))[0, 0].sum().backward()  # only the finite head counts in the mixture
+    torch.testing.assert_close(z.grad, torch.zeros_like(z), **EXACT)

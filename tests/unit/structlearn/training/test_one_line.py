@@ -16,6 +16,7 @@ from torch.optim import lr_scheduler
 
 import structlearn
 from structlearn import methods as m
+from structlearn.training.user_loop.recent_inputs import InputRecorder
 
 STEPS = 12
 BUDGET = m.budget(flops=0.5, until_step=6)  # it cuts after the steps 1 and 6
@@ -485,3 +486,12 @@ def test_scaling_accumulation_clipping_and_unfreezing_work_together(methods):
     assert optimizer.lead(model.body[0].weight).any()
     assert model.eval()(batch()).isfinite().all()
     assert (size(model) < 0.6 * size(Net())) == bool(methods)
+
+
+def test_only_the_call_that_has_failed_is_forgotten():
+    model, good = nn.Linear(8, 3), batch()
+    inputs = InputRecorder(model, samples=100)
+    inputs.keep((good,), {})
+    inputs.keep((good[:, :2],), {})
+    inputs.drop_failed_call(model)
+    assert_same([call.arguments for call in inputs.calls()], [[[good], {}]])
