@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[1]
 MEASURED = [ROOT / "build/measured/unit", ROOT / "build/measured/ranks"]
 LAST_MAIN = ROOT / "build/costs/main"
 
-BUDGET_S = 420
+BUDGET_S = 460
 """CPU-seconds for all cases of ``make test``, on a machine that imports torch in 1.7 seconds. Imports and collection
 come on top. With less, it catches under 85 % of the planted faults that the related tests catch."""
 CHEAP_S = 0.013

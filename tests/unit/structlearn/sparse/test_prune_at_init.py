@@ -117,6 +117,27 @@ def test_equal_scores_are_kept_by_their_index():
     assert not any(guarded.values())
 
 
+class Residual(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.stem, self.branch, self.head = nn.Linear(2, 2), nn.Linear(2, 2), nn.Linear(2, 2)
+
+    def forward(self, x):
+        x = self.stem(x).relu()
+        return self.head(x + self.branch(x))
+
+
+def test_a_layer_keeps_a_live_weight_although_a_shortcut_keeps_the_others_live():
+    net = Residual()
+    wiring = Connectivity(Structure(net, torch.randn(2, 2)), prunable_layers(net))
+    scores = {
+        name: torch.full((2, 2), score).cpu() for name, score in {"stem": 2.0, "branch": 1.0, "head": 2.0}.items()
+    }
+    masks, guarded = select_masks(scores, 8, wiring)
+    assert guarded == {"stem": 0, "branch": 1, "head": 0}
+    assert all(wiring.live(masks).values())
+
+
 def test_rounds_prune_among_the_weights_that_are_left_and_start_from_the_same_values():
     net, data = perceptron(20, 30, 20, 5), [batch(50, 20)]
     first, other = copy.deepcopy(net), copy.deepcopy(net)
