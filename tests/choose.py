@@ -27,7 +27,7 @@ LAST_MAIN = ROOT / "build/costs/main"
 
 BUDGET_S = 460
 """CPU-seconds for all cases of ``make test``, on a machine that imports torch in 1.7 seconds. Imports and collection
-come on top. With less, it catches under 85 % of the planted faults that the related tests catch."""
+come on top. tests/stress/planted_faults/README.md says what smaller budgets catch."""
 CHEAP_S = 0.013
 CHEAP_WITHOUT_LINES_S = 0.45
 """The checks of the repository and of imports record no line, so they cannot earn their place by lines."""
