@@ -93,7 +93,8 @@ def test_other_tensors_of_the_same_shapes_may_be_packed():
 
 @pytest.mark.parametrize("wrong", [[torch.zeros(2)], [torch.zeros(2), torch.zeros(4)]])
 def test_tensors_of_other_shapes_are_refused(wrong):
-    with pytest.raises((RuntimeError, ValueError)):  # on a device, zip notices a missing tensor before torch does
+    is_unpaired = ON_CUDA and len(wrong) == 1  # on a device, zip notices a missing tensor before torch does
+    with pytest.raises(ValueError if is_unpaired else RuntimeError):
         FlatBuffer([torch.zeros(2), torch.zeros(3)]).pack(wrong)
 
 
