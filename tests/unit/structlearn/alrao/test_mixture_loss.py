@@ -129,6 +129,14 @@ def test_a_head_that_is_lost_has_no_gradient_whatever_it_answers(task: str, outp
     assert not outputs.grad[:, 1].any()
 
 
+def test_without_gradients_one_copy_of_the_outputs_is_enough_for_probabilities() -> None:
+    answers, classes, posterior = example("classification")
+    targets = torch.eye(answers.shape[-1], dtype=torch.float64)[classes]
+    loss, _ = mixture_loss("classification", answers[None], targets, posterior)
+    log_p = by_definition("classification", answers, classes)
+    torch.testing.assert_close(loss, -(log_p + posterior[:, None]).logsumexp(0).mean(), **EXACT)
+
+
 def test_where_no_head_is_finite_the_loss_says_so() -> None:
     for task in ("classification", "regression"):
         answers, targets, posterior = example(task)

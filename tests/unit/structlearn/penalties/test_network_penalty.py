@@ -405,6 +405,13 @@ def test_mistakes_are_reported(net, arguments, says):
         penalise(net, **{"strength": 1.0, **arguments})
 
 
+@pytest.mark.parametrize("mix", [0, 0.25, 1])
+def test_mix_is_the_share_of_the_l1_penalty(mix):
+    net, layers = linear()
+    penalty = penalise(net, "sparse_group_lasso", factors="usual", strength=1.0, mix=mix)
+    assert penalty.value().item() == pytest.approx(by_hand(layers, "sparse_group_lasso", "usual", mix), rel=1e-5)
+
+
 def test_proximal_steps_are_for_sgd():
     net = nn.Linear(2, 2)
     penalty = penalise(net, "l1", strength=1.0, proximal=True)
