@@ -1,14 +1,25 @@
-"""A failure of FSDP's own collectives is reported as a lost connection, after which a run is resumed."""
+"""The groups' library, and a failure of FSDP's own collectives: a lost connection, after which a run is resumed."""
 
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch.distributed import DistBackendError, HashStore, ProcessGroupGloo
 
+from structlearn.hpc.comm import shard_groups
 from structlearn.hpc.comm.deadlines import ConnectionLostError
 from structlearn.hpc.comm.shard_groups import reporting_lost_ranks
+
+
+@pytest.mark.parametrize(("kind", "library"), [("cpu", "gloo"), ("cuda", "nccl")])
+def test_the_mesh_uses_the_library_of_its_device(kind, library, monkeypatch):
+    monkeypatch.setattr(shard_groups, "uses_nccl", lambda *_: True)
+    monkeypatch.setattr(shard_groups, "start_store", lambda *_: Mock(create_mesh=lambda *arguments: arguments))
+    device = Mock(type=kind)
+    groups = shard_groups.open_shard_groups(Mock(size=2), 2, device, 60, lambda comm: comm)
+    assert groups.mesh == (library, device, 2)
 
 
 @pytest.mark.cpu

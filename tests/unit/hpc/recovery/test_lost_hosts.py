@@ -38,6 +38,15 @@ def test_the_ranks_of_a_silent_host_are_excluded_before_the_run_ends_with_its_na
     assert "host b is lost" in str(error)
 
 
+def test_nothing_is_given_up_while_all_hosts_answer(watch):
+    host_watch, events = watch("ab", silent="")
+    polls = Queue()
+    host_watch._links.poll = lambda: polls.put(None)
+    for _ in range(4):
+        polls.get(timeout=60)
+    assert events.empty()
+
+
 @pytest.mark.parametrize(("first", "second"), [([1, 2, 3], [0]), ([0, 3], [1, 2]), ([0, 1, 2], [3])])
 def test_after_a_split_the_larger_side_acts_first_or_else_that_with_the_lowest_rank(watch, first, second):
     host_watch, _ = watch("abcd", silent="")
