@@ -3,6 +3,8 @@
 import json
 import shutil
 import sys
+from dataclasses import make_dataclass
+from unittest.mock import MagicMock
 
 import h5py
 import numpy as np
@@ -13,6 +15,7 @@ from structlearn.analysis.paper.appendix.resources import _find_shared_costs
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.shared_beginning import list_beginnings
 from structlearn.hpc.loop.step import TrainingStep
+from structlearn.hpc.recovery import shorter_runs
 from structlearn.hpc.run_folder import complete_checkpoints
 from structlearn.jobs.commands.clean import clean_sweep
 from structlearn.jobs.commands.submit import submit_sweep
@@ -219,3 +222,14 @@ def test_an_optimizer_method_of_the_user_trains_all_its_steps(tmp_path, steps_ta
     (tmp_path / "shorter_runs_network.py").write_text(code)
     submit(tmp_path / "runs", [2, 4], {"optimizer": {"name": "shorter_runs_network:Mine", "lr": 0.01}})
     assert len(steps_taken) == 2 + 4
+
+
+def test_a_shared_beginning_is_restored_with_the_epoch_steps_of_all_ranks(monkeypatch):
+    """With another number, the resume would convert the step as for batches of another size."""
+    restored, engine = [], MagicMock()
+    engine.state.steps_per_epoch, engine.components.exchange.num_workers = 10, 4
+    monkeypatch.setattr(shorter_runs, "has_own_evaluations", lambda *_: True)
+    monkeypatch.setattr(shorter_runs, "restore_checkpoint", lambda _, loaded: restored.append(loaded.shared))
+    shared = {"place": {"epoch": 1, "step": 10, "seconds": 1.0}, "record": {"epochs": {}}, "costs": {}}
+    shorter_runs._restore_beginning(engine, make_dataclass("Loaded", ["step", "shared"])(10, shared), "shorter")
+    assert [each["epoch_steps"] for each in restored] == [40]

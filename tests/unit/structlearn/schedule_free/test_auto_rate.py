@@ -197,6 +197,12 @@ def test_a_recovery_at_the_end_of_an_epoch_leaves_no_bad_measurement_behind(step
     assert hook(train(run, 24)).recoveries == 1
 
 
+def test_the_usual_norm_is_measured_and_never_falls():
+    run = prepared()
+    norms = [hook(train(run, checks * CHECK_EVERY)).health.usual_norm for checks in (2, 3, 4)]
+    assert 0 < norms[0] <= norms[1] <= norms[2]
+
+
 def test_it_gives_up_and_says_so_once(caplog):
     train(prepared(), 80, bad=range(81))
     assert [each.levelname for each in caplog.records] == ["WARNING"] * MAX_RECOVERIES + ["ERROR"]
