@@ -47,6 +47,15 @@ def test_nothing_is_given_up_while_all_hosts_answer(watch):
     assert events.empty()
 
 
+@pytest.mark.parametrize(
+    ("age_s", "state", "has_ended"), [(0, "done", True), (0, "running", False), (9, "done", False)]
+)
+def test_only_a_status_of_this_attempt_says_that_the_run_has_ended(watch, monkeypatch, age_s, state, has_ended):
+    host_watch, _ = watch("ab", silent="")
+    monkeypatch.setattr(lost_hosts, "read_status", lambda _: {"heartbeat": host_watch._began - age_s, "state": state})
+    assert host_watch._has_run_ended() is has_ended
+
+
 @pytest.mark.parametrize(("first", "second"), [([1, 2, 3], [0]), ([0, 3], [1, 2]), ([0, 1, 2], [3])])
 def test_after_a_split_the_larger_side_acts_first_or_else_that_with_the_lowest_rank(watch, first, second):
     host_watch, _ = watch("abcd", silent="")
