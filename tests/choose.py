@@ -25,13 +25,13 @@ ROOT = Path(__file__).parents[1]
 MEASURED = [ROOT / "build/measured/unit", ROOT / "build/measured/ranks"]
 LAST_MAIN = ROOT / "build/costs/main"
 
-BUDGET_S = 460
+BUDGET_S = 560
 """CPU-seconds for all cases of ``make test``, on a machine that imports torch in 1.7 seconds. Imports and collection
 come on top. tests/stress/planted_faults/README.md says what smaller budgets catch."""
 CHEAP_S = 0.013
 CHEAP_WITHOUT_LINES_S = 0.45
 """The checks of the repository and of imports record no line, so they cannot earn their place by lines."""
-FIRST_OF_FUNCTION_S = 0.08
+FIRST_OF_FUNCTION_S = 0.3
 """A function has checks of its own even if it adds no line, so its cheapest case stays up to this cost."""
 FIRST_OF_FILE_S = 1.3
 """A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
@@ -64,6 +64,7 @@ REQUIRED = (
     "*::test_a_record_that_is_due_does_not_wait_*",
     "*::test_each_batch_script_is_kept_*",
     "*::test_a_rank_that_saves_alone_is_told",
+    "*::test_what_training_needs_is_looked_for_first?mpi4py-2?",
 )
 """Patterns of the cases that stay whatever they cost. A question mark stands for a bracket."""
 REPETITION_EXPONENT = 1.5
