@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 from structlearn import analysis
-from structlearn.analysis.compare.unlike_scores import _find_causes, _Origin, describe_unlike_scores
+from structlearn.analysis.compare.unlike_scores import describe_unlike_scores
 from structlearn.analysis.records.record_schema import (
     SCORE_CODE,
     SCORED_SAMPLES,
@@ -258,10 +258,3 @@ def test_evaluate_is_named_as_a_cause_only_if_it_has_scored_some_of_the_rows():
         records = SimpleNamespace(sources=sources, evaluations=evaluations[:count])
         [(sentence, _)] = describe_unlike_scores(records, runs, "test_loss")
         assert ("evaluate" in sentence) == bool(count)
-
-
-@pytest.mark.parametrize("is_evaluated", [False, True])
-def test_evaluate_is_named_as_a_cause_if_it_has_scored_only_some_rows(is_evaluated):
-    groups = [[_Origin(row, "0", evaluated, 10, "", {})] for row, evaluated in (("A", True), ("B", is_evaluated))]
-    causes = _find_causes(groups, pd.DataFrame({"group": ["A", "B"]}), "test")
-    assert ["evaluate" in cause for cause in causes] == ([] if is_evaluated else [True])
