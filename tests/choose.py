@@ -35,7 +35,7 @@ FIRST_OF_FUNCTION_S = 0.3
 """A function has checks of its own even if it adds no line, so its cheapest case stays up to this cost."""
 FIRST_OF_FILE_S = 1.3
 """A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
-NEWEST_RELEASE = "0.5.0"
+NEWEST_RELEASE = "0.6.0"
 REQUIRED = (
     # a user's first steps, and the manual
     "*::test_make_demo_*",

@@ -29,9 +29,12 @@ STOPPED = {
     "balanced": (2, 25),
     "attributes": (1, 50),
     "signs": (2, 27),
+    "capped": (1, 50),
+    "local": (2, 27),
+    "scaled": (1, 50),
 }
 """Runs that are stored in their middle, with their numbers of ranks and the step that asks for the stop."""
-REPRODUCIBLE = ("stopped", "frozen", "custom", "balanced", "attributes", "signs")
+REPRODUCIBLE = ("stopped", "frozen", "custom", "balanced", "attributes", "signs", "capped", "local", "scaled")
 """Those of them whose summary without a stop is stored too."""
 
 

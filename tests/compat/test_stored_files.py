@@ -78,7 +78,8 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
 
 @pytest.mark.parallel
 @releases_with(
-    "stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml", "attributes.yaml", "signs.yaml"
+    *("stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml", "attributes.yaml", "signs.yaml"),
+    *("capped.yaml", "local.yaml", "scaled.yaml"),
 )
 def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
     # With auto and cuts, a release's own code ends up to 1.3e-4 apart on different CPUs.
