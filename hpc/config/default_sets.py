@@ -75,6 +75,9 @@ ACCUMULATES_AS_ONE_BATCH: Final = Corrected(
     "Under `accumulate`, `data.carry`, Mixup, CutMix and the merging of pruned units take the samples of one large "
     "batch."
 )
+CLIPS_BY_FAN_IN: Final = Corrected(
+    "Alrao's `clip_units` takes the true fan-in of heads, embeddings, recurrent layers and transposed convolutions."
+)
 
 
 def _prunes_units(config: Any) -> bool:
@@ -164,6 +167,9 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
         ACCUMULATES_AS_ONE_BATCH,
         Derived("lr_scale_for_wide_scalp"),
         Derived("limit_evaluation_of_text"),
+    ),
+    15: (
+        CLIPS_BY_FAN_IN,
     ),
 }
 """What each set changed from the one before."""

@@ -10,8 +10,9 @@ if TYPE_CHECKING:
 
 
 def upgrade_alrao_group(group: dict[str, Any], clip_units: object) -> None:
-    """Give a loaded parameter group the optimizer's own `clip_units`, if it is from before that option."""
+    """Complete a loaded parameter group. It keeps the cap that it has trained with, or else gets `clip_units`."""
     group.setdefault("clip_units", clip_units)
+    group.setdefault("clips_by_fan_in", False)
 
 
 def upgrade_moving_average(

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from structlearn._compat.method_states import upgrade_alrao_group
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
+from structlearn.alrao.fan_in import find_fan_ins
 from structlearn.alrao.heads import Heads
 from structlearn.alrao.learning_rates import draw_rates, rate_grid
 from structlearn.alrao.model_wrapper import Alrao
@@ -104,7 +105,7 @@ class PerUnit(Optimizer, OptimizerTraits):
         self._delayed_flags = None if is_on_host(rates.to(device)) else DelayedFlags()
         lost = torch.zeros(len(rates), dtype=torch.bool, device=device)
         group = {"params": list(named.values()), "rates": rates.to(device), "lost": lost}
-        super().__init__([group], {"lr": 1.0, "clip_units": clip_units, **defaults})
+        super().__init__([group], {"lr": 1.0, "clip_units": clip_units, "clips_by_fan_in": True, **defaults})
         self.register_load_state_dict_pre_hook(self._check_unit_count)  # an earlier hook may prune the model
         self._initial_rates = rates.clone()
         """The rates on the host, as they were before any unit was lost."""
@@ -281,6 +282,11 @@ class PerUnit(Optimizer, OptimizerTraits):
         group["lost"].zero_()
         self._broadcast_rates()
 
+    def use_uncorrected_steps(self) -> None:
+        """Cap the rates as if each unit, such as a whole head, were one output."""
+        self.param_groups[0]["clips_by_fan_in"] = False
+        self._broadcast_rates()
+
     def restart(self) -> None:
         """Treat the current weights as the initial ones. Lost units get their rates back."""
         (group,) = self.param_groups
@@ -338,7 +344,8 @@ class PerUnit(Optimizer, OptimizerTraits):
         self._rates = [group["rates"][index] for index in self._index]
         share = group["clip_units"]
         index = [self._table.index[name] for name in self._names]
-        self._clip = None if share is None else StepClipper(group["params"], index, share)
+        fan_ins = find_fan_ins(self._model) if group["clips_by_fan_in"] else None
+        self._clip = None if share is None else StepClipper(group["params"], index, share, fan_ins)
 
     def _running_averages(self, parameters: list[Tensor], name: str) -> list[Tensor]:
         """Return the running average `name` of each parameter; it starts at 0."""

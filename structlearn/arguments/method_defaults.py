@@ -38,10 +38,13 @@ PRUNING_PATIENCE: Final = 50
 PRUNING_THRESHOLD: Final = 1e-3
 PRUNING_PENALTY: Final = "group_lasso"
 NORM_FACTORS: Final = "usual"
+"""Those of the class `Norm`, which is as published. The method `norm` has "balanced"."""
 SCALING: Final = "sqrt_log"
 SCALED_INIT_STD: Final = 0.1
 """Initial size of scaled weights before a BatchNorm. With the published 1 they hardly move
 (``experiments/reproductions/wolinski/scala_start``)."""
+FEW_OUTPUTS: Final = 10
+"""The published scalings and strengths were chosen on this many classes. Our defaults adapt to more outputs."""
 SHRINKNETS_POWER: Final = 2
 SHRINKNETS_RULE: Final = "sign_variance"
 SHRINKNETS_GAMMA: Final = 0.99

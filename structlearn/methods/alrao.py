@@ -58,10 +58,11 @@ class AllRates(OptimizerMethod):
     normalizations."""
 
     clip_units: Positive | None = 1.0
-    """Longest step of a unit with n weights: this fraction of their 2-norm (at least 1), divided by sqrt(n). It keeps
-    units with too high a rate from diverging; null: no limit, as in Wolinski 2020. It works by a cap on the rates of
-    each layer, and one more for all heads together. So the drawn and recorded rates are upper limits, and all heads
-    above the cap step at the same rate. To study which rates work, give null.
+    """Longest step of the n weights of one output, such as a neuron, a gate or a logit: this fraction of their 2-norm
+    (at least 1), divided by sqrt(n). It keeps units with too high a rate from diverging; null: no limit, as in Wolinski
+    2020. It works by a cap on the rates of each layer, and one more for all heads together, which is log10(C) times as
+    high for C > 10 classes. So the drawn and recorded rates are upper limits, and all heads above the cap step at the
+    same rate. To study which rates work, give null.
     """
     rescue: Flag = True
     """When the loss explodes, discard the step's gradients, and set the units that have grown most to zero for good.
