@@ -21,6 +21,7 @@ from structlearn.hpc.run_warnings import clear_warnings, save_warnings
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX
 from structlearn.hpc.state.components import Components
+from structlearn.scala.layer_conversion import has_plain_speed
 
 
 def show_opening_lines(display: ProgressDisplay, first: str, engine: Engine) -> None:
@@ -44,14 +45,18 @@ def show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigChan
         since = "the run ends here" if position.ended_by else f"from {first} on"
         display.message(f"{since}: {describe_changes(changed)}")
     if not position.ended_by:
-        warnings = list(weak_choice_warnings(config, components.comm.size, components.length.steps))
+        is_fast = has_plain_speed(components.model)
+        warnings = list(
+            weak_choice_warnings(config, components.comm.size, components.length.steps, has_plain_speed=is_fast)
+        )
         warnings += single_rank_warnings(config, components.comm.size)
         if "train" in components.split_counts:  # a stream may be endless
             loader = components.loader
             warnings += repeated_data_warnings(config, loader.steps_per_epoch, loader.skipped_steps)
         clear_warnings(Path(config.run_dir), "attempt")
-        save_warnings(Path(config.run_dir), warnings, "attempt")
-        for text in (*warnings, *engine.reporter.pruning.start_messages(config.epochs)):
+        pruning = engine.reporter.pruning
+        save_warnings(Path(config.run_dir), [*warnings, *pruning.start_warnings()], "attempt")
+        for text in (*warnings, *pruning.start_messages(config.epochs), *pruning.start_warnings()):
             display.message(text)
         notice = device_setup.slow_precision_notice(config.compute, components.device)
         if notice:

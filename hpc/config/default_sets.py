@@ -78,6 +78,9 @@ ACCUMULATES_AS_ONE_BATCH: Final = Corrected(
 CLIPS_BY_FAN_IN: Final = Corrected(
     "Alrao's `clip_units` takes the true fan-in of heads, embeddings, recurrent layers and transposed convolutions."
 )
+ADAPTS_TO_OUTPUTS: Final = Corrected(
+    "Unless `pruning.init_std` is 1, the scaled layers of `scala` and `scalp` adapt to more than ten outputs."
+)
 
 
 def _prunes_units(config: Any) -> bool:
@@ -170,6 +173,8 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
     ),
     15: (
         CLIPS_BY_FAN_IN,
+        ADAPTS_TO_OUTPUTS,
+        Derived("adapt_scaled_layers_to_outputs"),
     ),
 }
 """What each set changed from the one before."""

@@ -327,6 +327,14 @@ def limit_evaluation_of_text(config: Config, given: Collection[str]) -> Mapping[
     return {SAMPLES_KEY: default_text_samples(trained, data.length), SUBSET_KEY: "first"}
 
 
+@_rule
+def adapt_scaled_layers_to_outputs(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Where `pruning.init_std` would be 1, make it null, so that scaled layers adapt to more than ten outputs."""
+    if not isinstance(config.pruning, Scaled) or config.pruning.init_std != 1:
+        return {}
+    return {} if small_init_for_scaled_layers(config, given) else {"pruning.init_std": None}
+
+
 def is_language_model(config: Config) -> bool:
     """Return whether the data or the model make it certain that a run trains a language model."""
     if config.data.facts.inputs == "tokens" or isinstance(config.model, Gpt | Llama):

@@ -35,6 +35,10 @@ class PruningReport:
         """Return messages for the user before a run, or a level, of ``epochs`` epochs starts."""
         return []
 
+    def start_warnings(self) -> list[str]:
+        """Return warnings about the model with which a run, or a level, starts."""
+        return []
+
     def epoch_messages(self, ended_by: str) -> list[str]:
         """Return messages for the user about the epoch that has ended.
 
@@ -220,7 +224,7 @@ class _SparsityReport(PruningReport):
             record.sparsity.append(number * self._config.epochs + 1, self._sparsifier.masks.sizes, level)
 
     def start_messages(self, epochs: int) -> list[str]:
-        """Report what the current level has kept, and where the guard against layer collapse has acted."""
+        """Report what the current level has kept."""
         sparsifier = self._sparsifier
         level, whole = sparsifier.levels[-1], sum(sparsifier.masks.sizes.values())
         kept, left = sum(level.kept.values()), sum(sparsifier.structure.widths.values())
@@ -231,13 +235,14 @@ class _SparsityReport(PruningReport):
             text += f", {live:,} of them between live units"
         if left < self._units:
             text += f"; {left:,} of {self._units:,} units are left"
-        messages = [text, *filter(None, [level.note])]
-        warning = level.guard_warning()
-        if warning:
-            if getattr(self._config.sparsity, "scope", "") == "global":
-                warning += ", or set sparsity.scope: layer"
-            messages.append(warning)
-        return messages
+        return [text, *filter(None, [level.note])]
+
+    def start_warnings(self) -> list[str]:
+        """Warn where the guard against layer collapse has acted."""
+        warning = self._sparsifier.levels[-1].guard_warning()
+        if warning and getattr(self._config.sparsity, "scope", "") == "global":
+            warning += ", or set sparsity.scope: layer"
+        return [warning] if warning else []
 
 
 def build_pruning_report(config: Config, training: TrainingCore) -> PruningReport:

@@ -2,9 +2,10 @@
 
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Flag, Positive, section
 
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def add_scaling(
-    model: "nn.Module", scaling: str, setting: Setting, *, batch_norm: bool, init_std: float = 1.0
+    model: "nn.Module", scaling: str, setting: Setting, *, batch_norm: bool, init_std: float | None = 1.0
 ) -> "nn.Module":
     """Insert a scaling of the inputs before each layer of a model.
 
@@ -26,7 +27,8 @@ def add_scaling(
 
     if setting.is_pretrained(model):
         return scala.adopt(model, scaling=scaling, keep_function=True)
-    return scala.adopt(model, scaling=scaling, batch_norm=batch_norm, init_std=init_std)
+    adapts = setting.adapts_to_outputs and (init_std is None or init_std < 1)
+    return scala.adopt(model, scaling=scaling, batch_norm=batch_norm, init_std=init_std or 1.0, adapt_to_outputs=adapts)
 
 
 @section
@@ -42,11 +44,15 @@ class Scaled(Method):
     falling as 1/k (inverse). In the first layer it is the same for all."""
     batch_norm: Flag = True
     """Add a BatchNorm after each layer that has none before the next layer; the scaling relies on it."""
-    init_std: Positive = 1.0
+    init_std: Annotated[Positive | None, IfNull(rule="1 with up to ten outputs, and less with more")] = 1.0
     """Standard deviation of the initial weights of layers that feed a BatchNorm. Their scaling is divided by it, so the
     model starts the same. With the published 1 these layers learn slowly; 0.1 makes SGD's steps in them 100 times as
     long, and is the default of a run with `sgd`, `adam` or `auto` that gives no learning rate, and of `scalp` with a
-    `target`. It has no effect on a pretrained model, or on layers without a BatchNorm."""
+    `target`. null, the default of other runs, is 1 in a model with up to ten outputs.
+
+    With more outputs, null or a value below 1 also selects our form for many outputs: these layers and the output layer
+    learn as fast as plain ones, and the scaling falls more slowly. 1 is always the published form. The key has no
+    effect on a pretrained model, or on a transformer."""
 
     attention: Flag = True
     """In a model with attention, also scale its projections, GPT-2's ``Conv1D`` and a tied output layer. `prepare`
@@ -60,12 +66,27 @@ class Scaled(Method):
     @property
     def has_own_init_std(self) -> bool:
         """Whether `init_std` is not a default of the method."""
-        return self.init_std != 1
+        return self.init_std not in (1, None)
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `init_std` if no weights are drawn."""
         if self.has_own_init_std and trained():
             yield "init_std", "it has no effect on a trained model, whose weights are kept; leave it out"
+
+    def outputs_warning(self, model: "nn.Module", setting: Setting) -> str:
+        """Warn if a model with many outputs has got the published form."""
+        from structlearn import scala
+        from structlearn.scala.many_outputs import WARN_FROM_OUTPUTS
+
+        published = [each for each in model.modules() if isinstance(each, scala.Scaled) and not each.adapts_to_outputs]
+        outputs = max((layer.model_outputs for layer in published), default=1)
+        if outputs < WARN_FROM_OUTPUTS or not setting.adapts_to_outputs:
+            return ""
+        return (
+            f"{self.name}: with init_std: {self.init_std:g}, the scaled layers have their published form, in which a "
+            f"model with {outputs:,} outputs learns very slowly; give init_std: {defaults.SCALED_INIT_STD:g}, which "
+            f"adapts them to the outputs"
+        )
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Insert a scaling of the inputs before each layer."""

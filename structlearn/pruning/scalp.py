@@ -15,6 +15,7 @@ from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.pruner import PenaltyPruner, Verdict
 from structlearn.pruning.rescale_after_cut import scaled_layers
 from structlearn.pruning.unit_weight_groups import group_by_unit, penalized_weights
+from structlearn.scala import many_outputs
 from structlearn.torch_utils.reductions import upcast
 
 if TYPE_CHECKING:
@@ -111,6 +112,12 @@ class ScaLP(PenaltyPruner):
                 "before Structure(model, example)"
             )
         penalized_weights(structure)
+
+    @property
+    def max_pressure(self) -> float:
+        """The largest useful ratio between the norms of the penalty's gradient and the loss's."""
+        adapted = [layer.model_outputs for layer in self._layers.values() if layer.adapts_to_outputs]
+        return many_outputs.max_pressure(adapted[0]) if adapted else super().max_pressure
 
     def _build_penalty(self) -> Penalty:
         weights = penalized_weights(self.structure)

@@ -13,6 +13,7 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_positive
 from structlearn.inspection.fx_graph import downstream_nodes, sequential_graph, trace_graph, trace_input_units
 from structlearn.inspection.unit_table import NORM_LAYERS
+from structlearn.scala.many_outputs import MANY_OUTPUTS, adapted_init_std, initial_logit_scale
 from structlearn.scala.scaled_layers import SCALED, Scaled
 from structlearn.scala.scaling_sequences import SEQUENCES
 from structlearn.scala.scaling_sequences import scaling as factors
@@ -39,6 +40,7 @@ def adopt(
     s2: float | None = None,
     tau_b2: float = 0.0,
     init_std: float = 1.0,
+    adapt_to_outputs: bool = False,
 ) -> nn.Module:
     """Scale the inputs of every linear layer and convolution, so that learning rate 1 suits any width.
 
@@ -75,6 +77,8 @@ def adopt(
             unit's weights, which SGD turns at a speed of lr / ||w~||^2. With the published value 1, ||w~||^2 is the
             number of weights, against 2 under He initialization, and the layer hardly moves. 0.1 is the same as a
             learning rate 100 times as high in these layers (with Adam, 10 times), whatever their width.
+        adapt_to_outputs: With more than ten outputs, give these layers and the output layer smaller w~, and all layers
+            a flatter sequence (:mod:`structlearn.scala.many_outputs`). No effect with `keep_function`.
 
     Returns:
         The model.
@@ -94,13 +98,28 @@ def adopt(
     for sequence, variance in rules.values():
         factors(sequence, 1, s2=variance, tau_b2=tau_b2)  # raises errors before anything is changed
     unnormalized = [name for name in layers if batch_norm and graph.is_unnormalised(name)]
+    last = {name: len(layer.get_parameter("weight")) for name, layer in layers.items() if graph.is_last(name)}
+    outputs = 1 if keep_function else max(last.values(), default=1)
+    adapts = adapt_to_outputs and outputs > defaults.FEW_OUTPUTS
     for name, layer in layers.items():
-        std = init_std if name in unnormalized or graph.feeds_batch_norm(name) else 1.0
+        is_normalized = name in unnormalized or graph.feeds_batch_norm(name)
+        std = init_std if is_normalized else 1.0
+        if adapts and (is_normalized or name in last):
+            std = adapted_init_std(std, outputs, fan_in=layer.get_parameter("weight")[0].numel(), s2=rules[name][1])
+        vars(layer).update(model_outputs=outputs, adapts_to_outputs=adapts)
         kind, ranks = SCALED[type(layer)], inputs.get(name)
         convert_layer(layer, kind, *rules[name], ranks, tau_b2=tau_b2, init_std=std, keep_function=keep_function)
+        if adapts and name in last:
+            layer.get_parameter("weight").detach().mul_(initial_logit_scale(outputs))
     for name in unnormalized:
         _append_batch_norm(model, name)
     return model
+
+
+def has_plain_speed(model: nn.Module) -> bool:
+    """Return whether a model has so many outputs that its scaled layers were made to learn as fast as plain ones."""
+    layers = (each for each in model.modules() if isinstance(each, Scaled))
+    return any(layer.adapts_to_outputs and layer.model_outputs >= MANY_OUTPUTS for layer in layers)
 
 
 def unscaled(model: nn.Module) -> nn.Module:
@@ -121,7 +140,8 @@ def fold(layer: Scaled) -> nn.Module:
     del layer.scale
     for name in ("scaling", "s2", "tau_b2"):
         delattr(layer, name)
-    vars(layer).pop("init_std", None)
+    for name in ("init_std", "model_outputs", "adapts_to_outputs"):
+        vars(layer).pop(name, None)
     layer.__class__ = vars(layer).pop("plain", None) or layer.plain  # type: ignore[assignment]
     return layer
 
@@ -159,8 +179,12 @@ class _LayerGraph:
         """Return the sequence of a layer's factors: uniform if the layer sees the model's inputs, else `hidden`."""
         return "uniform" if name in self._first else hidden
 
+    def is_last(self, name: str) -> bool:
+        """Return whether a layer's values reach the model's output with no other layer in between."""
+        return any(node.op == "output" for node in downstream_nodes(self._calls[name], self.is_layer))
+
     def variance(self, name: str, hidden: float | None) -> float:
-        """Return s^2 of a layer: 1 if its values reach the model's output with no other layer in between.
+        """Return s^2 of a layer: 1 if it is the last one.
 
         Otherwise it is `hidden`, or if that is None the value for the next activation; 1 if there is no activation.
 
@@ -168,12 +192,11 @@ class _LayerGraph:
             ValueError: `hidden` is None, no activation was found, and the flow of values is not known. Only the flow
                 shows activations that are functions.
         """
-        nodes = downstream_nodes(self._calls[name], self.is_layer)
-        if any(node.op == "output" for node in nodes):
+        if self.is_last(name):
             return 1.0
         if hidden is not None:
             return hidden
-        found = target_variance(nodes, self.modules)
+        found = target_variance(downstream_nodes(self._calls[name], self.is_layer), self.modules)
         if found is None and name not in self._known:
             raise ValueError(
                 f"it is not known which activation follows the layer {name}: the forward pass has no graph there (it "

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 
 from structlearn.arguments import method_defaults as defaults
+from structlearn.scala.many_outputs import sequence_shift
 from structlearn.scala.scaling_sequences import scaling as factors
 from structlearn.torch_utils.attention import PrunedMultiheadAttention
 from structlearn.torch_utils.transposed_linear import TransposedLinear
@@ -36,6 +37,8 @@ class Scaled(nn.Module):
         tau_b2: Variance of the biases at the start.
         init_std: Standard deviation of W~ at the start, 1 unless :func:`structlearn.scala.adopt` sets another. sigma is
             divided by it, so W starts the same, and SGD moves it 1 / init_std^2 times as fast.
+        model_outputs: The number of the model's outputs, if :func:`structlearn.scala.adopt` has drawn the weights.
+        adapts_to_outputs: Whether the layer has our form for that many (:mod:`structlearn.scala.many_outputs`).
     """
 
     plain: type[nn.Module]
@@ -48,6 +51,8 @@ class Scaled(nn.Module):
     s2: float
     tau_b2: float
     init_std: float = 1.0
+    model_outputs: int = 1
+    adapts_to_outputs: bool = False
 
     def __init__(
         self, *sizes: Any, scaling: str = defaults.SCALING, s2: float = 2.0, tau_b2: float = 0.0, **options: Any
@@ -82,6 +87,9 @@ class Scaled(nn.Module):
         groups = getattr(self, "groups", 1)
         inputs = self.weight_shape[1] * groups
         area = prod(self.weight.shape[2:])
+        if self.adapts_to_outputs:
+            ranks = torch.arange(inputs, device="cpu") if ranks is None else ranks
+            ranks = ranks + sequence_shift(self.model_outputs)
         sigma = factors(
             self.scaling,
             inputs if ranks is None else ranks,

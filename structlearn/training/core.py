@@ -35,6 +35,7 @@ from structlearn.budget import BudgetPruner, StepPruner
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.interfaces.weight_average import WeightAverage
+from structlearn.methods.scala import Scaled
 from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.pruning.cut_decision import Decision
@@ -229,6 +230,9 @@ class TrainingCore:
             raise ValueError("this training has an optimizer already; prepare the model again for another one")
         check_optimizer(optimizer, self.model, self.methods, has_run=self.setting.has_run)
         self._samples = samples or self.example_on_device
+        for method in self.methods:
+            if isinstance(method, Scaled) and (warning := method.outputs_warning(self.model, self.setting)):
+                (warn or self.warn)(warning)
         if self.unit_removal is not None and not self.setting.has_run:
             assert self.unit_removal.size_target is not None
             self.cuts = AwaitedCuts(self.unit_removal.size_target, self.setting.steps)

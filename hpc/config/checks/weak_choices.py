@@ -35,14 +35,18 @@ PERIOD_OPTIONS: Final = ("step_size", "milestones", "T_max", "T_0", "total_iters
 """Options of torch's schedulers that most programs give in epochs."""
 
 
-def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str]:
-    """Yield a warning, with a better alternative, for each known weak choice in a run of ``steps`` steps."""
+def weak_choice_warnings(config: Config, ranks: int, steps: int, *, has_plain_speed: bool = False) -> Iterator[str]:
+    """Yield a warning, with a better alternative, for each known weak choice in a run of ``steps`` steps.
+
+    `has_plain_speed` says that the model's outputs have made its scaled layers learn as fast as plain ones.
+    """
     optimizer, exchange, training = config.optimizer, config.exchange, count_workers(config.exchange, ranks)
     yield from _init_warnings(config)
     yield from ignored_option_warnings(config)
     yield from _schedule_warnings(config)
     yield from optimizer.weak_choices()
-    yield from _scaled_layer_warnings(config, steps)
+    if not has_plain_speed:
+        yield from _scaled_layer_warnings(config, steps)
     yield from _auto_strength_warnings(config, steps)
     if isinstance(config.pruning, UnitPruning) and config.penalties:
         yield (
@@ -98,12 +102,12 @@ def _scaled_layer_warnings(config: Config, steps: int) -> Iterator[str]:
     if pruning.has_own_init_std and not has_effect and getattr(config.model, "weights", None) is None:
         yield "pruning.init_std: it has no effect, because no layer feeds a BatchNorm; leave it out"
     if isinstance(optimizer, Sgd):
-        usual, is_fast = SCALED_LAYER_LRS["sgd"]["optimizer.lr"], has_effect and pruning.init_std < 1
+        usual, is_fast = SCALED_LAYER_LRS["sgd"]["optimizer.lr"], has_effect and (pruning.init_std or 1) < 1
         if optimizer.lr < usual / 10:
             yield f"optimizer.lr: {optimizer.lr:g} is low for {layers}, which learn slowly so; {usual:g} suits them"
         elif pruning.prefers_auto and has_effect:
             yield f"with a target, {layers} learn less with sgd than with optimizer.name: auto"
-        elif optimizer.lr <= usual and not optimizer.momentum and steps < FEW_STEPS and not is_fast:
+        elif round(optimizer.lr / (1 - optimizer.momentum), 6) <= usual and steps < FEW_STEPS and not is_fast:
             faster = f"give pruning.init_std: {SCALED_INIT_STD:g}, " * has_effect
             yield (
                 f"{steps} steps are few for {layers}, which start slowly with sgd; {faster}raise "

@@ -7,7 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from structlearn._compat.earlier_layers import methods_with_attention, restore_init_std
+from structlearn._compat.earlier_layers import (
+    adapts_to_outputs,
+    methods_with_attention,
+    restore_init_std,
+    undo_output_adaptation,
+)
 from structlearn._compat.method_states import add_default_auto, lacks_default_auto, upgrade_loop_state
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.shards import copy_if_sharded
@@ -63,6 +68,7 @@ class SavedState:
             **{name: parts.get(name) for name in ("sparsity", "regularizers", "auto_strength", "earlier_scores")},
             "units": core.unit_removal and list(core.unit_removal.units),
             "attention": methods_with_attention(core.methods),
+            "adapts_to_outputs": adapts_to_outputs(core.model),
             "sizes": loop.sizes and loop.sizes.state_dict(),
             "step_cuts": loop.recorder and loop.recorder.state_dict(),
             "first_batch": loop.first_batch.state,
@@ -88,6 +94,8 @@ class SavedState:
             loop.pruned.discard()
             self._load_shape(state)
             loop.model.load_state_dict(state["model"], strict=not partial)
+            if not state.get("adapts_to_outputs"):
+                undo_output_adaptation(loop.model)
             restore_init_std(loop.model)
             if is_from_sgd:
                 of_auto = (self._core.rate_control, loop.evaluation)
