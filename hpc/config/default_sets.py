@@ -172,6 +172,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
         Derived("limit_evaluation_of_text"),
     ),
     15: (
+        Changed("pruning.factors", before="usual", names=("norm",)),
         CLIPS_BY_FAN_IN,
         ADAPTS_TO_OUTPUTS,
         Derived("adapt_scaled_layers_to_outputs"),

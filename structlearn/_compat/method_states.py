@@ -54,6 +54,16 @@ def upgrade_importance(saved: Any, shape: Sequence[int]) -> Any:
     return saved if saved.shape == shape else saved.new_zeros(shape)
 
 
+def lacks_balanced_factors(state: Mapping[str, Any], factors: str) -> bool:
+    """Return whether a state of the pruner `norm` is from when its default `factors` were "usual", and not these."""
+    return factors == "balanced" and not state.get("is_balanced")
+
+
+def upgrade_strength_history(history: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the history of automatic strengths. If it does not say which have left their floor, all count as such."""
+    return {"raised_at": dict.fromkeys(history["largest_units"], -1), **history}
+
+
 def upgrade_loop_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of a user's loop with its best score, and with whether it has taken a step."""
     return {"best": -math.inf, "has_stepped": True, **state}

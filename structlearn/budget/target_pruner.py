@@ -302,7 +302,7 @@ class TargetPruner(StepPruner):
         if self._taylor is not None:
             state["local"]["importance"] = self._taylor.gathered.clone()
         steering = {"strength": self.method.strength, "reading": list(self.reading or ()), "forced": self.forced}
-        return {**state, **steering, "pretrained": self._taylor is not None}
+        return {**state, **steering, **self.method.rule_state(), "pretrained": self._taylor is not None}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
@@ -311,6 +311,7 @@ class TargetPruner(StepPruner):
         self.schedule = SteeringSchedule(**state["schedule"])
         self.method.strength, self.reading = state["strength"], Reading(*state["reading"]) if state["reading"] else None
         self.forced = state["forced"]
+        self.method.load_rule_state(state)
         self._gathered.copy_(state["local"]["gradient_norms"])
         # A resumed training may be built with random weights.
         self._taylor = TaylorImportance(self.structure) if state["pretrained"] else None

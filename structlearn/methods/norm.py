@@ -33,10 +33,11 @@ class norm(UnitPruning):
     (reversed_group_lasso)."""
     strength: NonNegative | None = 1e-3
     """Factor of the penalty in the loss of a mini-batch; null: 1 over the number of training samples."""
-    factors: Literal["usual", "bayesian"] = defaults.NORM_FACTORS
+    factors: Literal["usual", "bayesian", "balanced"] = "balanced"
     """Factor of each layer, which multiplies `strength`. usual: 1, and for norms the square root of the number of
     weights in them; bayesian: by the layer's size, so that the penalty is a prior from which weights could be drawn.
-    The formulas are those of ``penalties``."""
+    The formulas are those of ``penalties``. Both are as published. balanced: as usual, but with C > 10 outputs, the
+    output layer's factor is multiplied by 10 / C, and a `target` raises the strength less far."""
     threshold: NonNegative = defaults.PRUNING_THRESHOLD
     """Remove a unit when its incoming weights (reversed_group_lasso: its outgoing ones) have a 2-norm of at most
     this."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
+from structlearn._compat.method_states import lacks_balanced_factors
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty, SparseGroupLasso
@@ -11,10 +12,17 @@ from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_f
 from structlearn.penalties.penalized_layers import batch_norm_scales
 from structlearn.penalties.penalty import check_proximal
 from structlearn.pruning.pruner import PenaltyPruner, Verdict
-from structlearn.pruning.unit_weight_groups import group_by_unit, inputs_by_group, penalized_weights
+from structlearn.pruning.unit_weight_groups import (
+    count_model_outputs,
+    group_by_unit,
+    inputs_by_group,
+    mean_by_group,
+    penalized_weights,
+)
+from structlearn.scala import many_outputs
 
 if TYPE_CHECKING:
-    from structlearn.penalties.penalized_layers import Side
+    from structlearn.penalties.penalized_layers import Side, Weight
     from structlearn.pruning.connection_strengths import JudgedSets
     from structlearn.structure import Structure
 
@@ -41,6 +49,9 @@ class Norm(PenaltyPruner):
     weights. It is counted over all tensors of the unit together, but for l2, l1 and outgoing weights in each tensor
     separately. All layers are penalized: the model's outputs and inputs are groups, too, but are never cut. Biases,
     normalizations and depthwise kernels are not penalized.
+
+    "balanced" is "usual", but with C > 10 outputs the output layer's factors are multiplied by 10 / C. The loss's pull
+    on the weights of one output falls as 1 / C, so the usual factors erase the output layer of 1,000 classes.
 
     Norms are 2-norms, and not averaged. A unit's weights are those in all layers that its set ties together: a channel
     of a residual sum is cut when the weights of all its terms are small. With the reversed group Lasso, weights towards
@@ -78,7 +89,7 @@ class Norm(PenaltyPruner):
         *,
         penalty: NormPenalty = defaults.PRUNING_PENALTY,
         strength: float,
-        factors: Rule = defaults.NORM_FACTORS,
+        factors: Rule | Literal["balanced"] = defaults.NORM_FACTORS,
         threshold: float = defaults.PRUNING_THRESHOLD,
         proximal: bool = False,
         mix: float = defaults.SPARSE_GROUP_LASSO_MIX,
@@ -86,7 +97,7 @@ class Norm(PenaltyPruner):
         min_factor: float | None = None,
     ) -> None:
         check_choice("penalty", penalty, PENALTIES)
-        check_choice("rule for factors", factors, FACTOR_RULES)
+        check_choice("rule for factors", factors, (*FACTOR_RULES, "balanced"))
         check_proximal(penalty, proximal=proximal)
         if not 0 <= mix <= 1:
             raise ValueError(
@@ -97,7 +108,7 @@ class Norm(PenaltyPruner):
             min_factor=min_factor,
         )  # fmt: skip
         self.penalty_name, self.factors, self.mix = penalty, factors, float(mix)
-        penalized_weights(structure)
+        self._outputs = max(count_model_outputs(structure, weight) for weight in penalized_weights(structure))
 
     @property
     def side(self) -> Side:
@@ -108,20 +119,37 @@ class Norm(PenaltyPruner):
     def max_pressure(self) -> float:
         """The largest useful ratio between the norms of the penalty's gradient and the loss's."""
         is_normalized = bool(batch_norm_scales(self.structure.model))
-        return NORMALIZED_PRESSURE if is_normalized and not self.proximal else super().max_pressure
+        pressure = NORMALIZED_PRESSURE if is_normalized and not self.proximal else super().max_pressure
+        return min(pressure, many_outputs.max_pressure(self._outputs)) if self.factors == "balanced" else pressure
+
+    def rule_state(self) -> dict[str, Any]:
+        """Return whether the factors are "balanced"."""
+        return {"is_balanced": True} if self.factors == "balanced" else {}
+
+    def load_rule_state(self, state: dict[str, Any]) -> None:
+        """Continue with the usual factors if the saved training has had them."""
+        if lacks_balanced_factors(state, self.factors):
+            self.factors, self._built = "usual", None
 
     def _build_penalty(self) -> Penalty:
         weights = penalized_weights(self.structure)
         tensors = [weight.tensor for weight in weights]
+        rule: Rule = "bayesian" if self.factors == "bayesian" else "usual"
         if self.penalty_name == "l2":
-            return L2(tensors, [l2_factor(self.factors, weight.inputs) for weight in weights])
-        l1 = L1(tensors, [l1_factor(self.factors, weight.inputs) for weight in weights])
+            return L2(tensors, [l2_factor(rule, weight.inputs) * self._balance(weight) for weight in weights])
+        l1 = L1(tensors, [l1_factor(rule, weight.inputs) * self._balance(weight) for weight in weights])
         if self.penalty_name == "l1":
             return l1
         groups = group_by_unit(self.structure, weights, self.side)
-        factors = group_norm_factors(self.factors, inputs_by_group(groups, weights, self.side), groups.sizes)
+        factors = group_norm_factors(rule, inputs_by_group(groups, weights, self.side), groups.sizes)
+        factors = factors * mean_by_group(groups, weights, [self._balance(weight) for weight in weights])
         group_lasso = GroupLasso(tensors, groups, factors)
         return SparseGroupLasso(l1, group_lasso, self.mix) if self.penalty_name == "sparse_group_lasso" else group_lasso
+
+    def _balance(self, weight: Weight) -> float:
+        """Return what "balanced" multiplies a tensor's usual factor by."""
+        outputs = count_model_outputs(self.structure, weight) if self.factors == "balanced" else 0
+        return defaults.FEW_OUTPUTS / max(outputs, defaults.FEW_OUTPUTS)
 
     def _verdict(self, name: str, judged: JudgedSets) -> Verdict:
         norms = judged.strengths(name, self.side, lambda _, tensor: tensor.square()).sums.sqrt()

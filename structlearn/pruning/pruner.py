@@ -270,11 +270,19 @@ class Pruner(BasePruner):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the method's state without the structure, as plain values and tensors."""
-        return {"phases": self._phases.state_dict()}
+        return {"phases": self._phases.state_dict(), **self.rule_state()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
         self._phases.load_state_dict(state["phases"])
+        self.load_rule_state(state)
+
+    def rule_state(self) -> dict[str, Any]:
+        """Return the part of the state that says which form of the method trains. It is saved with a `target`, too."""
+        return {}
+
+    def load_rule_state(self, state: dict[str, Any]) -> None:
+        """Continue in the form that a state names."""
 
     @abstractmethod
     def _penalty(self) -> Tensor:

@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from structlearn.alrao.heads import Heads
 from structlearn.penalties import Entries, Groups
-from structlearn.penalties.penalized_layers import Side, Weight, effective_fan_in, weight_axes
+from structlearn.penalties.penalized_layers import EMBEDDINGS, Side, Weight, effective_fan_in, weight_axes
+from structlearn.structure.channel_tracing import OUTPUT_REASON
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -58,6 +60,27 @@ def penalized_weights(structure: Structure) -> list[Weight]:
             f"to penalize; let some be trained"
         )
     return weights
+
+
+def count_model_outputs(structure: Structure, weight: Weight) -> int:
+    """Return how many of the model's outputs a weight computes; 0 for that of a hidden layer."""
+    name = weight.name.rpartition(".")[0]
+    if name not in structure.reasons or structure.reasons[name].text != OUTPUT_REASON:
+        return 0
+    layer = structure.model.get_submodule(name)
+    if isinstance(layer, Heads):
+        return weight.tensor.shape[1]
+    if isinstance(layer, EMBEDDINGS):  # the output layer is tied to it
+        return len(weight.tensor)
+    return weight.tensor.shape[weight.axes["out"]]
+
+
+def mean_by_group(groups: Groups, weights: Sequence[Weight], values: Sequence[float]) -> Tensor:
+    """Return the mean of a value of each tensor over each group's weights, [groups], float64; 0 for an empty group."""
+    totals = torch.zeros(groups.count, dtype=torch.float64, device="cpu")
+    for index, weight, value in zip(groups.on_host, weights, values, strict=True):
+        totals += index.bincount(minlength=groups.count).double() * (weight.tensor.numel() // len(index)) * value
+    return totals.to(groups.sizes.device) / groups.sizes.clamp(min=1)
 
 
 def group_by_unit(structure: Structure, weights: Sequence[Weight], side: Side) -> Groups:

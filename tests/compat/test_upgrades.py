@@ -27,6 +27,12 @@ UPGRADES = [
     ),
     (method_states.upgrade_target_state, [{"reading": [5, 0.1, [8]]}, 2], {"pretrained": False, "reading": []}),
     (method_states.upgrade_loop_state, [{}], {"best": -math.inf, "has_stepped": True}),
+    (method_states.lacks_balanced_factors, [{}, "balanced"], True),
+    (
+        method_states.upgrade_strength_history,
+        [{"largest_units": {"dropout_rate": 1.0}}],
+        {"largest_units": {"dropout_rate": 1.0}, "raised_at": {"dropout_rate": -1}},
+    ),
     (method_states.lacks_default_auto, [{"methods": ["shade"]}, ["auto", "shade"]], True),
     (run_states.upgrade_split, [{}, 7], {"seed": 7, "data_seed": 7}),
     (run_states.upgrade_widths, [[[8], [6]], ["a"], {"expert": 3, "a": 6}], [[3, 8], [3, 6]]),
