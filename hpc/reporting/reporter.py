@@ -11,6 +11,7 @@ import torch
 from structlearn.hpc.accelerator.device_setup import describe_device
 from structlearn.hpc.methods.penalty_terms import has_penalty, penalty_terms
 from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_length, summarize_metrics
+from structlearn.hpc.reporting.lagging_average import lagging_average_warning
 from structlearn.hpc.reporting.method_series import MethodSeries
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, format_duration
 from structlearn.hpc.reporting.pruning_report import build_pruning_report
@@ -120,8 +121,19 @@ class Reporter:
         for text in self.pruning.epoch_warnings(every_steps):
             self.warn(text, "run")
         if progress.ended_by:
-            for text in self.pruning.final_warnings(progress.ended_by):
+            for text in (*self.pruning.final_warnings(progress.ended_by), *self._final_method_warnings()):
                 self.warn(text, "attempt")
+
+    def _final_method_warnings(self) -> list[str]:
+        """Return warnings about methods that have not helped the run as they should."""
+        if self.state.progress.ended_by == "diverged":
+            return []
+        epochs = self.state.record["epochs"].arrays()
+        warnings = (
+            self.components.training.auto_strength.floor_warning(),
+            lagging_average_warning(self.components.config, epochs["step"], epochs["valid_loss"]),
+        )
+        return [text for text in warnings if text]
 
     def _shown_metrics(self, score: Score) -> list[str]:
         """Return the metrics that a line has room for, with the monitor first."""
@@ -148,6 +160,8 @@ class Reporter:
         """Show what a level of a sparse run has kept, when it begins."""
         for text in self.pruning.start_messages(self.components.config.epochs):
             self.display.message(text)
+        for text in self.pruning.start_warnings():
+            self.warn(text, "attempt")
 
     def _early_end_messages(self) -> list[str]:
         """Return why the run ends before its last epoch, and with which model; empty if it does not."""

@@ -8,12 +8,14 @@ rule.
 
 from __future__ import annotations
 
+import copy
 import math
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 
+from structlearn._compat.method_states import upgrade_strength_history
 from structlearn.training.loss_mean import LossMean
 from structlearn.training.strength_guard import StrengthGuard
 
@@ -36,6 +38,8 @@ SMOOTHING: Final = 0.5
 PRIOR_PARAMETERS: Final = 50
 """With N training targets the gap counts as at least this over N, so a model with few samples is regularized early."""
 MAX_PRIOR_GAP: Final = 0.25
+NOTABLE_GAP: Final = 0.05
+"""A prior gap above this regularizes by itself, so a strength that stays there gets no warning."""
 MAX_SHRINKAGE: Final = 30.0
 """A term counts as at least its largest value over this. Otherwise a term that the model can drive to 0, such as
 SHADE's in a residual branch, would get an ever larger strength."""
@@ -56,6 +60,8 @@ class _History:
     rise: float = 0.0
     """The largest fraction by which the validation loss has exceeded its minimum."""
     updates: int = 0
+    raised_at: dict[str, int] = field(default_factory=dict)
+    """For each knob that has left its floor, the first update that has raised it."""
 
     def add(self, train_loss: float, valid_loss: float, prior_gap: float) -> None:
         self.updates += 1
@@ -116,6 +122,17 @@ class AutoStrength:
         """Whether a loop has trained, and has reported no validation loss."""
         return not self._history.updates and math.isfinite(self._losses.mean())
 
+    def floor_warning(self) -> str:
+        """Return a warning if no step has trained with more than a strength's lowest value; mostly nothing."""
+        history = self._history
+        idle = [name for name in self.strengths if history.raised_at.get(name, history.updates) == history.updates]
+        if not idle or history.updates < 2:
+            return ""
+        return (
+            f"{', '.join(idle)} is auto, and has never left its floor, because the losses hardly showed overfitting. "
+            f"Augmentation, mixup and label smoothing can hide it in a high training loss; give a number, or tune one"
+        )
+
     def observe_loss(self, loss: Tensor) -> None:
         """Add a training batch's loss, without the regularizers' terms, for :meth:`end_epoch`. No device sync."""
         if self._knobs:
@@ -146,6 +163,8 @@ class AutoStrength:
             if unit > 0:
                 history.largest_units[knob.name] = largest = max(history.largest_units[knob.name], unit)
                 strengths[knob.name] = self._strength(knob, max(unit, largest / MAX_SHRINKAGE))
+                if strengths[knob.name] > 0 and history.gap > min(self._prior_gap, NOTABLE_GAP):
+                    history.raised_at.setdefault(knob.name, history.updates)
         self._set(strengths)
 
     def state_dict(self) -> dict[str, Any]:
@@ -170,7 +189,7 @@ class AutoStrength:
                 f"{', '.join(self.strengths) or 'none'}; give the options that it was saved with"
             )
         if self._knobs:
-            self._history = _History(**{**state["history"], "largest_units": dict(state["history"]["largest_units"])})
+            self._history = _History(**copy.deepcopy(upgrade_strength_history(state["history"])))
             self._guard = load_strength_guard(state)
             self._losses.load_state_dict(state["losses"])
             for each in self._knobs:

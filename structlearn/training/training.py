@@ -84,6 +84,7 @@ class Training(TrainingCore):
 
     exchanges_weights: ClassVar[bool] = False
     """Whether the class implements the exchanges, such as `gossip`."""
+    _has_warned_of_floor = False
 
     def __init__(
         self,
@@ -438,6 +439,9 @@ class Training(TrainingCore):
                 f"call run.end_epoch(score, valid_loss=...) after each epoch",
                 stacklevel=2,
             )
+        if not self._has_warned_of_floor and (warning := self.auto_strength.floor_warning()):
+            self._has_warned_of_floor = True
+            self.warn(warning)
         cut = None if self._loop.sizes is None else partial(self._loop.sizes.cut_copy_to_budget, size=size)
         return finish_export(self.export_copy(cut), self.setting.inputs, self.methods)
 

@@ -352,3 +352,36 @@ def test_a_loop_keeps_its_rule_through_a_restart_and_a_resume(is_guarded):
     step(resumed)
     resumed.end_epoch(0.7, valid_loss=2.0)
     assert (resumed.strengths["shade_strength"] == 0) == is_guarded
+
+
+def floor_warning_after(method, losses, samples=100_000):
+    """Return the warning after validations with these (validation, training) losses, and a resume."""
+    run = prepared(method, samples=samples)
+    for valid_loss, train_loss in losses:
+        step(run)
+        run.adjust_strengths(0.5, valid_loss, train_loss)
+    resumed = prepared(method, samples=samples)
+    resumed.load_state_dict(copy.deepcopy(run.state_dict()))
+    return resumed.auto_strength.floor_warning()
+
+
+@pytest.mark.parametrize("method", ALL, ids=lambda method: method.name)
+def test_a_strength_that_no_step_had_above_its_floor_is_named(method):
+    augmented, overfitted = [(1.0, 1.5), (0.8, 1.2), (0.9, 1.1)], [(1.0, 1.5), (0.8, 0.7), (0.9, 0.5)]
+    (name,) = prepared(method).strengths
+    assert name in floor_warning_after(method, augmented)
+    assert name in floor_warning_after(method, [*augmented, (0.9, 0.5)])  # the last validation comes too late
+    assert not floor_warning_after(method, [*overfitted, (0.9, 1.5)])
+
+
+def test_a_floor_that_regularizes_by_itself_gets_no_warning():
+    assert not floor_warning_after(ALL[0], [(1.0, 1.5)] * 3, samples=200)
+
+
+def test_a_loop_warns_of_the_floor_once(caplog):
+    run = prepared(ALL[0], samples=100_000)
+    for _ in range(3):
+        step(run)
+        run.end_epoch(0.5, valid_loss=0.1)
+        run.export_model()
+    assert sum("shade_strength" in message for message in caplog.messages) == 1
