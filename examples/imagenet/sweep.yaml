@@ -1,5 +1,5 @@
-# ResNet-50 on ImageNet: six methods under four exchanges, with three seeds each. See docs/guides/imagenet.md.
-# Short trials first tune the learning rates of SGD and ScaLP.
+# ResNet-50 on ImageNet: six methods under four exchanges and a known recipe, with three seeds each.
+# Short trials first tune SGD's learning rate and SHADE's strength. See docs/guides/imagenet.md.
 # Change data.root, copy a preset from examples/sites/ to ~/.config/structlearn/site.yaml, then:
 #   structlearn submit sweep.yaml --rehearse
 #   structlearn submit sweep.yaml --cluster slurm
@@ -35,12 +35,19 @@ sweep:
     SGD: {tune: [optimizer.lr]}   # climbs from the rate above, for each exchange
     Alrao: {optimizer: {name: alrao, weight_decay: 1.0e-4, decay: weights}}   # SGD's weight decay and schedule
     auto: {optimizer: {name: auto}, schedule: {name: constant}}   # it needs no rate and no schedule
-    SHADE: {extends: SGD, regularizers: [{name: shade, strength: auto}]}   # takes SGD's tuned rate
-    ScaLP: {pruning: {name: scalp, target: {flops: 0.5}, init_std: 0.1}, tune: [optimizer.lr]}   # SGD, at its own rate
+    SHADE: {extends: SGD, regularizers: [{name: shade}], tune: [regularizers.0.strength]}   # takes SGD's tuned rate
+    ScaLP: {extends: SGD, pruning: {name: scalp, target: {flops: 0.5}}}
     budget: {extends: SGD, pruning: {name: budget, flops: 0.5}}
+    Recipe:                 # a check of your set-up: torchvision's first recipe, untuned, should reach about 76 %
+      optimizer.decay: all
+      schedule: {name: step, milestones: [30, 60], warmup_fraction: 0.05}
   grid:
     exchange:
       - {name: sync}
       - {name: local_sgd}   # one bit for each weight, after every step
       - {name: gossip}      # one bit, between pairs of ranks
       - {name: async_mean}  # four bits, and no rank waits
+  exclude:                  # the recipe is for all-reduce
+    - {variant: Recipe, exchange.name: local_sgd}
+    - {variant: Recipe, exchange.name: gossip}
+    - {variant: Recipe, exchange.name: async_mean}

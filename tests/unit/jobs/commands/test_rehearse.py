@@ -201,11 +201,11 @@ def test_the_key_is_named_if_the_trials_models_take_most_or_the_disk_is_too_smal
     assert ("keep_models" in rehearse.format_report(report)) == is_named
 
 
-def test_the_imagenet_example_has_24_kinds_with_its_resources(tmp_path, monkeypatch, capsys):
+def test_the_imagenet_example_has_25_kinds_with_its_resources(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("structlearn.jobs.sweep.file.training_runs.check_config", lambda *_: None)  # it has no data
     assert rehearse.rehearse_sweep(EXAMPLE, [], "slurm", dry_run=True, as_json=True) == 0
     counts = sorted(kind["runs"] for kind in json.loads(capsys.readouterr().out)["kinds"])
-    assert counts == [3] * 16 + [3 + 30] * 8  # trials differ from their final runs only in their length
+    assert counts == [3] * 17 + [3 + 30] * 8  # trials differ from their final runs only in their length
     kinds = group_into_kinds(load_sweep(EXAMPLE).runs, tmp_path)
     assert kinds[0].short_run.resources == replace(kinds[0].runs[0].resources, timeout_min=62)
 

@@ -140,7 +140,7 @@ def test_the_imagenet_example_leaves_the_sites_choices_to_its_preset(site, optio
     text = capsys.readouterr().out
     assert {f"#SBATCH --{option}" for option in options.split()} <= set(text.splitlines())
     assert ("--partition" in text) == ("partition" in options)
-    assert f"{(72 + 8 * 30) * 4 * 8} GPU hours" in text  # the final runs, and eight climbs at their limit
+    assert f"{(75 + 8 * 30) * 4 * 8} GPU hours" in text  # the final runs, and eight climbs at their limit
     assert python in text.partition("\nsrun --ntasks=8 --nodes=2 ")[2]
 
 
