@@ -21,7 +21,7 @@ EXCHANGES = {"sync": "all-reduce", "persyn": "local SGD", "async_mean": "asynchr
 
 
 def method_name(run: pd.Series) -> str:
-    """Return a run's method in the stored records of experiments/methods/imagenet, which name no variants."""
+    """Return the method of a run whose sweep names no variants."""
     if run["config.pruning.name"] == "scalp":
         return "ScaLP"
     if run["config.pruning.name"] == "budget":

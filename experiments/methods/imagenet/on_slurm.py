@@ -33,6 +33,7 @@ VARIANTS = {
 }
 UNTUNED = {
     "sweep.tuning": "null",
+    "sweep.exclude": "[]",
     "sweep.variants": json.dumps(VARIANTS),
     "sweep.grid": "{exchange: [{name: sync}, {name: local_sgd}, {name: async_mean}]}",
 }

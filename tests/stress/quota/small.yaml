@@ -11,6 +11,7 @@ compute: {device: cpu}
 resources: {ranks: 2, nodes: 2, parallel: 3, timeout_min: 20}   # two jobs fit the cluster, so the third waits
 sweep.seeds: 2
 sweep.grid: {}
+sweep.exclude: []
 sweep.tuning.proxy: {epochs: 3, data.batch_size: 32, resources.ranks: 1, resources.nodes: 1}
 sweep.variants:
   SGD: {tune: [optimizer.lr]}

@@ -96,14 +96,6 @@ def test_an_average_of_a_model_that_still_learns_fast_gets_a_warning(key, tmp_pa
     assert not lagging_average_warning(resolve_config({}), steps, np.array([8.0, 4.0, 2.0, 1.0]))
 
 
-@pytest.mark.parametrize(
-    ("given", "version", "expected"),
-    [({}, 15, 0.1), (SGD, 15, None), (SGD, 14, 1.0), (SGD | {"pruning": {"name": "scala", "init_std": 1}}, 15, 1.0)],
-)
-def test_scaled_layers_adapt_unless_the_published_form_is_named(given, version, expected):
-    assert resolve_config({"pruning": {"name": "scalp"}} | given, version).pruning.init_std == expected
-
-
 def test_a_run_with_earlier_defaults_keeps_the_published_sequence(tmp_path):
     pruning = {"name": "scalp", "init_std": 0.1}
     accuracy, warnings = train(tmp_path, pruning=pruning, defaults_version=14, **SGD)

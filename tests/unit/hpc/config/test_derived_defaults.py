@@ -31,17 +31,18 @@ def test_scaling_layers_train_with_the_rate_1(method: str) -> None:
         ({}, 0.1),
         ({"optimizer": {"name": "adam"}}, 0.1),
         ({"optimizer": {"name": "auto"}}, 0.1),
-        ({"optimizer": {"name": "alrao"}}, 1),
-        ({"optimizer": {"lr": 1}}, 1),
+        ({"optimizer": {"name": "alrao"}}, None),
+        ({"optimizer": {"lr": 1}}, None),
+        ({"optimizer": {"lr": 1}, "defaults_version": 14}, 1),
         ({"model": {"name": "mine:build"}}, 0.1),
         ({"defaults_version": LAST_UNNUMBERED}, 1),
         ({"pruning": {"name": "scalp", "init_std": 0.5}}, 0.5),
-        ({"pruning": {"name": "scala", "batch_norm": False}}, 1),
+        ({"pruning": {"name": "scala", "batch_norm": False}}, None),
         ({"pruning": {"name": "scala", "batch_norm": False}, "model": {"norm": "batch"}}, 0.1),
     ],
 )
 def test_scaled_weights_start_small_in_new_runs_without_a_given_rate(
-    values: dict[str, object], expected: float
+    values: dict[str, object], expected: float | None
 ) -> None:
     assert resolve_config({"pruning": {"name": "scalp"}} | values).pruning.init_std == expected
 
@@ -91,7 +92,7 @@ def test_scalp_with_a_target_takes_auto_in_new_runs(values: dict[str, object], o
 
 
 def test_what_is_given_stays() -> None:
-    given = {"pruning": {"name": "scala"}, "optimizer": {"lr": 0.5}}
+    given = {"pruning": {"name": "scala", "init_std": 1}, "optimizer": {"lr": 0.5}}
     assert resolve_config(given) == validate_config(given)
     momentum = resolve_config({"pruning": {"name": "scala"}, "optimizer": {"momentum": 0.5}}).optimizer
     assert (momentum.lr, momentum.momentum) == (1.0, 0.5)

@@ -67,6 +67,9 @@ def test_a_short_run_is_told_where_scaled_layers_start_slowly() -> None:
     assert text.startswith("400 steps are few")
     assert "give pruning.init_std: 0.1" in text
     assert not list(weak_choice_warnings(resolve_with_sgd({"pruning": {"name": "scala"}}), 1, 400))
+    with_momentum = resolve_with_sgd(scaled | {"optimizer": {"lr": 0.1, "momentum": 0.9}})
+    assert list(weak_choice_warnings(with_momentum, 1, 400)) == [text]
+    assert not list(weak_choice_warnings(with_momentum, 1, 400, has_plain_speed=True))
     unnormalized = {"pruning": {"name": "scala", "batch_norm": False, "init_std": 0.1}}
     ignored, slow = weak_choice_warnings(resolve_with_sgd(unnormalized), 1, 400)
     assert ignored.startswith("pruning.init_std: it has no effect")
