@@ -21,7 +21,7 @@ from structlearn.hpc.run_warnings import clear_warnings, save_warnings
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX
 from structlearn.hpc.state.components import Components
-from structlearn.scala.layer_conversion import has_plain_speed
+from structlearn.scala.layer_conversion import adapted_outputs
 
 
 def show_opening_lines(display: ProgressDisplay, first: str, engine: Engine) -> None:
@@ -45,10 +45,8 @@ def show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigChan
         since = "the run ends here" if position.ended_by else f"from {first} on"
         display.message(f"{since}: {describe_changes(changed)}")
     if not position.ended_by:
-        is_fast = has_plain_speed(components.model)
-        warnings = list(
-            weak_choice_warnings(config, components.comm.size, components.length.steps, has_plain_speed=is_fast)
-        )
+        outputs = adapted_outputs(components.model)
+        warnings = list(weak_choice_warnings(config, components.comm.size, components.length.steps, outputs))
         warnings += single_rank_warnings(config, components.comm.size)
         if "train" in components.split_counts:  # a stream may be endless
             loader = components.loader

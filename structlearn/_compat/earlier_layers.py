@@ -62,30 +62,20 @@ def convert_again(model: nn.Module, method: Method, setting: Setting) -> None:
     method.convert(unwrap_alrao(model), setting)
 
 
-def adapts_to_outputs(model: nn.Module) -> bool:
-    """Return whether a model has scaled layers in the form for many outputs."""
-    return any(isinstance(layer, Scaled) and layer.adapts_to_outputs for layer in model.modules())
-
-
 def undo_output_adaptation(model: nn.Module) -> None:
-    """Let layers whose loaded scaling is not adapted to the model's outputs stay so through later cuts."""
+    """Let layers continue a training whose scaling is not adapted to the model's outputs."""
     for layer in model.modules():
         if isinstance(layer, Scaled) and layer.adapts_to_outputs:
-            layer.adapts_to_outputs = False
-            layer.init_std = float(f"{_loaded_init_std(layer):.4g}")
+            layer.adapts_to_outputs, layer.init_std = False, layer.unadapted_init_std
 
 
 def restore_init_std(model: nn.Module) -> None:
     """Let layers whose loaded scaling is that of `init_std=1` keep it through later cuts."""
     for layer in model.modules():
-        if not isinstance(layer, Scaled):
-            continue
-        if layer.init_std == defaults.SCALED_INIT_STD and isclose(_loaded_init_std(layer), 1, rel_tol=0.1):
-            layer.init_std = 1.0
-
-
-def _loaded_init_std(layer: Scaled) -> float:
-    return layer.init_std * float(layer.sigma().norm()) / float(layer.scale.norm())
+        if isinstance(layer, Scaled) and layer.init_std == defaults.SCALED_INIT_STD:
+            saved = layer.init_std * float(layer.sigma().norm()) / float(layer.scale.norm())
+            if isclose(saved, 1, rel_tol=0.1):
+                layer.init_std = 1.0
 
 
 def replace_parameters(

@@ -60,8 +60,8 @@ def lacks_balanced_factors(state: Mapping[str, Any], factors: str) -> bool:
 
 
 def upgrade_strength_history(history: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the history of automatic strengths. If it does not say which have left their floor, all count as such."""
-    return {"raised_at": dict.fromkeys(history["largest_units"], -1), **history}
+    """Return the history of automatic strengths. If it does not say when they were raised, they always were."""
+    return {"raised_epochs": dict.fromkeys(history["largest_units"], history.get("updates", 0)), **history}
 
 
 def upgrade_loop_state(state: Mapping[str, Any]) -> dict[str, Any]:

@@ -45,7 +45,7 @@ def find_fan_ins(model: nn.Module) -> dict[Tensor, FanIn]:
     found: dict[Tensor, FanIn] = {}
     for module in model.modules():
         own = dict(module.named_parameters(recurse=False))
-        if isinstance(module, nn.RNNBase):
+        if isinstance(module, nn.RNNBase | nn.RNNCellBase):
             found |= _recurrent_fan_ins(own)
         weight = own.get("weight")
         if weight is None:

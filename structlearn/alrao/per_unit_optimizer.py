@@ -344,7 +344,8 @@ class PerUnit(Optimizer, OptimizerTraits):
         self._rates = [group["rates"][index] for index in self._index]
         share = group["clip_units"]
         index = [self._table.index[name] for name in self._names]
-        fan_ins = find_fan_ins(self._model) if group["clips_by_fan_in"] else None
+        # A hook may call this while an older state loads, before its group is upgraded.
+        fan_ins = find_fan_ins(self._model) if group.get("clips_by_fan_in") else None
         self._clip = None if share is None else StepClipper(group["params"], index, share, fan_ins)
 
     def _running_averages(self, parameters: list[Tensor], name: str) -> list[Tensor]:

@@ -45,6 +45,8 @@ SCALED_INIT_STD: Final = 0.1
 (``experiments/reproductions/wolinski/scala_start``)."""
 FEW_OUTPUTS: Final = 10
 """The published scalings and strengths were chosen on this many classes. Our defaults adapt to more outputs."""
+MANY_OUTPUTS: Final = 1000
+"""From this many on, scaled layers are fully adapted, and learn as fast as plain ones."""
 SHRINKNETS_POWER: Final = 2
 SHRINKNETS_RULE: Final = "sign_variance"
 SHRINKNETS_GAMMA: Final = 0.99

@@ -147,6 +147,7 @@ class TargetPruner(StepPruner):
     ) -> None:
         super().__init__(limit, SteeringSchedule(**asdict(schedule)))
         self.method, self._multiple, self._samples = method, multiple or PREFERRED_MULTIPLE, samples
+        method.is_steered = True
         self.reading: Reading | None = None
         """What the last update has seen."""
         self.forced = 1.0

@@ -50,9 +50,9 @@ class Scaled(Method):
     long, and is the default of a run with `sgd`, `adam` or `auto` that gives no learning rate, and of `scalp` with a
     `target`. null, the default of other runs, is 1 in a model with up to ten outputs.
 
-    With more outputs, null or a value below 1 also selects our form for many outputs: these layers and the output layer
-    learn as fast as plain ones, and the scaling falls more slowly. 1 is always the published form. The key has no
-    effect on a pretrained model, or on a transformer."""
+    With more outputs, null or a value below 1 also selects our form for many outputs: the scaling falls more slowly,
+    and these layers and the output layer learn faster, from 1,000 outputs on as fast as plain ones. 1 is always the
+    published form. The key has no effect on a pretrained model, or on a transformer."""
 
     attention: Flag = True
     """In a model with attention, also scale its projections, GPT-2's ``Conv1D`` and a tied output layer. `prepare`
@@ -80,7 +80,7 @@ class Scaled(Method):
 
         published = [each for each in model.modules() if isinstance(each, scala.Scaled) and not each.adapts_to_outputs]
         outputs = max((layer.model_outputs for layer in published), default=1)
-        if outputs < WARN_FROM_OUTPUTS or not setting.adapts_to_outputs:
+        if outputs < WARN_FROM_OUTPUTS or not setting.adapts_to_outputs or self.init_std is None or self.init_std < 1:
             return ""
         return (
             f"{self.name}: with init_std: {self.init_std:g}, the scaled layers have their published form, in which a "

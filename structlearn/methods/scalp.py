@@ -40,7 +40,8 @@ class scalp(UnitPruning, Scaled):
     """Penalty: the sum of squares (l2), of absolute values (l1), or of the 2-norms of each unit's outgoing weights
     (group_lasso)."""
     strength: NonNegative = 3e-3
-    """Factor of the penalty in the loss of a mini-batch."""
+    """Factor of the penalty in the loss of a mini-batch. Without a `target`, the form for many outputs (`init_std`)
+    lowers it, to a tenth from 1,000 outputs on."""
     threshold: NonNegative = defaults.PRUNING_THRESHOLD
     """Remove a unit when the average size of its scaled outgoing weights is below this: the root of their mean square,
     or with `penalty: l1` the mean of their absolute values."""

@@ -325,6 +325,8 @@ class StrengthPruner(Pruner):
 
     strength: float
     """The factor of :meth:`unit_penalty` in the loss. It may be changed between steps."""
+    is_steered = False
+    """Whether a `target` sets the strength."""
 
     @property
     def max_pressure(self) -> float:
@@ -393,13 +395,17 @@ class PenaltyPruner(StrengthPruner):
         """Return the threshold."""
         return self.threshold
 
+    def _acting_strength(self) -> float:
+        """Return the factor of the penalty in this step."""
+        return self.strength
+
     def _penalty(self) -> Tensor:
-        return self.strength * self.unit_penalty().value()
+        return self._acting_strength() * self.unit_penalty().value()
 
     def _regularise(self) -> None:
         if not self.proximal:
-            self.unit_penalty().add_gradient(self.strength)
+            self.unit_penalty().add_gradient(self._acting_strength())
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self.proximal:
-            apply_proximal_step(optimizer, self.unit_penalty(), self.strength * self.share)
+            apply_proximal_step(optimizer, self.unit_penalty(), self._acting_strength() * self.share)

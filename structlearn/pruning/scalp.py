@@ -16,6 +16,7 @@ from structlearn.pruning.pruner import PenaltyPruner, Verdict
 from structlearn.pruning.rescale_after_cut import scaled_layers
 from structlearn.pruning.unit_weight_groups import group_by_unit, penalized_weights
 from structlearn.scala import many_outputs
+from structlearn.scala.layer_conversion import adapted_outputs
 from structlearn.torch_utils.reductions import upcast
 
 if TYPE_CHECKING:
@@ -116,8 +117,13 @@ class ScaLP(PenaltyPruner):
     @property
     def max_pressure(self) -> float:
         """The largest useful ratio between the norms of the penalty's gradient and the loss's."""
-        adapted = [layer.model_outputs for layer in self._layers.values() if layer.adapts_to_outputs]
-        return many_outputs.max_pressure(adapted[0]) if adapted else super().max_pressure
+        return many_outputs.max_pressure(adapted_outputs(self.structure.model))
+
+    def _acting_strength(self) -> float:
+        layer = next(iter(self._layers.values()))  # all have the same form
+        if self.is_steered or not layer.adapts_to_outputs:
+            return self.strength
+        return self.strength * many_outputs.strength_scale(layer.model_outputs)
 
     def _build_penalty(self) -> Penalty:
         weights = penalized_weights(self.structure)

@@ -13,7 +13,7 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_positive
 from structlearn.inspection.fx_graph import downstream_nodes, sequential_graph, trace_graph, trace_input_units
 from structlearn.inspection.unit_table import NORM_LAYERS
-from structlearn.scala.many_outputs import MANY_OUTPUTS, adapted_init_std, initial_logit_scale
+from structlearn.scala.many_outputs import adapted_init_std, initial_logit_scale
 from structlearn.scala.scaled_layers import SCALED, Scaled
 from structlearn.scala.scaling_sequences import SEQUENCES
 from structlearn.scala.scaling_sequences import scaling as factors
@@ -98,28 +98,29 @@ def adopt(
     for sequence, variance in rules.values():
         factors(sequence, 1, s2=variance, tau_b2=tau_b2)  # raises errors before anything is changed
     unnormalized = [name for name in layers if batch_norm and graph.is_unnormalised(name)]
-    last = {name: len(layer.get_parameter("weight")) for name, layer in layers.items() if graph.is_last(name)}
+    last = {name: len(layer.get_parameter("weight")) for name, layer in layers.items() if graph.is_head(name)}
     outputs = 1 if keep_function else max(last.values(), default=1)
     adapts = adapt_to_outputs and outputs > defaults.FEW_OUTPUTS
     for name, layer in layers.items():
         is_normalized = name in unnormalized or graph.feeds_batch_norm(name)
         std = init_std if is_normalized else 1.0
+        vars(layer).update(model_outputs=outputs, adapts_to_outputs=adapts, unadapted_init_std=std)
         if adapts and (is_normalized or name in last):
             std = adapted_init_std(std, outputs, fan_in=layer.get_parameter("weight")[0].numel(), s2=rules[name][1])
-        vars(layer).update(model_outputs=outputs, adapts_to_outputs=adapts)
         kind, ranks = SCALED[type(layer)], inputs.get(name)
         convert_layer(layer, kind, *rules[name], ranks, tau_b2=tau_b2, init_std=std, keep_function=keep_function)
         if adapts and name in last:
-            layer.get_parameter("weight").detach().mul_(initial_logit_scale(outputs))
+            smallest = std * float(layer.get_buffer("scale").min())
+            layer.get_parameter("weight").detach().mul_(initial_logit_scale(outputs, smallest))
     for name in unnormalized:
         _append_batch_norm(model, name)
     return model
 
 
-def has_plain_speed(model: nn.Module) -> bool:
-    """Return whether a model has so many outputs that its scaled layers were made to learn as fast as plain ones."""
-    layers = (each for each in model.modules() if isinstance(each, Scaled))
-    return any(layer.adapts_to_outputs and layer.model_outputs >= MANY_OUTPUTS for layer in layers)
+def adapted_outputs(model: nn.Module) -> int:
+    """Return the number of outputs to which a model's scaled layers are adapted; 0 if they are not."""
+    layers = (each for each in model.modules() if isinstance(each, Scaled) and each.adapts_to_outputs)
+    return max((layer.model_outputs for layer in layers), default=0)
 
 
 def unscaled(model: nn.Module) -> nn.Module:
@@ -140,7 +141,7 @@ def fold(layer: Scaled) -> nn.Module:
     del layer.scale
     for name in ("scaling", "s2", "tau_b2"):
         delattr(layer, name)
-    for name in ("init_std", "model_outputs", "adapts_to_outputs"):
+    for name in ("init_std", "model_outputs", "adapts_to_outputs", "unadapted_init_std"):
         vars(layer).pop(name, None)
     layer.__class__ = vars(layer).pop("plain", None) or layer.plain  # type: ignore[assignment]
     return layer
@@ -182,6 +183,10 @@ class _LayerGraph:
     def is_last(self, name: str) -> bool:
         """Return whether a layer's values reach the model's output with no other layer in between."""
         return any(node.op == "output" for node in downstream_nodes(self._calls[name], self.is_layer))
+
+    def is_head(self, name: str) -> bool:
+        """Return whether a layer's values reach only the output. Features that a model also returns reach a layer."""
+        return self.is_last(name) and not any(map(self.is_layer, downstream_nodes(self._calls[name], self.is_layer)))
 
     def variance(self, name: str, hidden: float | None) -> float:
         """Return s^2 of a layer: 1 if it is the last one.

@@ -8,7 +8,8 @@ The published form suits ten classes. With 1,000 it fails in four ways:
 - **A steep sequence.** The first ten inputs of a layer get three quarters of its learning rate, and ten features cannot
   tell 1,000 classes apart. The sequence starts later, where it is flatter. It still falls, and its squares converge.
 - **A strong penalty.** A `target` raises the penalty until its gradient is as long as the loss's. With few samples of a
-  class in a batch, that is mostly noise, so the penalty erases what was learned. It gets a lower limit.
+  class in a batch, that is mostly noise, so the penalty erases what was learned. It gets a lower limit. A fixed
+  strength is lowered too: at its default, it cost an MLP of 512 units six points, and removed no unit.
 
 All four change gradually from `FEW_OUTPUTS` to `MANY_OUTPUTS`. Rejected: a flatter sequence in the output layer alone,
 which left a ResNet 19 points behind `budget`; and Taylor importance for the cuts, which gained nothing.
@@ -19,15 +20,18 @@ from __future__ import annotations
 from math import log, sqrt
 from typing import Final
 
-from structlearn.arguments.method_defaults import FEW_OUTPUTS
+from structlearn.arguments.method_defaults import FEW_OUTPUTS, MANY_OUTPUTS, PRUNING_THRESHOLD
 
-MANY_OUTPUTS: Final = 1000
 WARN_FROM_OUTPUTS: Final = 50
 """With fewer outputs, the published form gets no warning."""
 FULL_SHIFT: Final = 50
 """The number of terms that the sequence skips with `MANY_OUTPUTS`."""
 FULL_LOGIT_SCALE: Final = 0.1
 """The factor on the output layer's initial weights with `MANY_OUTPUTS`."""
+MIN_INITIAL_WEIGHT: Final = 3 * PRUNING_THRESHOLD
+"""That factor takes no input's weights below this size, or a wide layer would lose units before they have learned."""
+FULL_STRENGTH_SCALE: Final = 0.1
+"""The factor on a fixed strength with `MANY_OUTPUTS`."""
 FULL_PRESSURE: Final = 0.03
 """The highest ratio of the penalty's gradient to the loss's with `MANY_OUTPUTS`."""
 
@@ -43,14 +47,19 @@ def adapted_init_std(init_std: float, outputs: int, *, fan_in: int, s2: float) -
     return float(init_std * ratio_to_he ** _progress(outputs))
 
 
-def initial_logit_scale(outputs: int) -> float:
-    """Return the factor on the output layer's initial weights."""
-    return float(FULL_LOGIT_SCALE ** _progress(outputs))
+def initial_logit_scale(outputs: int, smallest: float) -> float:
+    """Return the factor on the output layer's initial weights. `smallest` is the size of its last input's weights."""
+    return float(max(FULL_LOGIT_SCALE ** _progress(outputs), min(1.0, MIN_INITIAL_WEIGHT / smallest)))
 
 
 def sequence_shift(outputs: int) -> int:
     """Return the number of terms that the sequence of factors skips. It grows in proportion to the outputs."""
     return max(0, FULL_SHIFT * (min(outputs, MANY_OUTPUTS) - FEW_OUTPUTS) // (MANY_OUTPUTS - FEW_OUTPUTS))
+
+
+def strength_scale(outputs: int) -> float:
+    """Return the factor on a strength that no `target` steers."""
+    return float(FULL_STRENGTH_SCALE ** _progress(outputs))
 
 
 def max_pressure(outputs: int) -> float:

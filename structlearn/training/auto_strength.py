@@ -40,6 +40,10 @@ PRIOR_PARAMETERS: Final = 50
 MAX_PRIOR_GAP: Final = 0.25
 NOTABLE_GAP: Final = 0.05
 """A prior gap above this regularizes by itself, so a strength that stays there gets no warning."""
+NEGLIGIBLE_GAP: Final = 0.01
+"""A gap that exceeds the prior one by less than this fraction of the training loss counts as the floor."""
+MIN_RAISED_SHARE: Final = 0.1
+"""A strength that was above its floor in fewer of the epochs, as after one noisy validation, gets a warning."""
 MAX_SHRINKAGE: Final = 30.0
 """A term counts as at least its largest value over this. Otherwise a term that the model can drive to 0, such as
 SHADE's in a residual branch, would get an ever larger strength."""
@@ -60,11 +64,16 @@ class _History:
     rise: float = 0.0
     """The largest fraction by which the validation loss has exceeded its minimum."""
     updates: int = 0
-    raised_at: dict[str, int] = field(default_factory=dict)
-    """For each knob that has left its floor, the first update that has raised it."""
+    raised: list[str] = field(default_factory=list)
+    """The knobs that the last update has raised above their floor."""
+    raised_epochs: dict[str, int] = field(default_factory=dict)
+    """For each knob, the intervals between two updates that have trained above its floor."""
 
     def add(self, train_loss: float, valid_loss: float, prior_gap: float) -> None:
         self.updates += 1
+        for name in self.raised:
+            self.raised_epochs[name] = self.raised_epochs.get(name, 0) + 1
+        self.raised = []
         self.highest_train_loss = max(self.highest_train_loss, abs(train_loss))
         self.gap += SMOOTHING * (max(prior_gap, min(valid_loss - train_loss, self.highest_train_loss)) - self.gap)
         if self.updates == 1:
@@ -123,14 +132,16 @@ class AutoStrength:
         return not self._history.updates and math.isfinite(self._losses.mean())
 
     def floor_warning(self) -> str:
-        """Return a warning if no step has trained with more than a strength's lowest value; mostly nothing."""
+        """Return a warning if a strength has hardly trained above its lowest value; mostly nothing."""
         history = self._history
-        idle = [name for name in self.strengths if history.raised_at.get(name, history.updates) == history.updates]
+        needed = MIN_RAISED_SHARE * history.updates
+        idle = [name for name in self.strengths if history.raised_epochs.get(name, 0) < needed]
         if not idle or history.updates < 2:
             return ""
         return (
-            f"{', '.join(idle)} is auto, and has never left its floor, because the losses hardly showed overfitting. "
-            f"Augmentation, mixup and label smoothing can hide it in a high training loss; give a number, or tune one"
+            f"{', '.join(idle)} is auto, and has hardly left its floor so far, so it has had little or no effect. It "
+            f"follows the validation loss minus the training loss, which augmentation, mixup and label smoothing "
+            f"lower; give a number, or tune one"
         )
 
     def observe_loss(self, loss: Tensor) -> None:
@@ -163,8 +174,8 @@ class AutoStrength:
             if unit > 0:
                 history.largest_units[knob.name] = largest = max(history.largest_units[knob.name], unit)
                 strengths[knob.name] = self._strength(knob, max(unit, largest / MAX_SHRINKAGE))
-                if strengths[knob.name] > 0 and history.gap > min(self._prior_gap, NOTABLE_GAP):
-                    history.raised_at.setdefault(knob.name, history.updates)
+        if history.gap > min(self._prior_gap + NEGLIGIBLE_GAP * abs(train_loss), NOTABLE_GAP):
+            history.raised = [name for name, strength in strengths.items() if strength > 0]
         self._set(strengths)
 
     def state_dict(self) -> dict[str, Any]:

@@ -30,8 +30,8 @@ UPGRADES = [
     (method_states.lacks_balanced_factors, [{}, "balanced"], True),
     (
         method_states.upgrade_strength_history,
-        [{"largest_units": {"dropout_rate": 1.0}}],
-        {"largest_units": {"dropout_rate": 1.0}, "raised_at": {"dropout_rate": -1}},
+        [{"largest_units": {"dropout_rate": 1.0}, "updates": 3}],
+        {"largest_units": {"dropout_rate": 1.0}, "updates": 3, "raised_epochs": {"dropout_rate": 3}},
     ),
     (method_states.lacks_default_auto, [{"methods": ["shade"]}, ["auto", "shade"]], True),
     (run_states.upgrade_split, [{}, 7], {"seed": 7, "data_seed": 7}),

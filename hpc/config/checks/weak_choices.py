@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator
 from typing import Final
 
-from structlearn.arguments.method_defaults import SCALED_INIT_STD
+from structlearn.arguments.method_defaults import MANY_OUTPUTS, SCALED_INIT_STD
 from structlearn.hpc.config.checks.method_checks import ignored_option_warnings
 from structlearn.hpc.config.checks.model_checks import has_scaled_layers
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
@@ -22,6 +22,8 @@ from structlearn.methods.unit_pruning import UnitPruning
 FEW_STEPS: Final = 1000
 """With fewer steps than this, SGD trains scaled layers with `init_std: 1` less far than plain ones
 (``tests/stress/defaults``)."""
+FAST_FROM_OUTPUTS: Final = 100
+"""From here on, adapted layers are too fast for the raised default rates. With 1,000, Adam's cost an MLP 20 points."""
 FEW_EVALUATIONS: Final = 5
 """With fewer, a strength that is `auto` keeps its first value, often 0, for much of the run."""
 DEEP_LAYER_COUNT: Final = 6
@@ -35,18 +37,18 @@ PERIOD_OPTIONS: Final = ("step_size", "milestones", "T_max", "T_0", "total_iters
 """Options of torch's schedulers that most programs give in epochs."""
 
 
-def weak_choice_warnings(config: Config, ranks: int, steps: int, *, has_plain_speed: bool = False) -> Iterator[str]:
+def weak_choice_warnings(config: Config, ranks: int, steps: int, adapted_outputs: int = 0) -> Iterator[str]:
     """Yield a warning, with a better alternative, for each known weak choice in a run of ``steps`` steps.
 
-    `has_plain_speed` says that the model's outputs have made its scaled layers learn as fast as plain ones.
+    `adapted_outputs` is the number of outputs to which the model's scaled layers have adapted, if they have.
     """
     optimizer, exchange, training = config.optimizer, config.exchange, count_workers(config.exchange, ranks)
     yield from _init_warnings(config)
     yield from ignored_option_warnings(config)
     yield from _schedule_warnings(config)
     yield from optimizer.weak_choices()
-    if not has_plain_speed:
-        yield from _scaled_layer_warnings(config, steps)
+    yield from _scaled_layer_warnings(config, steps, adapted_outputs)
+    yield from _fast_layer_warnings(config, adapted_outputs)
     yield from _auto_strength_warnings(config, steps)
     if isinstance(config.pruning, UnitPruning) and config.penalties:
         yield (
@@ -93,13 +95,14 @@ def _auto_strength_warnings(config: Config, steps: int) -> Iterator[str]:
         )
 
 
-def _scaled_layer_warnings(config: Config, steps: int) -> Iterator[str]:
+def _scaled_layer_warnings(config: Config, steps: int, adapted_outputs: int) -> Iterator[str]:
     """Yield a warning if scaled layers will learn slowly."""
     pruning, optimizer = config.pruning, config.optimizer
-    if not isinstance(pruning, Scaled):
+    if not isinstance(pruning, Scaled) or adapted_outputs >= MANY_OUTPUTS:
         return
     layers, has_effect = f"the scaled layers of pruning.name: {pruning.name}", init_std_has_effect(config)
-    if pruning.has_own_init_std and not has_effect and getattr(config.model, "weights", None) is None:
+    is_ignored = pruning.has_own_init_std and not has_effect and not adapted_outputs
+    if is_ignored and getattr(config.model, "weights", None) is None:
         yield "pruning.init_std: it has no effect, because no layer feeds a BatchNorm; leave it out"
     if isinstance(optimizer, Sgd):
         usual, is_fast = SCALED_LAYER_LRS["sgd"]["optimizer.lr"], has_effect and (pruning.init_std or 1) < 1
@@ -117,6 +120,19 @@ def _scaled_layer_warnings(config: Config, steps: int) -> Iterator[str]:
         yield (
             f"optimizer.lr: the default of {optimizer.name} may be too low for {layers}; "
             f"{SCALED_LAYER_LRS['adam']['optimizer.lr']:g} suits them with adam"
+        )
+
+
+def _fast_layer_warnings(config: Config, adapted_outputs: int) -> Iterator[str]:
+    """Yield a warning if layers that have adapted to many outputs get the raised rate of slow ones."""
+    name = config.optimizer.name
+    if adapted_outputs < FAST_FROM_OUTPUTS or name not in {"adam", "rmsprop", "adagrad"}:
+        return
+    lr, raised = vars(config.optimizer)["lr"], SCALED_LAYER_LRS[name]["optimizer.lr"]
+    if lr >= raised:
+        yield (
+            f"optimizer.lr: {lr:g} is high for the scaled layers of pruning.name: {config.pruning.name}, which learn "
+            f"fast with {adapted_outputs:,} outputs; give the rate of a plain model, such as {raised / 10:g}"
         )
 
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from structlearn._compat.earlier_layers import (
-    adapts_to_outputs,
     methods_with_attention,
     restore_init_std,
     undo_output_adaptation,
 )
 from structlearn._compat.method_states import add_default_auto, lacks_default_auto, upgrade_loop_state
+from structlearn.scala.layer_conversion import adapted_outputs
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.shards import copy_if_sharded
 from structlearn.training.state_check import check_state_fits
@@ -68,7 +68,7 @@ class SavedState:
             **{name: parts.get(name) for name in ("sparsity", "regularizers", "auto_strength", "earlier_scores")},
             "units": core.unit_removal and list(core.unit_removal.units),
             "attention": methods_with_attention(core.methods),
-            "adapts_to_outputs": adapts_to_outputs(core.model),
+            "adapted_outputs": adapted_outputs(core.model),
             "sizes": loop.sizes and loop.sizes.state_dict(),
             "step_cuts": loop.recorder and loop.recorder.state_dict(),
             "first_batch": loop.first_batch.state,
@@ -94,8 +94,6 @@ class SavedState:
             loop.pruned.discard()
             self._load_shape(state)
             loop.model.load_state_dict(state["model"], strict=not partial)
-            if not state.get("adapts_to_outputs"):
-                undo_output_adaptation(loop.model)
             restore_init_std(loop.model)
             if is_from_sgd:
                 of_auto = (self._core.rate_control, loop.evaluation)
@@ -116,6 +114,8 @@ class SavedState:
         elif self._core.awaits_example and state["pruner"]:
             raise ValueError("this state is from structlearn.prepare, and lacks the example; resume with prepare")
         self._loop.restore_options(state)
+        if not state.get("adapted_outputs"):
+            undo_output_adaptation(self._core.model)
         # A teacher and the models of earlier sizes are copies of the model from before its later cuts.
         self._core.load_regularizers(state)
         if self._loop.sizes is not None:

@@ -52,6 +52,10 @@ def test_a_gate_adds_up_the_inputs_and_the_state(kind, inputs):
         assert own == pytest.approx([cap(*joined)] * 4, rel=1e-4)
 
 
+def test_a_cell_has_the_fan_in_of_its_layer():
+    assert {fan_in.inputs for fan_in in find_fan_ins(nn.LSTMCell(3, 5)).values()} == {8}
+
+
 def test_a_frozen_matrix_still_counts_among_a_gates_inputs():
     model = nn.LSTM(3, 5)
     model.weight_ih_l0.requires_grad_(requires_grad=False)
@@ -112,6 +116,17 @@ def test_a_state_from_before_the_correction_keeps_its_cap():
     gradients, start, rates = capped_step(model, optimizer=optimizer)
     expected = cap(start["model.1.weight"].flatten(1), gradients["model.1.weight"].flatten(1))
     assert rates["model.1.weight"] == pytest.approx(expected, rel=1e-3)
+
+
+def test_a_state_from_before_the_correction_starts_a_stage_with_other_methods():
+    def optimizer(*more):
+        model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 3))
+        return structlearn.prepare(model, methods.alrao(), *more, example=torch.randn(2, 4)).optimizer()
+
+    state, later = optimizer().state_dict(), optimizer(methods.ema())
+    del state["param_groups"][0]["clips_by_fan_in"]
+    later.load_state_dict(state)
+    assert later.param_groups[0]["clips_by_fan_in"] is False
 
 
 @pytest.mark.parametrize("method", [methods.alrao, methods.alrao_adam])

@@ -8,6 +8,7 @@ from torch import nn
 
 import structlearn
 from structlearn import methods, scala
+from structlearn._compat.earlier_layers import undo_output_adaptation
 from structlearn.scala import many_outputs
 
 X = torch.linspace(-1, 1, 8 * 6).view(8, 6)
@@ -89,3 +90,51 @@ def test_a_loaded_state_continues_in_its_own_form(saved_std):
     for layer in (run.model[3], run.model[-1]):
         torch.testing.assert_close(layer.sigma().float(), layer.scale)
     assert run.pruner.max_pressure == saved.pruner.max_pressure
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["model first", "optimizer first"])
+def test_the_two_state_dicts_of_an_unadapted_training_continue_in_its_form(order):
+    saved, _ = prepared(1000, methods.scalp(init_std=0.1))
+    undo_output_adaptation(saved.model)
+    saved.pruner.cut(saved.pruner.plan(), saved.active_optimizer)  # gives the layers the sequence of that form
+    run, optimizer = prepared(1000, methods.scalp(init_std=0.1))
+    for target, source in [(run.model, saved.model), (optimizer, saved.active_optimizer)][::order]:
+        target.load_state_dict(source.state_dict())
+    torch.testing.assert_close(run.model[-1].sigma(), scala.scaling("sqrt_log", len(run.model[-1].scale), s2=1.0))
+    assert run.pruner.max_pressure == 1
+
+
+def test_a_published_state_loads_before_there_is_an_optimizer():
+    saved = structlearn.prepare(network(1000), methods.scala(init_std=1.0), example=X)
+    run = structlearn.prepare(network(1000), methods.scala(init_std=None), example=X)
+    run.load_state_dict(saved.state_dict())
+    run.optimizer()
+    torch.testing.assert_close(run.model[-1].sigma().float(), saved.model[-1].scale)
+
+
+def test_no_unit_of_a_wide_layer_starts_below_the_threshold():
+    model = nn.Sequential(nn.Linear(6, 4096), nn.BatchNorm1d(4096), nn.ReLU(), nn.Linear(4096, 1000))
+    run = structlearn.prepare(model, methods.scalp(init_std=0.1), example=X)
+    run.optimizer()
+    assert not any(verdict.goes.any() for verdict in run.pruner.verdicts().values())
+
+
+class WithFeatures(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.features, self.head = nn.Sequential(nn.Linear(6, 512), nn.ReLU()), nn.Linear(512, 10)
+
+    def forward(self, x):
+        features = self.features(x)
+        return self.head(features), features
+
+
+def test_features_that_a_model_also_returns_are_not_its_outputs():
+    assert not scala.adopt(WithFeatures(), adapt_to_outputs=True).head.adapts_to_outputs
+
+
+@pytest.mark.parametrize(("outputs", "target", "factor"), [(10, None, 1), (1000, None, 0.1), (1000, {"flops": 0.5}, 1)])
+def test_a_fixed_strength_is_weaker_with_many_outputs(outputs, target, factor):
+    run, _ = prepared(outputs, methods.scalp(init_std=0.1, strength=0.5, target=target))
+    pruner = run.pruner.method if target else run.pruner
+    torch.testing.assert_close(pruner.penalty(), factor * 0.5 * pruner.unit_penalty().value())

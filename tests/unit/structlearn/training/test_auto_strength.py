@@ -366,12 +366,16 @@ def floor_warning_after(method, losses, samples=100_000):
 
 
 @pytest.mark.parametrize("method", ALL, ids=lambda method: method.name)
-def test_a_strength_that_no_step_had_above_its_floor_is_named(method):
+def test_a_strength_that_has_stayed_at_its_floor_is_named(method):
     augmented, overfitted = [(1.0, 1.5), (0.8, 1.2), (0.9, 1.1)], [(1.0, 1.5), (0.8, 0.7), (0.9, 0.5)]
     (name,) = prepared(method).strengths
     assert name in floor_warning_after(method, augmented)
     assert name in floor_warning_after(method, [*augmented, (0.9, 0.5)])  # the last validation comes too late
     assert not floor_warning_after(method, [*overfitted, (0.9, 1.5)])
+
+
+def test_one_noisy_validation_does_not_hide_the_floor():
+    assert floor_warning_after(ALL[0], [(1.0, 1.5), (1.0, 0.97), *[(1.0, 1.2)] * 10])
 
 
 def test_a_floor_that_regularizes_by_itself_gets_no_warning():
