@@ -26,7 +26,6 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "eigenvalues",
         "gossip_clock",
         "halving",
-        "imagenet",
         "landscapes",
         "lottery_tickets",
         "noise_scale",
