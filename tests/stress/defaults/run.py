@@ -12,10 +12,12 @@ import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from cases import PARTS
+from far_cases import TASKS, far_end
 from shortfall import longer
 
 from structlearn.analysis.resumable_csv import ResumableCsv
@@ -23,13 +25,15 @@ from structlearn.analysis.resumable_csv import ResumableCsv
 HERE = Path(__file__).parent
 KEY = ["part", "name", "seed"]
 RESULTS = ["ranks", "failed", "answer_epoch", "valid_accuracy", "test_accuracy", "seconds", "refused"]
+FAR_RESULTS = ["test_r2", "parameters", "optimizer", "warnings"]
 CORES = 2
 DEFAULTS = 4
 """The set of defaults that made the committed results. In later sets, Alrao-Adam's `lr_max` is 0.1 instead of 10."""
 
 
 def rows(path: Path) -> ResumableCsv:
-    return ResumableCsv(path, [*KEY, *RESULTS], KEY)
+    more = FAR_RESULTS if path.name.startswith("far-") else []
+    return ResumableCsv(path, [*KEY, *RESULTS, *more], KEY)
 
 
 def train(values: dict[str, Any], defaults: int | None, comm: Any, run_dir: Path) -> dict[str, Any]:
@@ -38,6 +42,7 @@ def train(values: dict[str, Any], defaults: int | None, comm: Any, run_dir: Path
     from structlearn.hpc.config.loading import resolve_config
     from structlearn.hpc.run import train_run
     from structlearn.hpc.run_folder import read_status
+    from structlearn.hpc.run_warnings import read_warnings_and_notes
     from structlearn.hpc.runtime.errors import ConfigError
     from structlearn.hpc.runtime.stop_signals import StopRequest
 
@@ -45,11 +50,15 @@ def train(values: dict[str, Any], defaults: int | None, comm: Any, run_dir: Path
     try:
         config = resolve_config({**values, "run_dir": str(run_dir), "checkpoint": {"every_epochs": 1000}}, defaults)
         check_config(config, comm.size, comm.size)
+        train_run(config, comm, StopRequest(), progress="none")
     except ConfigError as error:
         return {"refused": str(error).replace("\n", " ")}
-    train_run(config, comm, StopRequest(), progress="none")
     status = read_status(run_dir) if comm.rank == 0 else {}
-    return {key: status.get(key) for key in RESULTS[1:5]} | {"seconds": f"{time.perf_counter() - began:.1f}"}
+    return {key: status.get(key) for key in (*RESULTS[1:5], "test_r2", "parameters")} | {
+        "seconds": f"{time.perf_counter() - began:.1f}",
+        "optimizer": config.optimizer.name,
+        "warnings": " | ".join(read_warnings_and_notes(run_dir)[0]).replace("\n", " "),
+    }
 
 
 def take_part(cases: Path, results: Path) -> None:
@@ -61,9 +70,11 @@ def take_part(cases: Path, results: Path) -> None:
         for number, line in enumerate(cases.read_text(encoding="utf-8").splitlines()):
             part, name, seed, values, ranks = json.loads(line)
             told = comm.all_gather(folder, "choose a folder")[0]
-            defaults = None if part == "short" else DEFAULTS
+            is_far = part.startswith("far-")
+            defaults = None if is_far or part in {"short", "rates"} else DEFAULTS
             found = train({**values, "seed": seed}, defaults, comm, Path(told) / str(number))
             if comm.rank == 0:
+                found = {key: value for key, value in found.items() if is_far or key in RESULTS}
                 rows(results).append({"part": part, "name": name, "seed": seed, "ranks": ranks, **found})
                 print(f"{part}: {name}, seed {seed}: {found}", flush=True)
         comm.barrier("end together")
@@ -72,18 +83,22 @@ def take_part(cases: Path, results: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("parts", nargs="*", help=f"of {', '.join(PARTS)}, longer; by default all")
+    parser.add_argument("parts", nargs="*", help=f"of {', '.join(PARTS)}, longer, far-TASK; by default all")
     parser.add_argument("--results", type=Path, default=HERE / "results")
+    parser.add_argument("--seeds", type=int, default=1, help="of the parts far-TASK")
+    parser.add_argument("--only", nargs="+", metavar="NAME", help="train only the runs with these names")
     parser.add_argument("--cases", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.cases is not None:
         take_part(arguments.cases, arguments.results)
         return
     parts = {**PARTS, "longer": lambda: longer(arguments.results)}
+    parts |= {f"far-{task}": partial(far_end, task, arguments.seeds) for task in TASKS}
     for part in arguments.parts or parts:
         path = arguments.results / f"{part}.csv"
         done = rows(path)
         wanted = [each for each in parts[part]() if not done.has(each.part, each.name, each.seed)]
+        wanted = [each for each in wanted if each.name in (arguments.only or [each.name])]
         for ranks in sorted({each.ranks for each in wanted}):
             chosen = [each for each in wanted if each.ranks == ranks]
             starts = []
