@@ -6,7 +6,11 @@ from structlearn.arguments.exchange_labels import describe_exchange
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.exchange_warnings import single_rank_warnings
-from structlearn.hpc.config.checks.weak_choices import repeated_data_warnings, weak_choice_warnings
+from structlearn.hpc.config.checks.weak_choices import (
+    repeated_data_warnings,
+    single_pass_warnings,
+    weak_choice_warnings,
+)
 from structlearn.hpc.config.default_optimizer import describe_optimizer
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
@@ -51,6 +55,7 @@ def show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigChan
         if "train" in components.split_counts:  # a stream may be endless
             loader = components.loader
             warnings += repeated_data_warnings(config, loader.steps_per_epoch, loader.skipped_steps)
+            warnings += single_pass_warnings(config, components.length.total_steps, loader.steps_per_epoch)
         clear_warnings(Path(config.run_dir), "attempt")
         pruning = engine.reporter.pruning
         save_warnings(Path(config.run_dir), [*warnings, *pruning.start_warnings()], "attempt")

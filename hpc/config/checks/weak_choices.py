@@ -16,6 +16,8 @@ from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_n
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer, Sgd
 from structlearn.hpc.config.sections.pruning import has_phases
 from structlearn.hpc.runtime.console import format_count
+from structlearn.methods.dropconnect import dropconnect
+from structlearn.methods.dropout import dropout
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 
@@ -24,6 +26,8 @@ FEW_STEPS: Final = 1000
 (``tests/stress/defaults``)."""
 FAST_FROM_OUTPUTS: Final = 100
 """From here on, adapted layers are too fast for the raised default rates. With 1,000, Adam's cost an MLP 20 points."""
+HIGH_DROPOUT_RATE: Final = 0.3
+"""In a single pass, the default rate of 0.5 cost a small GPT over ten points (``tests/stress/defaults``)."""
 FEW_EVALUATIONS: Final = 5
 """With fewer, a strength that is `auto` keeps its first value, often 0, for much of the run."""
 DEEP_LAYER_COUNT: Final = 6
@@ -81,6 +85,18 @@ def repeated_data_warnings(config: Config, steps_per_pass: int, earlier_steps: i
             f"{config.length_key}: {who} makes {passes:,g} passes over its training data, so it repeats tokens; one "
             f"pass has {format_count(steps_per_pass, 'step')}. If that is not meant, give more data or a shorter run"
         )
+
+
+def single_pass_warnings(config: Config, steps: int, steps_per_pass: int) -> Iterator[str]:
+    """Yield a warning for strong dropout in a run that sees no sample twice, and so has little to overfit."""
+    if steps > steps_per_pass:
+        return
+    for number, each in enumerate(config.regularizers):
+        if isinstance(each, dropout | dropconnect) and each.rate != "auto" and each.rate >= HIGH_DROPOUT_RATE:
+            yield (
+                f"regularizers.{number}.rate: {each.rate:g} mostly slows down a run that sees no sample twice; leave "
+                f"{each.name} out, or give a rate such as 0.1"
+            )
 
 
 def _auto_strength_warnings(config: Config, steps: int) -> Iterator[str]:

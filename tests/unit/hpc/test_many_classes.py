@@ -87,6 +87,12 @@ def test_a_layer_that_magnitude_empties_gets_a_warning(tmp_path):
     assert sum("sparsity.scope: layer" in text for text in warnings) == 1
 
 
+@pytest.mark.parametrize(("epochs", "rate", "expected"), [(1, 0.5, 1), (2, 0.5, 0), (1, 0.1, 0)])
+def test_strong_dropout_in_a_single_pass_gets_a_warning(epochs, rate, expected, tmp_path):
+    _, warnings = train(tmp_path, 10, 200, epochs=epochs, regularizers=[{"name": "dropout", "rate": rate}], **SGD)
+    assert sum(text.startswith("regularizers.0.rate") for text in warnings) == expected
+
+
 @pytest.mark.parametrize("key", ["ema", "swa"])
 def test_an_average_of_a_model_that_still_learns_fast_gets_a_warning(key, tmp_path):
     _, warnings = train(tmp_path, optimizer={"name": "sgd", "lr": 0.1}, **{key: {}})

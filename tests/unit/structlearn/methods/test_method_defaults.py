@@ -41,9 +41,9 @@ def test_a_run_has_the_options_and_defaults_of_prepare(name):
     section = {"name": method.name, **NEEDED.get(name, {})}
     # Without a patience, a run derives until_epoch from its number of epochs, which prepare does not know.
     section |= {"patience": method.patience} if hasattr(method, "patience") else {}
-    # A run that chooses the learning rate derives init_std with it; prepare does not know the rate.
-    rate = {"optimizer": {"lr": 1.0}} if hasattr(method, "init_std") else {}
-    found = getattr(resolve_config({method.key: [section] if in_list else section, **rate}), method.key)
+    # A run derives init_std (test_derived_defaults.py), and prepare keeps the published one.
+    section |= {"init_std": 1.0} if hasattr(method, "init_std") else {}
+    found = getattr(resolve_config({method.key: [section] if in_list else section}), method.key)
     found = found[0] if in_list else found
     assert isinstance(found, type(method))
     assert {key: getattr(found, key) for key in options(method)} == options(method)
@@ -86,6 +86,7 @@ ARGUMENTS = {"first_layer": "first", "power": "p", "gamma": "memory"}
 AS_PUBLISHED = {
     alrao.SGD: {"clip_units": None},
     alrao.Adam: {"clip_units": None, "lr_min": 1e-5, "lr_max": 10.0},
+    pruning.Norm: {"factors": "usual"},
     regularizers.DropConnect: {"first_layer": True},
     scala.adopt: {"batch_norm": False},
     shrinknets.adopt: {"units": ("channels",)},
