@@ -49,7 +49,8 @@ class ShardedAnalysis(ModelAnalysis):
         """Load the results that are about this model, and find out whether it takes short sequences."""
         self._fingerprint = _fingerprint(self._config, model, example)
         if is_resumable(self._path.parent):
-            with suppress(OSError, SafetensorError, ValueError, KeyError):
+            # torch raises RuntimeError if the writing rank replaces the file while this one maps it.
+            with suppress(OSError, SafetensorError, ValueError, KeyError, RuntimeError):
                 results, metadata = read_safetensors(self._path)
                 if metadata["fingerprint"] == self._fingerprint:
                     self._results = map_tensors(torch.clone, results)  # the mapped file will be replaced
