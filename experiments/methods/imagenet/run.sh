@@ -15,9 +15,9 @@ submit() {
     --sweep.tuning.proxy '{epochs: 1}' '--sweep.variants.Published Alrao' \
     '{extends: Alrao, optimizer.clip_units: null, optimizer.rescue: false}' "$@"
 }
-submit --only exchange.name=sync --only variant=SGD,ScaLP,budget,Alrao,'Published Alrao'
 submit --only exchange.name=sync --only seed=0
 submit --only variant=Alrao,auto --only seed=0
+submit --only exchange.name=sync --only variant=SGD,ScaLP,budget,Alrao,'Published Alrao'
 
 structlearn collect runs/imagenet --out records.h5
 structlearn paper records.h5 --columns exchange --width 17

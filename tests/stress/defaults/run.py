@@ -71,7 +71,7 @@ def take_part(cases: Path, results: Path) -> None:
             part, name, seed, values, ranks = json.loads(line)
             told = comm.all_gather(folder, "choose a folder")[0]
             is_far = part.startswith("far-")
-            defaults = None if is_far or part in {"short", "rates"} else DEFAULTS
+            defaults = None if is_far or part == "short" else DEFAULTS
             found = train({**values, "seed": seed}, defaults, comm, Path(told) / str(number))
             if comm.rank == 0:
                 found = {key: value for key, value in found.items() if is_far or key in RESULTS}
