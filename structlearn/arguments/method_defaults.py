@@ -38,7 +38,7 @@ PRUNING_PATIENCE: Final = 50
 PRUNING_THRESHOLD: Final = 1e-3
 PRUNING_PENALTY: Final = "group_lasso"
 NORM_FACTORS: Final = "usual"
-"""Those of the class `Norm`, which is as published. The method `norm` has "balanced"."""
+"""The default `factors` of the class `Norm`, as published. The method `norm` defaults to "balanced"."""
 SCALING: Final = "sqrt_log"
 SCALED_INIT_STD: Final = 0.1
 """Initial size of scaled weights before a BatchNorm. With the published 1 they hardly move
