@@ -10,7 +10,7 @@ from torch import nn
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.compressed import mean_transport
-from structlearn.hpc.exchange.compressed.async_mean import momentum_of
+from structlearn.hpc.exchange.compressed.mean_base import momentum_of
 from structlearn.hpc.exchange.messages import flat_weights
 from structlearn.hpc.runtime.errors import RankTimeoutError, RunError
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
