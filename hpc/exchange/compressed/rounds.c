@@ -394,3 +394,82 @@ void async_mean(const Codec *codec, float *weights, float *anchor, const float *
         add(pending, anchor + at);
     }
 }
+
+/* --- the asynchronous mean with signs ----------------------------------------------------------------------------- */
+
+typedef struct {
+    float coast, pending;
+} Point;
+
+typedef struct {
+    float keep, gain;
+} Decay;
+
+typedef struct {
+    Point before, after;
+    Decay older_decay, decay;
+    float repeats;
+} SignMeanFactors;
+
+static inline float weight_at(Point point, float anchor, float coast, float pending) {
+    return coast * point.coast + pending * point.pending + anchor;
+}
+
+LOOP void step_from(Point point, const float *restrict weights, const float *restrict anchor,
+                    const float *restrict coast, const float *restrict pending, float *restrict step) {
+    for (int i = 0; i < BLOCK; i++) step[i] = weights[i] - weight_at(point, anchor[i], coast[i], pending[i]);
+}
+
+LOOP void move_to(Point point, float *restrict weights, const float *restrict anchor, const float *restrict coast,
+                  const float *restrict pending) {
+    for (int i = 0; i < BLOCK; i++) weights[i] = weight_at(point, anchor[i], coast[i], pending[i]);
+}
+
+LOOP void add_step(float *restrict pending, bfloat *restrict own_coast, const float *restrict step, float repeats) {
+    for (int i = 0; i < BLOCK; i++) {
+        float repeated = round_to_bfloat(step[i] * repeats);
+        pending[i] = pending[i] + step[i] - from_bfloat(own_coast[i]) + repeated;
+        own_coast[i] = to_bits(repeated) >> 16;
+    }
+}
+
+LOOP void add_mean(float *restrict anchor, float *restrict coast, const float *restrict mean, Decay decay) {
+    for (int i = 0; i < BLOCK; i++) {
+        anchor[i] += mean[i];
+        coast[i] = coast[i] * decay.keep + mean[i] * decay.gain;
+    }
+}
+
+/* `own_coast` is null if there was no step. */
+void sign_mean(const Codec *codec, float *weights, const size_t *gap_starts, float *anchor, float *coast,
+               float *pending, bfloat *own_coast, const float *older_sum, const uint8_t **means, size_t count,
+               const uint8_t *returned_offer, uint8_t *new_offer, const SignMeanFactors *factors, size_t first,
+               size_t last) {
+    for (size_t block = first; block < last; block++) {
+        size_t at = block * BLOCK;
+        Block step, decoded;
+        step_from(factors->before, weights + at, anchor + at, coast + at, pending + at, step);
+        zero_padding(step, sizeof *step, gap_starts, block);
+        prefetch_next(weights + at, sizeof *weights);
+        if (own_coast) {
+            add_step(pending + at, own_coast + at, step, factors->repeats);
+            prefetch_next(own_coast + at, sizeof *own_coast);
+        } else {
+            add(pending + at, step);
+        }
+        if (older_sum) add_mean(anchor + at, coast + at, older_sum + at, factors->older_decay);
+        prefetch_next(anchor + at, sizeof *anchor);
+        for (size_t index = 0; index < count; index++) {
+            decode(codec, means[index], block, decoded);
+            add_mean(anchor + at, coast + at, decoded, factors->decay);
+        }
+        prefetch_next(coast + at, sizeof *coast);
+        if (returned_offer) {
+            decode(codec, returned_offer, block, decoded);
+            subtract(pending + at, decoded);
+        }
+        prefetch_next(pending + at, sizeof *pending);
+        if (new_offer) encode(codec, pending + at, new_offer, block);
+        move_to(factors->after, weights + at, anchor + at, coast + at, pending + at);
+    }
+}
