@@ -380,17 +380,13 @@ class Exchange(ABC):
     def abandon_communication(self) -> None:
         """Abandon all communication in flight after a rank failure, and keep the local state."""
 
-    def state_for_survivors(self) -> dict[str, Any]:
-        """Return the part of :meth:`state_dict` that the other ranks need after a rank failure. It has no tensors."""
-        return self.state_dict()
-
     def state_after_rank_loss(
         self, states: Sequence[dict[str, Any]], rank: int, ranks: int
     ) -> tuple[dict[str, Any], float]:
         """Return (the new state of one survivor, the fraction of the total push-sum weight that was lost).
 
         Args:
-            states: the :meth:`state_for_survivors` of each survivor.
+            states: the :meth:`state_dict` of each survivor.
             rank: the survivor's index in ``states``.
             ranks: the world size before the failure.
         """

@@ -52,7 +52,7 @@ def agree_among_survivors(
     local = [
         epoch,
         step,
-        exchange.state_for_survivors(),
+        exchange.state_dict(),
         exchange.consensus_errors,
         training.version,
         list(training.cuts.position),

@@ -396,8 +396,8 @@ class async_mean(ExchangeMethod, AsynchronousOptions):
     """
 
     name: Literal["async_mean"] = "async_mean"
-    compress: Literal["int4", "int8", "sign"] = "int4"
-    """Send each change in 4 bits, 8 bits or 1 bit, with a scale for every 256 weights."""
+    compress: Literal["int4", "int8"] = "int4"
+    """Send each change in 4 or 8 bits, with a scale for every 256 weights."""
     lookahead: Annotated[float, Strict(), Field(ge=0, le=10)] = 2.0
     """With an optimizer that has momentum, such as SGD or Adam, gradients are taken this many mean steps ahead of the
     weights. That makes up for the delay of a round. `auto` and `schedule_free` have no momentum.
@@ -416,11 +416,4 @@ class async_mean(ExchangeMethod, AsynchronousOptions):
     @property
     def strategy_module(self) -> str:
         """The module that implements these options."""
-        return "compressed.sign_mean" if self.compress == "sign" else "compressed.async_mean"
-
-    def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
-        """Also refuse signs beside a pruning method that waits for weights to vanish."""
-        yield from super().problems_beside(other, context)
-        if self.compress == "sign" and other.removes_vanished_units:
-            reason = f"sign keeps unused weights from vanishing, so {context.label(other)} would prune nothing"
-            yield "compress", f"{reason}; use int4, or prune with budget"
+        return "compressed.async_mean"

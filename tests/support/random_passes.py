@@ -7,14 +7,10 @@ import torch
 
 from structlearn.hpc.exchange.compressed.rounds import (
     AsyncMeanPass,
-    Decay,
     GossipPass,
     LocalSgdPass,
     OffsetFactors,
     Outgoing,
-    Point,
-    SignMeanPass,
-    SignMeanState,
     Swap,
 )
 from structlearn.hpc.exchange.messages.weight_parts import Part
@@ -103,33 +99,7 @@ def _async_mean(rounds, given):
     rounds.async_mean(given.part(), work)
 
 
-def _sign_mean(rounds, given):
-    def factors():
-        return given.draw.choice([0, 1, given.draw.uniform(-1, 1)]), given.draw.random()
-
-    work = SignMeanPass(
-        state=SignMeanState(given.blocks(), given.blocks(), given.blocks(), given.blocks(torch.bfloat16)),
-        before=Point(*factors()),
-        after=Point(*factors()),
-        repeats=given.maybe(given.draw.choice([0, 1.3])),
-        older_sum=given.maybe(given.blocks()),
-        older_decay=Decay(*factors()),
-        means=[given.message() for _ in range(given.draw.randrange(3))],
-        decay=Decay(*factors()),
-        returned_offer=given.maybe(given.message()),
-        new_offer=given.maybe(given.message()),
-    )
-    rounds.sign_mean(given.part(), work)
-
-
-PASSES = {
-    "encode": _encode,
-    "add_sum": _add_sum,
-    "local_sgd": _local_sgd,
-    "gossip": _gossip,
-    "async_mean": _async_mean,
-    "sign_mean": _sign_mean,
-}
+PASSES = {"encode": _encode, "add_sum": _add_sum, "local_sgd": _local_sgd, "gossip": _gossip, "async_mean": _async_mean}
 
 
 def run_pass(name, rounds, seed, device="cpu", *, awkward=True):

@@ -14,7 +14,7 @@ from torch import Tensor
 from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.code_copy.overlay.files import unobserved
 from structlearn.hpc.exchange.compressed.codecs import Codec, int4_scales, sign_scales
-from structlearn.hpc.exchange.compressed.rounds import AsyncMeanPass, GossipPass, LocalSgdPass, Rounds, SignMeanPass
+from structlearn.hpc.exchange.compressed.rounds import AsyncMeanPass, GossipPass, LocalSgdPass, Rounds
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
 from structlearn.hpc.exchange.messages.weight_parts import Part
 from structlearn.torch_utils.c_kernels import call_in_threads, compile_library
@@ -26,7 +26,6 @@ BLOCKS_PER_THREAD: Final = 1024
 """Number of blocks for which another thread pays off."""
 _KINDS: Final = ("bf16", "int8", "int4", "sign")
 """The codecs, in the order of the C file's enum."""
-_SignMeanFactors: Final = ctypes.c_float * 9
 
 
 def load_kernels() -> ctypes.CDLL | None:
@@ -135,29 +134,6 @@ class FusedRounds(Rounds):
             ctypes.c_float(work.factors.mean),
             ctypes.c_float(work.factors.offer),
             ctypes.c_float(work.factors.pending),
-        )
-
-    def sign_mean(self, part: Part, work: SignMeanPass) -> None:
-        """Apply a pass of the asynchronous mean with signs."""
-        state, rows = work.state, part.rows
-        factors = _SignMeanFactors(
-            work.before.coast, work.before.pending, work.after.coast, work.after.pending,
-            work.older_decay.keep, work.older_decay.gain, work.decay.keep, work.decay.gain, work.repeats or 0,
-        )  # fmt: skip
-        self._call(
-            self._kernels.sign_mean,
-            part.blocks,
-            _gap_starts(part),
-            _pointer(state.anchor, rows, torch.float32),
-            _pointer(state.coast, rows, torch.float32),
-            _pointer(state.pending, rows, torch.float32),
-            None if work.repeats is None else _pointer(state.own_coast, rows, torch.bfloat16),
-            _pointer(work.older_sum, rows, torch.float32),
-            self._messages(work.means, rows),
-            len(work.means),
-            self._encoded(work.returned_offer, rows),
-            self._encoded(work.new_offer, rows),
-            factors,
         )
 
     def _call(self, function: Any, blocks: Tensor, *arguments: Any) -> None:

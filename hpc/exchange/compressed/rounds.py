@@ -121,65 +121,6 @@ class AsyncMeanPass:
     factors: OffsetFactors
 
 
-@dataclass(frozen=True)
-class Point:
-    """Weights under `async_mean` with signs: the anchor plus these multiples of the coast and of what is pending."""
-
-    coast: float
-    pending: float
-
-
-@dataclass(frozen=True)
-class Decay:
-    """How a mean changes the coast: that is multiplied by `keep`, and then gets the mean times `gain`."""
-
-    keep: float
-    gain: float
-
-
-@dataclass(frozen=True)
-class SignMeanState:
-    """A rank's blocks under `async_mean` with signs, which ``sign_mean.py`` explains. `own_coast` is in bfloat16."""
-
-    anchor: Tensor
-    coast: Tensor
-    pending: Tensor
-    own_coast: Tensor
-
-    def weights(self, rows: slice, point: Point) -> Tensor:
-        """Return some rows of the weights at a point, in new memory."""
-        return self.coast[rows].mul(point.coast).add_(self.pending[rows] * point.pending).add_(self.anchor[rows])
-
-
-@dataclass(frozen=True)
-class SignMeanPass:
-    """Takes the step out of the weights, applies the means, encodes what is pending, and moves to a new point.
-
-    Attributes:
-        state: the rank's blocks.
-        before: the point at which the last pass has left the weights.
-        after: the new point.
-        repeats: how often momentum will repeat the step in all; None: there was no step, so the own coast stays.
-        older_sum: the sum of the new means that are not in `means`, on the host.
-        older_decay: its effect on the coast.
-        means: the encoded new means, on the host, the newest last.
-        decay: the effect of each.
-        returned_offer: this rank's encoded offer, if the new means contain it.
-        new_offer: receives what is pending, if that is offered.
-    """
-
-    state: SignMeanState
-    before: Point
-    after: Point
-    repeats: float | None
-    older_sum: Tensor | None
-    older_decay: Decay
-    means: Sequence[Tensor]
-    decay: Decay
-    returned_offer: Tensor | None
-    new_offer: Tensor | None
-
-
 def decode_sum(codec: Codec, summands: Tensor) -> Decoded:
     """Return the sum of encoded summands, (summands, blocks, bytes)."""
     if len(summands) == 1:
@@ -283,30 +224,6 @@ class Rounds:
             pending.add_(_renew_offset(work.offset[rows], work.factors, mean, own, pending))
         pending.add_(anchor)
 
-    def sign_mean(self, part: Part, work: SignMeanPass) -> None:
-        """Apply a pass of the asynchronous mean with signs to a part of the weights."""
-        for chunk in self._chunks(part):
-            self._sign_mean_chunk(chunk, work)
-
-    def _sign_mean_chunk(self, chunk: Part, work: SignMeanPass) -> None:
-        rows, state = chunk.rows, work.state
-        anchor, coast, pending = state.anchor[rows], state.coast[rows], state.pending[rows]
-        step = chunk.zero_padding_(chunk.blocks.sub_(state.weights(rows, work.before)))
-        pending.add_(step)
-        if work.repeats is not None:
-            pending.sub_(state.own_coast[rows])
-            pending.add_(torch.mul(step, work.repeats, out=state.own_coast[rows]))
-        if work.older_sum is not None:
-            older_sum = Decoded(work.older_sum[rows].to(anchor.device, non_blocking=True))
-            _add_mean(anchor, coast, older_sum, work.older_decay)
-        for encoded in work.means:
-            _add_mean(anchor, coast, self.codec.unpack(encoded[rows].to(anchor.device, non_blocking=True)), work.decay)
-        if work.returned_offer is not None:
-            self.codec.unpack(work.returned_offer[rows]).subtract_from(pending, out=pending)
-        if work.new_offer is not None:
-            self.codec.encode_into(pending, work.new_offer[rows])
-        chunk.blocks.copy_(state.weights(rows, work.after))
-
     def _chunks(self, part: Part) -> Iterator[Part]:
         return map(part.chunk, chunks(part.blocks, model_blocks=self._model_blocks))
 
@@ -316,11 +233,6 @@ def _subtract_anchor(chunk: Part, anchor: Tensor, out: Tensor | None = None) -> 
     if out is None:
         out = torch.empty_like(chunk.blocks, dtype=torch.bfloat16)
     return chunk.zero_padding_(torch.sub(chunk.blocks, anchor[chunk.rows], out=out))
-
-
-def _add_mean(anchor: Tensor, coast: Tensor, mean: Decoded, decay: Decay) -> None:
-    mean.add_to_(anchor)
-    mean.add_to_(coast.mul_(decay.keep), decay.gain)
 
 
 def _renew_offset(

@@ -80,15 +80,10 @@ class SliceOwner:
                 return HostCopy(self.rounds.encode_with_feedback_(self._residual, into))
             return HostCopy(self.rounds.encode_with_feedback_(self._residual, torch.empty_like(changes[0])), into)
 
-    def copy_residual(self) -> Tensor:
-        """Return what compression has left out of the means so far, on the host. This waits."""
-        with self._on_stream():
-            return self._residual.to("cpu", copy=True)
-
     def take_residual(self) -> Tensor:
-        """Return :meth:`copy_residual`, and reset it."""
-        residual = self.copy_residual()
+        """Return what compression has left out of the means so far, on the host, and reset it. This waits."""
         with self._on_stream():
+            residual = self._residual.to("cpu", copy=True)
             self._residual.zero_()
         return residual
 

@@ -180,15 +180,10 @@ class UntrainedTensors:
         return keeping_constants([tensors[index] for index in chosen], [others[index] for index in chosen])
 
 
-def checksum_of(tensor: torch.Tensor) -> int:
-    """Return a checksum of a tensor's bits. This waits for its device."""
-    return zlib.crc32(tensor.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
-
-
 def same_on_all_ranks(tensors: Sequence[torch.Tensor], comm: Communicator) -> list[torch.Tensor]:
     """Return the tensors that are bit-identical on all ranks, by checksum. Collective, unless the list is empty."""
     if not tensors:
         return []
-    own = [checksum_of(each) for each in tensors]
+    own = [zlib.crc32(each.cpu().contiguous().view(-1).view(torch.uint8).numpy().data) for each in tensors]
     by_tensor = zip(*comm.all_gather(own, "compare buffers"), strict=True)
     return [tensor for tensor, checksums in zip(tensors, by_tensor, strict=True) if len(set(checksums)) == 1]

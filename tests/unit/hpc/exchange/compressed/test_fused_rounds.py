@@ -164,13 +164,8 @@ class Ranks:
 @pytest.mark.parametrize(("dtype", "size"), [(torch.float32, 3), (torch.bfloat16, 2), (torch.float16, 3)])
 @pytest.mark.parametrize(
     "exchange",
-    [
-        {"name": "persyn"},
-        {"name": "gossip", "progress": "inline"},
-        {"name": "async_mean", "progress": "inline"},
-        {"name": "async_mean", "progress": "inline", "compress": "sign"},
-    ],
-    ids=lambda exchange: exchange.get("compress", exchange["name"]),
+    [{"name": "persyn"}, {"name": "gossip", "progress": "inline"}, {"name": "async_mean", "progress": "inline"}],
+    ids=lambda exchange: exchange["name"],
 )
 def test_ranks_with_and_without_a_compiler_share_a_run_through_cuts(exchange, dtype, size, monkeypatch):
     monkeypatch.setattr(flat_weights, "BUCKET_NUMEL", 2000)
