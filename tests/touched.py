@@ -1,20 +1,23 @@
 """Write the test files and pages that a change touches into a file, for ``pytest --also FILE`` and ``pytest @FILE``.
 
 A change touches the test files and pages that it edits, and the test files that mirror the source files that it edits.
-docs/testing.md says where a change begins.
+A source file without a mirror touches the tests of its folder. docs/testing.md says where a change begins.
 """
 
 import argparse
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 from tests.support.importable.doc_pages import RUNNABLE, blocks, page_id
-from tests.support.importable.suite_plugin import PAGE_TEST
+from tests.support.importable.suite_plugin import PAGE_TEST, file_of, read_costly
 
 ROOT = Path(__file__).parents[1]
 MAIN_BRANCHES = ("refs/heads/main", "refs/remotes/origin/main")
 PAGE_FIXTURES = Path("tests/docs/fixtures")
+MAX_COSTLY = 1200
+"""Folders are added until the touched files have this many lines in costly.txt, which take about ten minutes."""
 
 
 def git(*words, root, must_work=False):
@@ -79,34 +82,62 @@ def module_of(file):
     return file.parent if file.name == "__init__.py" else file.with_suffix("")
 
 
+def nearest_folder(source_folder, tests):
+    """Return the folder of tests/unit that mirrors a folder, or the nearest one above it that has tests."""
+    own, with_tests = Path("tests/unit") / source_folder, {test.parent for test in tests}
+    return next((place for place in (own, *own.parents) if place in with_tests), own)
+
+
 def mirrors_of(file, tests):
-    """Return the tests whose names begin with the file's, in its folder of tests/unit or else the nearest one above."""
-    module, with_tests = module_of(file), {test.parent for test in tests}
-    own_folder = Path("tests/unit") / module.parent
-    folder = next((place for place in (own_folder, *own_folder.parents) if place in with_tests), own_folder)
+    """Return the tests whose names begin with the file's, in the nearest folder."""
+    module = module_of(file)
+    folder = nearest_folder(module.parent, tests)
     stems = (f"test_{module.name}", f"test_{folder.name}_{module.name}")
     return [test for test in tests if test.parent == folder and test.stem.startswith(stems)]
 
 
-def touched_tests(files, tests, pages):
-    """Return pytest's ids of the test files and pages that a change of these files touches. The edited come first."""
+def touched_tests(files, tests, pages, costly):
+    """Return pytest's ids of the test files and pages that a change touches, and the folders that are too many.
+
+    The edited tests come first, then the mirrors, and then whole folders, the cheapest first.
+
+    Args:
+        files: the changed files.
+        tests: all test files.
+        pages: the pages that run as tests.
+        costly: the number of lines that each test file has in costly.txt.
+    """
     edited = [str(file) for file in files if file in tests]
     edited_pages = [page for page in pages if page in files or PAGE_FIXTURES / f"{page_id(page)}.py" in files]
     edited += [f"{PAGE_TEST}[{page_id(page)}]" for page in edited_pages]
     sources = [file for file in files if file.suffix != ".md" and file.parts[0] != "tests"]
     mirrors = [str(test) for file in sources for test in mirrors_of(file, tests)]
-    return list(dict.fromkeys(edited + mirrors))
+    touched = dict.fromkeys(edited + mirrors)
+
+    folders = {nearest_folder(file.parent, tests) for file in sources if not mirrors_of(file, tests)}
+    tests_in = {folder: [str(test) for test in tests if test.parent == folder] for folder in sorted(folders)}
+    left_out = []
+    for folder in sorted(tests_in, key=lambda folder: sum(costly[test] for test in tests_in[folder])):
+        if sum(costly[test] for test in touched) < MAX_COSTLY:
+            touched |= dict.fromkeys(tests_in[folder])
+        elif not touched.keys() >= set(tests_in[folder]):
+            left_out.append(folder)
+    return list(touched), left_out
 
 
 def main(output, since, root=ROOT):
     base, description = find_base(since, root)
     files = changed_files(base, root) if base else []
     pages = [page.relative_to(ROOT) for page in RUNNABLE if blocks(page)]
-    touched = touched_tests(files, find_tests(root), pages)
+    costly = Counter(map(file_of, read_costly(ROOT)))
+    touched, left_out = touched_tests(files, find_tests(root), pages, costly)
     output.write_text("".join(f"{test}\n" for test in touched), encoding="utf-8")
     print(f"--- the change is {description}")
     if base:
         print(f"--- {len(files)} file(s) differ from {base[:8]}, and touch {len(touched)} test file(s) or page(s)")
+    if left_out:
+        print("--- the change is too large for the gate to run all of its folders; run these yourself:")
+        print("pytest --suite extended", *(f"{folder}/test_*.py" for folder in left_out))
 
 
 if __name__ == "__main__":

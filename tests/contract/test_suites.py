@@ -134,6 +134,15 @@ def test_a_share_keeps_its_functions_after_an_edit_and_takes_those_that_are_adde
     assert sorted(edited) == sorted([*first, other, *"abcdef"])
 
 
+@pytest.mark.needs("cc")
+def test_the_gate_runs_the_tests_that_need_a_compiler_in_any_share(run_marked, tmp_path):
+    tests = [f'@pytest.mark.needs("cc")\ndef test_{number}(): ...\n' for number in range(10)]
+    source, options = "import pytest\n" + "".join(tests), ["--suite=extended", "--share=1", "tests/test_marked.py"]
+    (tmp_path / "also.txt").write_text("")
+    assert len(run_marked(source, *options)[0]) < 10
+    assert len(run_marked(source, *options, "--also=also.txt")[0]) == 10
+
+
 def test_the_shares_are_about_equal_and_split_pages_but_not_functions():
     sizes = Counter(suite_plugin.share_of(f"x.py::test_{number}") for number in range(1000))
     assert sorted(sizes) == list(suite_plugin.SHARES)

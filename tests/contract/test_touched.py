@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -66,16 +67,37 @@ def added(tmp_path, capsys):
         ("jobs/folder_without_tests/queue.py", [QUEUE]),
         ("docs/guides/own-loop.md", [f"{PAGE_TEST}[own_loop]"]),
         ("tests/docs/fixtures/readme.py", [f"{PAGE_TEST}[readme]"]),
+        ("jobs/rounds.c", [CELLS, QUEUE, PLAN, PARTS]),
+        ("jobs/folder_without_tests/step.py", [CELLS, QUEUE, PLAN, PARTS]),
         ("hpc/queue.py", []),
         ("docs/reference/README.md", []),
-        ("jobs/__init__.py", []),
+        ("jobs/__init__.py", [CELLS, QUEUE, PLAN, PARTS]),
+        ("pyproject.toml", []),
         ("tests/unit/jobs/test_deleted.py", []),
     ],
 )
-def test_a_file_touches_itself_its_page_or_its_mirrors(file, expected):
+def test_a_file_touches_itself_its_page_its_mirrors_or_its_folder(file, expected):
     tests = [Path(test) for test in (CELLS, QUEUE, PLAN, PARTS)]
     pages = [Path("README.md"), Path("docs/guides/own-loop.md")]
-    assert touched.touched_tests([Path(file)], tests, pages) == expected
+    assert touched.touched_tests([Path(file)], tests, pages, Counter()) == (expected, [])
+
+
+def test_a_large_change_gets_its_mirrors_and_the_cheapest_folders_and_names_the_others():
+    tests = {name: f"tests/unit/{name}/test_one.py" for name in ("costliest", "costly", "cheap", "mirrored")}
+    costly = Counter(dict(zip(tests.values(), [3 * touched.MAX_COSTLY, touched.MAX_COSTLY, 1, 1], strict=True)))
+    files = [Path("mirrored/one.py"), *(Path(name, "other.py") for name in tests)]
+    found, left_out = touched.touched_tests(files, list(map(Path, tests.values())), [], costly)
+    assert found == [tests["mirrored"], tests["cheap"], tests["costly"]]
+    assert left_out == [Path("tests/unit/costliest")]
+
+
+def test_each_folder_of_the_source_touches_tests_except_those_that_the_manual_names():
+    tests, packages = touched.find_tests(touched.ROOT), ("structlearn", "hpc", "jobs", "analysis")
+    folders = {
+        file.parent.relative_to(touched.ROOT) for name in packages for file in (touched.ROOT / name).rglob("*.py")
+    }
+    without = {str(each) for each in folders if not touched.touched_tests([each / "new.c"], tests, [], Counter())[0]}
+    assert without == {"jobs", "jobs/rehearsal", "jobs/starter"}
 
 
 @needs_git

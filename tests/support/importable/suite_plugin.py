@@ -60,6 +60,11 @@ def _has_marker(item, *names):
     return any(marker.name in names for marker in item.iter_markers())
 
 
+def _needs_compiler(item):
+    """The gate's `make test` has no compiler, so these run after it, whatever their share and the change."""
+    return any("cc" in marker.args for marker in item.iter_markers("needs"))
+
+
 def group_of(case):
     """Return the id of the cases that run together: a function's, which share fixtures and cached runs, or a page."""
     return case if function_of(case) == PAGE_TEST else function_of(case)
@@ -84,7 +89,7 @@ def pytest_addoption(parser):
     parser.addoption("--suite", choices=tuple(SUITES), help="default: all, or device with --device cuda")
     parser.addoption("--share", type=int, choices=SHARES, help="keep only the functions and pages of this share")
     parser.addoption(
-        "--also", type=Path, metavar="FILE", help="with --share, also keep the test files and pages in FILE"
+        "--also", type=Path, metavar="FILE", help="with --share, also keep what FILE lists, and the tests that need cc"
     )
 
 
@@ -124,7 +129,7 @@ def pytest_collection_modifyitems(config, items):
     also = set(also_file.read_text(encoding="utf-8").splitlines()) if also_file else set()
     selected, others = [], []
     for item in items:
-        is_added = item.nodeid in also or file_of(item.nodeid) in also
+        is_added = item.nodeid in also or file_of(item.nodeid) in also or (also_file and _needs_compiler(item))
         is_in_share = share is None or share_of(item.nodeid) == share or is_added
         is_selected = SUITES[suite](item) and is_in_share
         (selected if is_selected else others).append(item)
