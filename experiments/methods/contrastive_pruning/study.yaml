@@ -3,7 +3,7 @@ steps: 1200
 data: {name: fashion-mnist, batch_size: 128}
 model: {name: "towers:Towers", width: 128}
 task: {name: "towers:MatchHalves"}
-optimizer: {name: auto, rule: 3}
+optimizer: {name: auto}
 evaluation: {every_steps: 400, batch_size: 1000}
 sweep:
   seeds: 3

@@ -13,6 +13,6 @@ sweep:
       optimizer: {name: adamw, decay: weights, clip_norm: 1}
       schedule: {name: cosine, warmup_epochs: 2}
       tune: {optimizer.lr: [0.003, 0.01, 0.03, 0.1], optimizer.weight_decay: [0, 0.01, 0.1]}
-    auto: {optimizer: {name: auto, rule: 3}}
-    auto x 0.3: {optimizer: {name: auto, rule: 3, lr_scale: 0.3}}
-    auto x 3: {optimizer: {name: auto, rule: 3, lr_scale: 3}}
+    auto: {optimizer: {name: auto}}
+    auto x 0.3: {optimizer: {name: auto, lr_scale: 0.3}}
+    auto x 3: {optimizer: {name: auto, lr_scale: 3}}

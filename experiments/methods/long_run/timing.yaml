@@ -13,4 +13,4 @@ sweep:
     AdamW:
       optimizer: {name: adamw, lr: 0.01, weight_decay: 0.01, decay: weights, clip_norm: 1}
       schedule: {name: cosine, warmup_epochs: 2}
-    auto: {optimizer: {name: auto, rule: 3}}
+    auto: {optimizer: {name: auto}}
