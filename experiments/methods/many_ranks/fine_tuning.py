@@ -82,7 +82,7 @@ def train_rank(problem: Problem, side: str, seed: int, comm: SimulatedRank) -> C
     model = Classifier(problem.layer)
     order = TEST_SIZE + torch.randperm(len(problem.questions) - TEST_SIZE)
     batches = order[: STEPS * RANKS * BATCH_SIZE].view(STEPS, comm.size, -1)[:, comm.rank]
-    auto = methods.auto(pretrained=["layer"], averaged_ranks=1 if side == "no_factor" else None, rule=3)
+    auto = methods.auto(pretrained=["layer"], averaged_ranks=1 if side == "no_factor" else None)
     optimizer = auto.optimizer([{"params": part.parameters()} for part in (model.layer, model.head)])
     core = TrainingCore(model, [auto], Setting())
     core.begin(optimizer)

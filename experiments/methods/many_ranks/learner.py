@@ -45,7 +45,7 @@ class Learner:
         self.parameters = list(self.model.parameters())
         chosen = []
         if self.task.optimizer == "auto":
-            chosen = [methods.auto(lr_scale=run.rate, rule=3)]
+            chosen = [methods.auto(lr_scale=run.rate)]
             self.optimizer = chosen[0].optimizer(self.parameters)
         elif self.task.optimizer == "sgd":
             self.optimizer = torch.optim.SGD(self.parameters, run.rate, momentum=0.9, weight_decay=1e-4, fused=True)

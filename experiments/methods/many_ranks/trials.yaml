@@ -23,4 +23,4 @@ transformer:
   - {ranks: 1, steps: 300, lookahead: 0, rates: [0.5, 1.0, 2.0, 4.0]}
   - {ranks: 4, steps: 300, lookahead: 0, rates: [0.5, 1.0, 2.0, 4.0]}
   - {ranks: 16, steps: 300, lookahead: 0, rates: [0.5, 1.0, 1.4, 2.0, 2.8, 4.0]}
-  - {ranks: 64, steps: 300, lookahead: 0, rates: [1.0, 2.0, 4.0]}
+  - {ranks: 64, steps: 300, lookahead: 0, rates: [0.5, 1.0, 2.0, 4.0]}
