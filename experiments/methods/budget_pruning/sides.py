@@ -66,7 +66,7 @@ class Trainer:
         with self.timed():
             self.run = structlearn.prepare(
                 model.train(),
-                methods.auto(rule=2),
+                methods.auto(),
                 *pruning,
                 example=example(task, self._setting.train),
                 task="sequence" if task.dataset == "shakespeare" else "classification",
