@@ -92,6 +92,14 @@ MOVED = {
             *("the-list-of-costly-cases", "the-steps", "continuous-integration"),
         )
     },
+    "results.html": dict.fromkeys(
+        (
+            *("training-without-a-learning-rate", "tuning-without-ranges", "regularization-without-a-search"),
+            *("smaller-models", "several-ranks", "interrupted-runs", "the-published-methods"),
+        ),
+        "results.html#claims",
+    ),
+    "experiments/methods/tuned_study/README.html": {"": "experiments/methods/optimizers/README.html"},
     "upgrading.html": {"what-to-repeat": "upgrading.html#wrong-results"},
     "README.html": {"when-to-choose-something-else": "which-method.html#when-to-choose-something-else"},
     "tutorial.html": {

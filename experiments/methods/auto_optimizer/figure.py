@@ -64,7 +64,7 @@ def summarize_seeds(task: Workload, rows: list[dict[Any, str]], settings_tried: 
 
 def read_results(folder: Path) -> Results:
     results: Results = {name: {} for name in TASKS}
-    for side in ("published", "rule2", *TITLES):
+    for side in ("published", "rule2", "default", *TITLES):
         if (folder / f"{side}.csv").exists():
             for name, runs in pd.read_csv(folder / f"{side}.csv", dtype=str, na_filter=False).groupby("task"):
                 results[str(name)][side] = summarize(TASKS[str(name)], runs)
@@ -177,6 +177,15 @@ def share_to_reach(task: Task, result: Result, recipe: Result, column: str) -> f
 
 def format_share(share: float) -> str:
     return f"{share:.2f}" if math.isfinite(share) else "never"
+
+
+def fine_tuning_table(results: Results) -> pd.DataFrame:
+    titles = {"recipe": TITLES["recipe"], "muon": TITLES["muon"], "default": "auto, default rule"}
+    return pd.DataFrame(
+        {"task": task.title} | {title: format_score(results[name].get(side)) for side, title in titles.items()}
+        for name, task in TASKS.items()
+        if name not in FROM_SCRATCH
+    )
 
 
 def speed_table(results: Results) -> pd.DataFrame:
@@ -296,6 +305,7 @@ def main() -> None:
         add_times(sides, timings.get(name))
     tables = {
         "table": score_table(results),
+        "table-fine-tuning": fine_tuning_table(results),
         "table-speed": speed_table(results),
         "table-published": published_table(results),
         "table-settings": settings_table(results),

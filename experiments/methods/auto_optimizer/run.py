@@ -94,6 +94,8 @@ class Experiment:
         """Tune a side on a task if it is a tuned one, and train these seeds."""
         if side == "auto" and name not in CHANGED_BY_RULE_3:
             side = "rule2"
+        if side == "default" and TASKS[name].head_factor is None:  # newer experiments train it from scratch
+            return
         setting: tuple[float, ...] | None = ()
         if side == "published":
             setting = TASKS[name].published

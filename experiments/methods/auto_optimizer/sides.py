@@ -10,8 +10,12 @@ from tasks import LINEAR_DECAY, Setting, Task
 if TYPE_CHECKING:
     from structlearn.hpc.callbacks.callback import CallbackContext
 
-UNTUNED: Final[dict[str, dict[str, Any]]] = {"rule2": {"name": "auto", "rule": 2}, "auto": {"name": "auto", "rule": 3}}
-SIDES: Final = ("recipe", "published", "rule2", "muon", "auto")
+UNTUNED: Final[dict[str, dict[str, Any]]] = {
+    "rule2": {"name": "auto", "rule": 2},
+    "auto": {"name": "auto", "rule": 3},
+    "default": {"name": "auto"},
+}
+SIDES: Final = ("recipe", "published", "rule2", "muon", "auto", "default")
 
 
 class LimitHeadNorms:
