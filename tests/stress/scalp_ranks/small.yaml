@@ -8,7 +8,7 @@ data: {name: fashion-mnist, batch_size: 32, train_size: 10240, validation: 0.05}
 model: {name: mlp, widths: [500, 500, 10]}
 optimizer: {name: sgd, lr: 1.0, momentum: 0.0, weight_decay: 0.0}
 pruning: {name: scalp, scaling: sqrt_log, penalty: group_lasso, strength: 0.006, threshold: 0.001, patience: 6,
-          attention: false, units: [channels]}
+          attention: false, units: [channels], init_std: 1.0}
 checkpoint: {every_epochs: 20}
 sweep:
   seeds: 3
