@@ -4,7 +4,7 @@ steps: 320   # of each rank
 evaluation: {every_steps: 40, samples: 2000}
 answer: last
 schedule: {name: cosine, warmup_fraction: 0.05}
-callbacks: [{name: "tasks:Pace", seconds: 0.02, slowdown: 4}]
+callbacks: [{name: "decentralized:Pace", seconds: 0.02, slowdown: 4}]
 resources: {ranks: 4}
 sweep:
   seeds: 3

@@ -1,15 +1,12 @@
-"""The custom code of the study: a task with 1,000 classes, and a callback that makes one rank slow."""
+"""The study's task with 1,000 classes: its data and its model."""
 
 import gzip
-import time
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-
-import structlearn
 
 
 def _read_digits(root: Path, split: str) -> tuple[Tensor, Tensor]:
@@ -52,21 +49,3 @@ def reader() -> nn.Module:
         nn.ReLU(),
         nn.Linear(40, 1000),
     )
-
-
-class Pace(structlearn.Callback):
-    """Sleeps until a step has lasted `seconds`, or `slowdown` times as long on the last rank."""
-
-    def __init__(self, seconds: float, slowdown: float) -> None:
-        self.seconds, self.slowdown = seconds, slowdown
-        self.start = 0.0
-
-    def on_step_start(self, context: structlearn.CallbackContext) -> None:
-        """Start the clock."""
-        self.start = time.monotonic()
-
-    def on_step_end(self, context: structlearn.CallbackContext) -> None:
-        """Sleep for the rest of the step."""
-        is_slow = context.rank == context.world_size - 1
-        duration = self.seconds * (self.slowdown if is_slow else 1)
-        time.sleep(max(0.0, self.start + duration - time.monotonic()))
