@@ -71,6 +71,12 @@ def describe_loss(runs: pd.DataFrame) -> str:
     return f"The loss is {'; and '.join(named)}." if named else ""
 
 
+def has_simple_loss(runs: pd.DataFrame) -> bool:
+    """Return whether all runs have the same loss, and it is not the user's own ``module:name``."""
+    losses = _loss_names(_with_loss(runs))
+    return not differs(losses) and not any(":" in loss for loss in losses.unique())
+
+
 def _loss_names(runs: pd.DataFrame) -> pd.Series[str]:
     """Return each run's loss in words; empty for that of a classification, a script, a task or a model."""
     custom = _column(runs, "config.loss.name")

@@ -230,11 +230,12 @@ def _write_for_caption(comparison: Comparison, doubts: Sequence[Doubt], leads: S
         columns = [doubt.column for doubt in doubts if _holds_for_all(doubt, leaders, others)]
         if not {doubt.column for doubt, *_ in found} <= set(columns):
             start, conjunction = "In some cases, ", "or"
-        least, *_, most = sorted(2 * [doubt.favored[leader] / doubt.harmed[other] for doubt, leader, other in found])
+        ratios = [doubt.favored[leader] / doubt.harmed[other] for doubt, leader, other in found]
+        least, most = _name_factor(min(ratios)), _name_factor(max(ratios))
         clause = clause.format(
             leaders=join_names(leaders, conjunction, "the leading methods"),
             others=join_names(others, conjunction, "several other methods"),
-            factor=f"{'' if _name_factor(least) == _name_factor(most) else 'up to '}{_name_factor(most)}",
+            factor=most if least == most else f"up to {most}",
         )
     places = [] if start else _name_places(comparison, columns)
     if places:

@@ -10,7 +10,7 @@ from structlearn.analysis.formatting import describe_seeds
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.column_table import COLUMNS
-from structlearn.analysis.what_ran import describe_loss
+from structlearn.analysis.what_ran import describe_loss, has_simple_loss
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -111,4 +111,4 @@ def note_means(seeds: pd.Series[int], item: str, spread: str = "") -> Note:
 def note_loss(runs: pd.DataFrame) -> Note:
     """Say what the loss of some runs with a `group` is. Only the appendix names the user's code."""
     text = describe_loss(runs)
-    return Note.detail(text) if ":" in text or " for " in text else Note.legend(text)
+    return Note.legend(text) if has_simple_loss(runs) else Note.detail(text)

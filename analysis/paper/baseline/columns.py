@@ -95,7 +95,8 @@ def note_baseline(columns: Sequence[BaselineColumn]) -> tuple[str, Note]:
     """Return the baseline's name for a caption, and a sentence if validation has chosen it."""
     name = join_names((column.baseline for column in columns), "or", "the baseline")
     candidates = max(column.candidates for column in columns)
-    return name, Note.legend(f"The baseline is the best of {candidates} settings by validation." * (candidates > 1))
+    sentence = f"The baseline is the best of {candidates} settings by validation." if candidates > 1 else ""
+    return name, Note.legend(sentence)
 
 
 def name_baseline(columns: Sequence[BaselineColumn]) -> str:
@@ -135,14 +136,19 @@ def describe_left_out(
         sentences.append(Note.legend("Only seeds shared with the baseline are compared."))
     # If the baseline has failed at a seed, the terminal says that instead.
     is_unpaired = is_finished & ~runs[_IS_PAIRED]
-    for note, text, mask in (
-        (Note.detail if len(lost) else Note.remark, "Runs that are unpaired, without the baseline's seed", is_unpaired),
-        (Note.remark, f"Runs left out of the {table}, without {needed} to compare", is_finished & ~is_unpaired),
-    ):
-        names = list(map(cell_name, runs.loc[mask, ROW], runs.loc[mask, COLUMN]))
-        if names:
-            sentences.append(note(f"{text}: {count_with_names(names, len(names))}."))
+    if is_unpaired.any():
+        text = f"Runs that are unpaired, without the baseline's seed: {_count_by_cell(runs[is_unpaired])}."
+        sentences.append(Note.detail(text) if len(lost) else Note.remark(text))
+    lacks_value = is_finished & ~is_unpaired
+    if lacks_value.any():
+        text = f"Runs left out of the {table}, without {needed} to compare: {_count_by_cell(runs[lacks_value])}."
+        sentences.append(Note.remark(text))
     return sentences
+
+
+def _count_by_cell(runs: pd.DataFrame) -> str:
+    names = list(map(cell_name, runs[ROW], runs[COLUMN]))
+    return count_with_names(names, len(names))
 
 
 def _find_uncounted(column: BaselineColumn, counted: set[str]) -> pd.DataFrame:

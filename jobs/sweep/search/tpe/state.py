@@ -151,11 +151,13 @@ class SearchState:
         for run in (run for setting in self.settings for run in setting.runs):
             known, trial = self.results.get(run, Result()), trials.get(run)
             at_same_rung = trial and trial.epoch == known.epoch and trial.can_continue
-            if known.state != "done" and not (known.state == "paused" and at_same_rung):
-                progress = read_progress(self.folder.run_dir(run), new_rules.get(run))
-                has_moved = trial and not trial.is_at_rest
-                if known.state not in _SCORED or has_moved or not progress.lacks_record:
-                    self.results[run] = self.objective.read_result(progress)
+            if known.state == "done" or (known.state == "paused" and at_same_rung):
+                continue
+            progress = read_progress(self.folder.run_dir(run), new_rules.get(run))
+            has_moved = trial and not trial.is_at_rest
+            if progress.lacks_record and known.state in _SCORED and not has_moved:
+                continue  # its record is lost, so the known result is all that is left
+            self.results[run] = self.objective.read_result(progress)
 
     def keep_lost_results(self, earlier: "SearchState", reselected: Collection[str]) -> None:
         """Take the results that cannot be read again from an earlier search, if they are by the same rule."""
