@@ -126,6 +126,8 @@ def test_every_pruning_can_be_built_with_the_defaults_of_its_method(name: str) -
         for each in inspect.signature(type(pruner)).parameters.values()
         if each.default is not each.empty
     }
+    if name == "norm":  # the class has the published factors, and the method spares an output layer with many outputs
+        assert (defaults.pop("factors"), pruner.factors) == ("usual", "balanced")
     renamed = {"gamma": "memory", "power": "p"}
     for field in fields(config):
         key, value = renamed.get(field.name, field.name), getattr(config, field.name)

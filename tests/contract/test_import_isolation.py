@@ -22,6 +22,7 @@ LABELS = {
     "structlearn.arguments.figure_table",
     "structlearn.arguments.ladder_file",
     "structlearn.arguments.score_names",
+    "structlearn.arguments.script_result",
     "structlearn.arguments.secrets",
     "structlearn.arguments.selected_epoch",
     "structlearn.arguments.stored_json",

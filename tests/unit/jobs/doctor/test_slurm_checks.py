@@ -179,7 +179,9 @@ def test_a_large_cluster(cluster: Fakes) -> None:
         ({PARTITIONS: "DO exit 1"}, "partition low", "ok", "requeue, 0 s"),
     ],
 )
-def test_what_is_amiss(changes: dict[str, str], what: str, status: str, words: str, cluster: Fakes) -> None:
+def test_a_site_setting_gets_its_status_and_remedy(
+    changes: dict[str, str], what: str, status: str, words: str, cluster: Fakes
+) -> None:
     one = cluster(SMALL | changes)[what]
     assert one.status == status
     assert words in one.finding
@@ -229,7 +231,9 @@ def test_no_slurm_is_no_problem(monkeypatch: Any, tmp_path: Path) -> None:
         ("/dev/sda1 {} xfs rw 0 0", "ok", "--test-job finds out"),
     ],
 )
-def test_the_folder(line: str, status: str, words: str, tmp_path: Path, monkeypatch: Any) -> None:
+def test_a_folder_is_judged_by_its_file_system(
+    line: str, status: str, words: str, tmp_path: Path, monkeypatch: Any
+) -> None:
     real = Path.read_text
     monkeypatch.chdir(tmp_path)
 
