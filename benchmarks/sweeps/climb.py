@@ -1,4 +1,4 @@
-"""Both versions of the climb beside random search and Optuna's TPE: trials, rounds, and how good the winner is.
+"""The climb and its version 1 beside random search and Optuna's TPE: trials, rounds, and how good the winner is.
 
 python -m benchmarks.sweeps.climb steplaw FILE   17 grids of language models, by Li et al. (2025)
 python -m benchmarks.sweeps.climb landscapes     made-up error rates with noise, cliffs and plateaus

@@ -92,7 +92,9 @@ def landscape_problem(
 
     def outcome(values: Values) -> Outcome:
         seen = error(values) + random.Random(f"{seed} {sorted(values.items())}").gauss(0, noise)
-        return Score(seen, at_chance=knows_chance and seen > 0.88) if math.isfinite(seen) else "diverged"
+        if not math.isfinite(seen):
+            return "diverged"
+        return Score(seen, at_chance=knows_chance and seen > 0.88, is_judged=knows_chance)
 
     tune = {name: {"start": 1e-3} for name in names} | {names[0]: {"start": 1e-3 * offset}}
     ranges = dict.fromkeys(names, (1e-5, 1e-1))
