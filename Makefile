@@ -196,12 +196,13 @@ $(DEMO_INSTALLED): pyproject.toml constraints.txt
 	$(BIN)/python $(PIP_INSTALL) -c constraints.txt -e ".[mpich,analysis]"
 	touch $@
 
+# import-linter asks for a newer rich, and albumentations for a newer pydantic, so these two are lowered afterwards.
 $(LOWEST)/.installed: pyproject.toml
 	$(PYTHON) -m venv --clear $(LOWEST)
 	$(PYTHON) tests/lowest.py > $(LOWEST)/constraints.txt
-	grep -v '^rich==' $(LOWEST)/constraints.txt > $(LOWEST)/with-tools.txt  # import-linter wants a newer rich
+	grep -vE '^(rich|pydantic)==' $(LOWEST)/constraints.txt > $(LOWEST)/with-tools.txt
 	$(LOWEST)/bin/python $(PIP_INSTALL) -c $(LOWEST)/with-tools.txt -e ".[all]"
-	$(LOWEST)/bin/python $(PIP_INSTALL) -c $(LOWEST)/constraints.txt rich
+	$(LOWEST)/bin/python $(PIP_INSTALL) -c $(LOWEST)/constraints.txt rich pydantic
 	touch $@
 
 $(NEWEST)/.installed-$(NEWEST_TORCH): pyproject.toml constraints.txt

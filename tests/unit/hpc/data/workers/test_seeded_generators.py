@@ -168,12 +168,12 @@ def test_several_threads_leave_the_generator_to_a_dataset_that_may_seed_it_under
     write_module(LAB)
     drawn = inputs(open_loader(section("python", threads=2)))[:, 0]
     generator = random.Random(7)
-    assert set(drawn.tolist()) <= {float(np.float32(0.5) + generator.random()) for _ in range(500)}
+    assert set(drawn.tolist()) <= {float(np.float32(0.5) + np.float32(generator.random())) for _ in range(500)}
 
 
 def test_a_stored_run_leaves_the_generator_to_itself(write_module, open_loader):
     write_module(LAB)
     drawn = inputs(open_loader(section("python"), prior=PriorTraining(seeds_all_draws=False)))[:, 0]
     generator = random.Random(7)
-    sequence = torch.tensor([np.float32(0.5) + generator.random() for _ in range(500)])
+    sequence = torch.tensor([np.float32(0.5) + np.float32(generator.random()) for _ in range(500)])
     assert any(torch.equal(window, drawn) for window in sequence.unfold(0, 16, 1))
