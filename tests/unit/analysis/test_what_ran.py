@@ -12,6 +12,7 @@ from structlearn.analysis import load, paper
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
 from structlearn.analysis.html_report.page_content import best_rows_and_note, template_context
 from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.paper.notes import compose_caption
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.report import report
 from structlearn.analysis.report_options import OptionError, read_options
@@ -101,6 +102,18 @@ def test_another_loss_is_not_called_mse(add, tmp_path, config, named) -> None:
     assert "test_loss" not in loss_headings(runs)
     assert named in describe_loss(runs)
     assert "MSE" not in describe_loss(runs)
+
+
+@pytest.mark.parametrize(
+    ("losses", "named", "is_in_caption"),
+    [([None], "squared error", True), (["my:loss"], "my:loss", False), ([None, "my:loss"], "squared error", False)],
+)
+def test_a_caption_names_only_a_built_in_loss_of_all_runs(add, tmp_path, losses, named, is_in_caption) -> None:
+    for variant, loss in zip("AB", losses, strict=False):
+        add(variant, variant, REGRESSION, **{"loss": {"name": loss}} if loss else {})
+    notes = build_table(load_comparison(tmp_path), ["test_loss"]).notes
+    assert named in printed(notes)
+    assert (named in compose_caption(notes)) == is_in_caption
 
 
 @pytest.fixture
