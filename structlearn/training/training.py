@@ -385,7 +385,8 @@ class Training(TrainingCore):
         that is not from :meth:`wrap` afterwards.
 
         Args:
-            best: Index of the head to keep; by default the one with the highest posterior.
+            best: Index of the head to keep; by default the one with the highest posterior. With `ema` or `swa`, that is
+                the averaged posterior, by which the model is evaluated and exported.
 
         Raises:
             ValueError: alrao is not among the methods.
@@ -397,8 +398,10 @@ class Training(TrainingCore):
 
     def _keep_head(self, head: int | None) -> None:
         if self.head is None:
-            chosen = model_traits(self.model).best_head() if head is None else head
-            self.follow(Decision(head=self.replicas.to("hear which head stays").broadcast_value(chosen)))
+            if head is None:
+                with self.evaluation_weights(local=True):
+                    head = model_traits(self.model).best_head()
+            self.follow(Decision(head=self.replicas.to("hear which head stays").broadcast_value(head)))
 
     # --- results ---------------------------------------------------------------------------------------
 
