@@ -28,8 +28,6 @@ from structlearn.hpc.data.reading.lazy_rows import map_rows
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.scored_samples import scored_samples_checksum
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
-from structlearn.hpc.data.tables.target_classes import spell_as_trained
 from structlearn.hpc.data.trees.batcher import is_tensor_pair, with_targets
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
@@ -265,6 +263,8 @@ def _all_samples(source: RawDataset, network: TrainedModel) -> Samples:
 
 def _has_same_encoding(run_data: DataSet, about: Mapping[str, Any]) -> bool:
     """Return whether samples with the run's checksum also have its classes, column order, categories and offsets."""
+    from structlearn.hpc.data.tables.target_classes import spell_as_trained  # it loads pandas
+
     known = tuple(about["labels"])
     numbers_only = all(map(str.isdecimal, known)) and set(run_data.labels).isdisjoint(known)
     same_labels = numbers_only or run_data.labels == known or spell_as_trained(run_data.labels, known) == known
@@ -302,6 +302,8 @@ def _output_indices(
                 f"data.target: the targets are {', '.join(source.labels)}, but the model predicts "
                 f"{', '.join(known)}; name the columns that hold these"
             )
+        from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels  # it loads pandas
+
         columns = match_labels(known, [canonical_label(label) for label in source.labels])
         renamed = (i for i in range(len(known)) if i not in columns)  # they keep their order
         return torch.tensor([column if column >= 0 else next(renamed) for column in columns])
