@@ -14,6 +14,7 @@ from structlearn.jobs.sweep.state.run_states import RunStatus
 from tests.support.histories import events, tables
 from tests.support.histories.advice import read_advice
 from tests.support.histories.courses import undisturbed_course
+from tests.support.histories.review import review
 from tests.support.histories.scenarios import (
     advance_until,
     check_faults,
@@ -101,6 +102,7 @@ def test_a_plain_run_follows_a_changed_rule_although_its_job_is_lost_at_its_end(
         job = reach_run(world, method="b", seed=1)
         run_dir = job.run_dir
         edit(world, variants=(other, Variant("B", "b", PLAIN.values)))
+        review(world)  # this file replaces the plain runs, so it may cancel them
         edit(world, rule=Rule(answer="last"))
         edit(world, variants=(other, PLAIN))
         job.fate = "lost after its run"
