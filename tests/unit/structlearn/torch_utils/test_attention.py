@@ -58,5 +58,5 @@ def test_an_export_with_a_mask_takes_any_batch_size(mask):
             return self.attention(x, x, x, need_weights=False, **{mask: given})[0]
 
     model, other = Masked().eval(), torch.randn(5, 4, 8)
-    exported = torch.export.export(model, (torch.randn(3, 4, 8),), dynamic_shapes=({0: torch.export.Dim("batch")},))
+    exported = torch.export.export(model, (torch.randn(3, 4, 8),), dynamic_shapes=({0: torch.export.Dim.DYNAMIC},))
     torch.testing.assert_close(exported.module()(other), model(other))
