@@ -65,11 +65,17 @@ def checks_table(runs: pd.DataFrame) -> pd.DataFrame:
     return checked[["script", "side", "inference"]].join(scores)
 
 
+def without_repeats(messages: list[str]) -> list[str]:
+    """Drop the second copy of a notice: without logging, watch.py sees it as it is logged, and as it is printed."""
+    printed = {message.replace(": ", ": structlearn: ", 1) for message in messages}
+    return [message for message in messages if message not in printed]
+
+
 def messages_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return structlearn's messages and all errors, and how often each was printed over all seeds."""
     counts: Counter[tuple[str, str]] = Counter()
     for run in runs.sort_values(["script", "seed"]).to_dict("records"):
-        for message in json.loads(run["messages"]) + json.loads(run["errors"]):
+        for message in without_repeats(json.loads(run["messages"])) + json.loads(run["errors"]):
             counts[run["script"], message] += 1
     return pd.DataFrame([(*key, count) for key, count in counts.items()], columns=["script", "message", "times"])
 
