@@ -128,9 +128,8 @@ def body_rates_and_averages_follow_what_rank_0_loads():
             if RANK == 0:
                 run.model.load_state_dict(trained.state_dict())
             train(run.model, optimizer, range(3))
-            rate = run.learning_rate
+            rates = WORLD.all_gather(run.learning_rate, "compare")  # a rank that leaves lowers the other's rate
             run.finish()
-            rates = WORLD.all_gather(rate, "compare")
             assert rates[0] == pytest.approx(rates[1], rel=0.05), (method, exchange, rates)
             torch.testing.assert_close(run.model[0].weight, trained[0].weight, rtol=0, atol=0.03, msg=str(exchange))
 
