@@ -15,8 +15,10 @@ def init(worker_id):
     open("initialized", "w").close()
 
 def preempt():
-    for pid in [*(child.pid for child in multiprocessing.active_children()), os.getpid()]:
-        os.system(f"kill -TERM {pid}")  # from another process: workers treat their parent's signal differently
+    # From another process, because workers treat their parent's signal differently. In one command, because the script
+    # cannot send its own signal while it waits for that after a worker's death.
+    pids = [*(child.pid for child in multiprocessing.active_children()), os.getpid()]
+    os.system(f"kill -TERM {' '.join(map(str, pids))}")
 
 if __name__ == "__main__":
     early = iter(torch.utils.data.DataLoader(range(9), num_workers=1, multiprocessing_context="fork"))
