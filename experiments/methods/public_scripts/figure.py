@@ -84,9 +84,8 @@ def trial_tables(trials: dict[str, Any]) -> dict[str, pd.DataFrame]:
     """Return a row for each trial, and one for each of its distinct messages."""
     rows = [{"script": name, "side": side, **row} for name, sides in trials.items() for side, row in sides.items()]
     table = pd.DataFrame(rows)
-    messages = table[["script", "side", "messages"]].explode("messages").dropna()
-    # watch.py sees a notice twice if the script has no logging: as it is logged, and as it is printed with this prefix.
-    messages = messages.replace(": structlearn: ", ": ", regex=True).drop_duplicates()
+    messages = table[["script", "side"]].join(table["messages"].map(without_repeats).explode())
+    messages = messages.dropna().drop_duplicates()
     return {"trials": table.drop(columns=["commit", "messages"]), "trial_messages": messages}
 
 
