@@ -1,20 +1,15 @@
 """`python -m structlearn.analysis SOURCE --out DIR`: write the report of one or more runs."""
 
-from __future__ import annotations
-
 import argparse
 import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from structlearn.analysis.exports import ExportError
 from structlearn.analysis.records.column_table import axis_costs
 from structlearn.analysis.records.record_schema import RecordError
 from structlearn.analysis.report_options import OptionError, read_options
 from structlearn.arguments.figure_table import FIGURE_NAMES, PANEL_NAMES
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _REPEATABLE_FLAGS = {
     "--only": ("KEY=VALUE", "take only such runs; also KEY=A,B, KEY!=VALUE, 'KEY<=NUMBER'"),

@@ -1,14 +1,10 @@
 """Choose how many digits a column needs to tell its rows apart."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import numpy as np
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _RESOLUTION: Final = 1e-5
 """Numbers that differ by less than this share count as equal. Rounding in float32 causes such differences."""

@@ -1,16 +1,10 @@
 """Say which runs lack the scores of `structlearn evaluate`, or have doubtful ones."""
 
-from __future__ import annotations
+import pandas as pd
 
-from typing import TYPE_CHECKING
-
+from structlearn.analysis.load import Records
 from structlearn.analysis.records.record_schema import LOGGED, SELECTED_EPOCH
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
 
 
 def describe_evaluated_scores(records: Records, runs: pd.DataFrame) -> list[str]:

@@ -1,17 +1,15 @@
 """Helpers for the scripts in `experiments/`: parse options, save measurements, and publish tables and figures."""
 
-from __future__ import annotations
-
 import argparse
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+import pandas as pd
 
 from structlearn.analysis.table_writers import write_table
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    import pandas as pd
     from matplotlib.figure import Figure
 
 
@@ -49,7 +47,7 @@ def save_measurements(frames: Mapping[str, pd.DataFrame], results: Path) -> None
         frame.to_csv(results / f"{name}.csv", index=False, float_format="%.6g", lineterminator="\n")
 
 
-def publish_results(tables: Mapping[str, pd.DataFrame], figures: Mapping[str, Figure], out: Path) -> None:
+def publish_results(tables: Mapping[str, pd.DataFrame], figures: "Mapping[str, Figure]", out: Path) -> None:
     """Write each table as `NAME.md` and each figure as `NAME.png`; print the tables."""
     for name, table in tables.items():
         write_table(table, out, name, formats=["md"])
@@ -61,7 +59,7 @@ def publish_results(tables: Mapping[str, pd.DataFrame], figures: Mapping[str, Fi
         (out / f"{name}.png").write_bytes(render_figure(figure, "png"))
 
 
-def publish(tables: Mapping[str, pd.DataFrame], figures: Mapping[str, Figure], out: Path) -> None:
+def publish(tables: Mapping[str, pd.DataFrame], figures: "Mapping[str, Figure]", out: Path) -> None:
     """Like :func:`publish_results`, but also write each table as CSV and TeX, and each figure as PDF."""
     for name, table in tables.items():
         write_table(table, out, name)

@@ -1,7 +1,5 @@
 """What was spent before a run began, if it starts from the model of another variant's run."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from structlearn.analysis.records.column_table import Role, names_of
@@ -17,7 +15,7 @@ WITH_FIRST_TRAINING: Final = "with first training"
 FIRST_TRAINING_NOTE: Final = "The first training is that of the model from which a run starts."
 
 
-def has_first_training(runs: pd.DataFrame) -> bool:
+def has_first_training(runs: "pd.DataFrame") -> bool:
     """Return whether any of these runs starts from the model of another run."""
     column = FIRST_TRAINING_COLUMNS["steps"]
     return column in runs and bool((runs[column] != 0).any())
@@ -28,7 +26,7 @@ def total_column(cost: str) -> str:
     return f"{cost}_with_first_training"
 
 
-def add_total(runs: pd.DataFrame, cost: str) -> pd.DataFrame:
+def add_total(runs: "pd.DataFrame", cost: str) -> "pd.DataFrame":
     """Return the runs with the `total_column` of one of their costs, if any of them has a first training."""
     if not has_first_training(runs):
         return runs

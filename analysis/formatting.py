@@ -1,26 +1,20 @@
 """Column headings and number formats for the HTML report, Markdown and TeX."""
 
-from __future__ import annotations
-
 import math
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pandas as pd
 
 from structlearn.analysis.digits import hides_difference
 from structlearn.analysis.first_training import WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.grouping import column_title, is_missing, value_text
-from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
+from structlearn.analysis.records.column_table import COLUMNS, Column, Role, Unit, names_of
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.arguments.exchange_labels import respell_exchanges
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.analysis.records.column_table import Column, Unit
-    from structlearn.analysis.setting_labels import SettingLabels
 
 MISSING = "–"
 _MAX_EXTRA_DIGITS = 4

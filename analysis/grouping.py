@@ -1,13 +1,12 @@
 """Group runs that differ only in the seed into settings, and find the config keys that distinguish the settings."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
 from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -15,9 +14,6 @@ import pandas as pd
 from structlearn.analysis.records.discovery import natural_sort_key
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.sweep_files import STAGE, TUNED_KEYS, TUNING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 SEED_COLUMN = "config.seed"
 ARRANGED_COLUMN = "arranged"

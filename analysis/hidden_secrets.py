@@ -1,24 +1,19 @@
 """Take the secrets out of loaded records, before anything is written from them."""
 
-from __future__ import annotations
-
 import json
 import re
+from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pandas as pd
 import yaml
 
+from structlearn.analysis.load import Records
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import CUSTOM_METHODS, NOTES, WARNINGS
+from structlearn.analysis.records.sweep_files import Study, TunedCell
 from structlearn.arguments.secrets import hide_in_text, hide_in_values, hide_known_secrets
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.records.sweep_files import Study, TunedCell
 
 HIDDEN: Final = "hidden"
 
@@ -96,7 +91,9 @@ class _Hider:
         runs = _edit_columns(records.runs, [*_settings(records), CUSTOM_METHODS], self.cell)
         changes = records.changes.copy()
         for column in ("before", "after"):
-            changes[column] = pd.Series(map(self.cell, changes[column], changes["key"]), changes.index, object)
+            changes[column] = pd.Series(
+                map(self.cell, changes[column], changes["key"], strict=True), changes.index, object
+            )
         return replace(
             records,
             runs=_edit_columns(runs, [NOTES, WARNINGS, "error"], self.cell),

@@ -5,13 +5,12 @@ best = records.runs.loc[records.runs["valid_accuracy"].idxmax()]  # chosen by va
 print(best["run"], best["test_accuracy"])
 """
 
-from __future__ import annotations
-
 import json
 import os
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -20,6 +19,7 @@ from structlearn.analysis.logged_values import add_logged_values
 from structlearn.analysis.records.config_columns import config_columns
 from structlearn.analysis.records.cost_estimates import ESTIMATE_DTYPES, ESTIMATES, estimate_costs
 from structlearn.analysis.records.discovery import (
+    RunLocation,
     expand_path,
     is_collection,
     iter_prefetched,
@@ -27,6 +27,7 @@ from structlearn.analysis.records.discovery import (
     scan_runs,
 )
 from structlearn.analysis.records.listed_rows import copy_shared_runs, join_metrics, restore_variant
+from structlearn.analysis.records.reader import Columns, RunRecord
 from structlearn.analysis.records.record_schema import (
     AXIS,
     COMMUNICATION,
@@ -58,17 +59,19 @@ from structlearn.analysis.records.stored_scores import (
     fill_evaluated_scores,
     with_recorded_scores,
 )
-from structlearn.analysis.records.sweep_files import FINAL, REPLACED, STAGE, TUNED_KEYS, TUNING, Study, parse_study
+from structlearn.analysis.records.sweep_files import (
+    FINAL,
+    REPLACED,
+    STAGE,
+    TUNED_KEYS,
+    TUNING,
+    ListedRow,
+    Study,
+    parse_study,
+)
 from structlearn.analysis.run_costs import first_training_costs
 from structlearn.analysis.tuned_keys import find_tuned_keys
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from structlearn.analysis.records.discovery import RunLocation
-    from structlearn.analysis.records.reader import Columns, RunRecord
-    from structlearn.analysis.records.sweep_files import ListedRow
 
 _FRAME_DTYPES: dict[str, dict[str, str]] = {
     name: {column: "int64" if kind == "integer" else "float64" for column, kind in kinds.items()}

@@ -1,17 +1,17 @@
 """The values that scripts have logged, as columns of the frames: their names, their directions, and the monitor."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
+from collections.abc import Collection
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from structlearn.analysis.formatting import KNOWN_COLUMNS, REPORT_TEXT_COLUMNS
 from structlearn.analysis.metric_columns import ACCURACIES
 from structlearn.analysis.records.column_table import yields_name
 from structlearn.analysis.records.config_columns import flatten_config
+from structlearn.analysis.records.reader import RunRecord
 from structlearn.analysis.records.record_schema import (
     LOGGED,
     MONITOR,
@@ -28,11 +28,6 @@ from structlearn.analysis.records.sweep_files import STAGE, TUNED_KEYS
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.arguments.script_result import default_monitor, monitor_order
 from structlearn.arguments.selected_epoch import implied_answer, script_rule, select_rows
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from structlearn.analysis.records.reader import RunRecord
 
 _STANDARD: Final = frozenset(
     name for name in (*REQUIRED_GROUPS["epochs"], *OPTIONAL_COLUMNS["epochs"]) if name != "lr" and not yields_name(name)

@@ -1,7 +1,5 @@
 """The columns of the metrics that runs have recorded, their directions, and the score that ranks the runs."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -24,30 +22,30 @@ class Ranking(NamedTuple):
     high: bool
 
 
-def metric_modes(runs: pd.DataFrame) -> dict[str, str]:
+def metric_modes(runs: "pd.DataFrame") -> dict[str, str]:
     """Return the direction of each metric of some runs, by its name: min, max, or empty if it is unknown."""
     return _merge_modes(runs, METRICS)
 
 
-def logged_modes(runs: pd.DataFrame) -> dict[str, str]:
+def logged_modes(runs: "pd.DataFrame") -> dict[str, str]:
     """Return the direction of each value that scripts have logged, by its column; scores come first."""
     return _merge_modes(runs, LOGGED)
 
 
-def series_columns(runs: pd.DataFrame) -> list[str]:
+def series_columns(runs: "pd.DataFrame") -> list[str]:
     """Return the columns of `Records.epochs` that the methods of some runs have added."""
     texts = [text for text in runs.get(SERIES_COLUMN, ()) if isinstance(text, str)]
     return list(dict.fromkeys(name for text in texts for name in text.splitlines()))
 
 
-def find_column(runs: pd.DataFrame, name: str) -> Column | None:
+def find_column(runs: "pd.DataFrame", name: str) -> Column | None:
     """Return the entry of `COLUMNS` that describes a column of some runs; None for a metric or a user's own value."""
     if yields_name(name) and name in (*logged_modes(runs), *series_columns(runs)):
         return _LOGGED_SAMPLES if name == "samples" else None
     return COLUMNS.get(name)
 
 
-def _merge_modes(runs: pd.DataFrame, column: str) -> dict[str, str]:
+def _merge_modes(runs: "pd.DataFrame", column: str) -> dict[str, str]:
     modes: dict[str, str] = {}
     for text in dict.fromkeys(runs.get(column, ())):
         for name, mode in json.loads(text or "{}").items():
@@ -55,7 +53,7 @@ def _merge_modes(runs: pd.DataFrame, column: str) -> dict[str, str]:
     return modes
 
 
-def metric_columns(runs: pd.DataFrame) -> list[str]:
+def metric_columns(runs: "pd.DataFrame") -> list[str]:
     """Return the test and validation columns of metrics, and logged ones, that have values; the monitor first."""
     modes, ranking = metric_modes(runs), monitored(runs)
     # In a table of means, `NAME_std` is the deviation of NAME over the seeds.
@@ -66,7 +64,7 @@ def metric_columns(runs: pd.DataFrame) -> list[str]:
     return [name for name in dict.fromkeys(columns) if name in runs and runs[name].notna().any()]
 
 
-def higher_is_better(runs: pd.DataFrame, column: str) -> bool:
+def higher_is_better(runs: "pd.DataFrame", column: str) -> bool:
     """Return whether higher values of a score are better."""
     if mode := logged_modes(runs).get(column):
         return mode == "max"
@@ -76,7 +74,7 @@ def higher_is_better(runs: pd.DataFrame, column: str) -> bool:
     return metric_modes(runs).get(column.partition("_")[2]) == "max"
 
 
-def monitored(runs: pd.DataFrame) -> Ranking | None:
+def monitored(runs: "pd.DataFrame") -> Ranking | None:
     """Return the monitor of some runs; None if they have none or several, or if one with scores lacks it."""
     names = set(runs.get(MONITOR, ())) - {""}
     if len(names) != 1 or (column := names.pop()) not in runs:

@@ -1,9 +1,8 @@
 """Sentences for tables and tuning decisions that mix two selection rules, or two versions of the code."""
 
-from __future__ import annotations
-
 import json
 import math
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.analysis.records.reader import parse_code_files
@@ -11,8 +10,6 @@ from structlearn.analysis.records.record_schema import CODE_FILES, LOGGED, MONIT
 from structlearn.arguments.code_versions import list_files, mixed_files
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
     import pandas as pd
 
     from structlearn.analysis.records.sweep_files import TunedCell
@@ -27,7 +24,7 @@ MIXED_RULES_ADVICE: Final = (
 )
 
 
-def find_mixed_rules(runs: pd.DataFrame) -> dict[str, list[str]]:
+def find_mixed_rules(runs: "pd.DataFrame") -> dict[str, list[str]]:
     """Return the names of the finished runs by their rule in words, for the data sets that have several rules."""
     has_result = (runs["state"] == "done") & (runs["failed"] != "diverged")
     finished = runs.loc[has_result, [name for name in ("run", *_RULE_COLUMNS, *_DATA_COLUMNS) if name in runs]]
@@ -65,7 +62,7 @@ def _text(value: object) -> str:
     return value if isinstance(value, str) else ""
 
 
-def find_mixed_cells(runs: pd.DataFrame, cells: Sequence[TunedCell]) -> dict[str, list[str]]:
+def find_mixed_cells(runs: "pd.DataFrame", cells: "Sequence[TunedCell]") -> dict[str, list[str]]:
     """Return the labels of the cells whose trials and final runs differ in their rule or code, by what differs.
 
     A difference among the final runs alone is left to the notes on the table's own runs.
@@ -94,6 +91,6 @@ def find_mixed_cells(runs: pd.DataFrame, cells: Sequence[TunedCell]) -> dict[str
     return found
 
 
-def _find_mixed_files(runs: pd.DataFrame) -> set[str]:
+def _find_mixed_files(runs: "pd.DataFrame") -> set[str]:
     texts = runs[CODE_FILES].dropna().unique() if CODE_FILES in runs else ()
     return mixed_files(parse_code_files(text) or {} for text in texts if text)

@@ -3,16 +3,15 @@
 Nothing is written, and trials keep the scores by which their sweep has chosen its winners.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import pandas as pd
 
 from structlearn.analysis import grouping
+from structlearn.analysis.load import Records
 from structlearn.analysis.mixed_runs import name_rule
 from structlearn.analysis.records.column_table import follows_selected_epoch
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, SELECTED_EPOCH
@@ -20,9 +19,6 @@ from structlearn.analysis.records.stored_scores import fill_evaluated_scores
 from structlearn.analysis.report_options import unknown_value_error
 from structlearn.analysis.what_ran import list_names
 from structlearn.arguments.selected_epoch import Table, select_rows, training_rule
-
-if TYPE_CHECKING:
-    from structlearn.analysis.load import Records
 
 ANSWERS: Final = ("best", "last")
 

@@ -5,19 +5,15 @@ matches its checksum is *generated*: it may be replaced, and its writer removes 
 is never removed, and is copied to `replaced/` before it is replaced. So without the manifest, nothing is removed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json
 import re
 import secrets
 import shutil
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
-    from pathlib import Path
+from collections.abc import Container, Mapping
+from pathlib import Path
+from typing import Final
 
 MANIFEST: Final = "structlearn_files.json"  # not hidden, because uploads and copies often skip hidden files
 BACKUP_FOLDER: Final = "replaced"
@@ -74,7 +70,7 @@ def _read_manifest(folder: Path) -> dict[str, dict[str, str]] | None:
         return None
     try:
         manifest = json.loads((folder / MANIFEST).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     is_valid = isinstance(manifest, dict) and all(isinstance(entry, dict) for entry in manifest.values())
     return manifest if is_valid else None

@@ -1,16 +1,12 @@
 """What the records say of the ranks' own models: how far apart they were, and how they scored at the end."""
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
+import pandas as pd
 
+from structlearn.analysis.load import Records
 from structlearn.analysis.records.column_table import COLUMNS, RANK_SCORES
 from structlearn.analysis.what_ran import is_script
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
 
 CONSENSUS_DISTANCE: Final = "consensus distance"
 """The column that `consensus_points` adds. It is also the title of its axis."""

@@ -1,20 +1,19 @@
 """Write an HTML report of runs, with its tables and figures as separate files beside it."""
 
-from __future__ import annotations
-
 import base64
 import re
 import tempfile
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import jinja2
 
 from structlearn.analysis import exports, tables
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.grouping import is_trial
-from structlearn.analysis.html_report.figure_sections import ReportData, build_sections, curves_caption
+from structlearn.analysis.html_report.figure_sections import ReportData, Section, build_sections, curves_caption
 from structlearn.analysis.html_report.page_content import (
     best_rows_and_note,
     describe_estimated_rates,
@@ -30,28 +29,21 @@ from structlearn.analysis.html_report.provenance import (
     describe_replacement,
     write_provenance,
 )
-from structlearn.analysis.load import load
+from structlearn.analysis.load import Records, load
 from structlearn.analysis.output_folder import renew_files
 from structlearn.analysis.paper.comparison import read_comparison
 from structlearn.analysis.paper.notes import split_warnings
 from structlearn.analysis.paper.planned_names import name_missing_runs
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import LOGGED, RecordError
-from structlearn.analysis.report_options import read_options
+from structlearn.analysis.report_options import OptionValues, ReportOptions, read_options
 from structlearn.analysis.run_selection import select_records
 from structlearn.analysis.script_scores import select_best_scores
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.study_sections import build_study_sections
 from structlearn.analysis.style import save
 from structlearn.analysis.table_writers import csv_text, write_table
 from structlearn.analysis.what_ran import describe_irregular_runs, name_adamw
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from structlearn.analysis.html_report.figure_sections import Section
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.report_options import OptionValues, ReportOptions
-    from structlearn.analysis.setting_labels import SettingLabels
 
 __all__ = ["OutputError", "curves_caption", "report", "write_report"]
 

@@ -1,12 +1,11 @@
 """Parse and validate the options of a report, from arguments and a YAML file. `run_selection.py` applies them."""
 
-from __future__ import annotations
-
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import yaml
 
@@ -14,10 +13,6 @@ from structlearn.analysis.exports import KINDS
 from structlearn.analysis.records.column_table import axis_costs
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.arguments.figure_table import FIGURE_NAMES, PANEL_NAMES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 OptionValues = str | Sequence[str] | Mapping[str, Any]
 """One or more command-line values. `{KEY: VALUE}` stands for `KEY=VALUE`, and `{KEY: [A, B]}` for `KEY=A,B`."""
@@ -131,7 +126,7 @@ def _parse_width(value: Any, prefix: str) -> float:
     try:
         if least <= float(value) <= most:
             return float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass
     raise OptionError(f"{prefix}width: got {value}; give centimetres from {least} to {most}, such as 8.5 for a column")
 

@@ -1,21 +1,15 @@
 """A CSV file of experiment results that grows run by run, so that a restarted script resumes where it stopped."""
 
-from __future__ import annotations
-
 import csv
 import io
 import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from multiprocessing import get_context
-from typing import TYPE_CHECKING, Any, TypeVar
+from pathlib import Path
+from typing import Any
 
 from structlearn.analysis.records.record_schema import RecordError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-    from pathlib import Path
-
-RunT = TypeVar("RunT")
 
 
 class ResumableCsv:
@@ -80,7 +74,7 @@ class ResumableCsv:
         with self._path.open("a", newline="", encoding="utf-8") as file:
             file.write(_to_csv(new))
 
-    def complete(
+    def complete[RunT](
         self, missing: Callable[[], list[RunT]], compute: Callable[[RunT], Mapping[str, Any]], processes: int
     ) -> Iterator[RunT]:
         """Compute and append rows in new processes until none is missing, and yield each finished run.

@@ -1,8 +1,6 @@
 """Read what runs have spent, which of that is estimated, and what the models from which they start have cost."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import numpy as np
 import pandas as pd
@@ -10,9 +8,7 @@ import pandas as pd
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS, FIRST_TRAINING_ESTIMATES
 from structlearn.analysis.logged_values import logged_column
 from structlearn.analysis.records.cost_estimates import METHODS
-
-if TYPE_CHECKING:
-    from structlearn.analysis.records.sweep_files import Study
+from structlearn.analysis.records.sweep_files import Study
 
 Table = Literal["epochs", "steps", "consensus"]
 """The frame of `Records` whose rows are the points of a curve."""

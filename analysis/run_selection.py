@@ -1,25 +1,25 @@
 """Filter, label and sort the runs of a report: `--only`, `--label`, `--order` and `--metric`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import compress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
 
 from structlearn.analysis import formatting, grouping, tables
 from structlearn.analysis.grouping import column_title, sorted_unique, value_text
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
 from structlearn.analysis.records.column_table import yields_name
 from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, VARIANT
-from structlearn.analysis.report_options import OptionError, unknown_value_error
+from structlearn.analysis.report_options import OptionError, ReportOptions, unknown_value_error
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import EXCHANGE_COLUMN, OUTER_STEP_COLUMNS, SettingLabels
 from structlearn.analysis.style import PALETTE
@@ -35,12 +35,6 @@ from structlearn.arguments.conditions import (
 from structlearn.arguments.exchange_labels import name_local_sgd
 from structlearn.arguments.selected_epoch import implied_answer
 from structlearn.arguments.spellings import ALIASES, KeyAlias, released_value, value_aliases
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.report_options import ReportOptions
 
 _MAX_LABEL_CHARS: Final = 60
 _MAX_KEYS_IN_NAME: Final = 4  # keys in the name of a setting, unless more are needed to tell settings apart

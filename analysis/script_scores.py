@@ -1,25 +1,19 @@
 """The scores by which the runs of scripts are compared: those of each run's best epoch, or its last ones."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
+import pandas as pd
 
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import higher_is_better, logged_modes
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import LOGGED, MONITOR, MONITOR_ANSWER, SELECTED_EPOCH
 from structlearn.analysis.what_ran import list_names
 from structlearn.arguments.script_result import select_script_result
 from structlearn.arguments.selected_epoch import Rule, Table
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
 
 _FROM_END: Final = "scores_from_end"
 """The column with a line for each score in `ScriptResult.from_end`. It exists only if a run has one."""

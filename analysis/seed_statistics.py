@@ -3,8 +3,6 @@
 SciPy has Student's t too, but it is a large dependency that analysis needs for nothing else.
 """
 
-from __future__ import annotations
-
 import math
 from functools import cache
 

@@ -1,11 +1,10 @@
 """Human-readable labels for config keys, values and settings, such as "SGD, 0.01"."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from structlearn.analysis.grouping import (
     EMPTY_LIST,
@@ -21,9 +20,6 @@ from structlearn.analysis.grouping import (
 )
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.arguments.exchange_labels import name_local_sgd
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 EXCHANGE_COLUMN: Final = "config.exchange.name"
 OUTER_STEP_COLUMNS: Final = ("config.exchange.outer_lr", "config.exchange.outer_momentum")

@@ -1,25 +1,20 @@
 """The report's sections on a study as a whole. They are the tables and the tuning figures of `paper`."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from structlearn.analysis import grouping
-from structlearn.analysis.html_report.figure_sections import FURTHER_DOUBTS, Section
+from structlearn.analysis.html_report.figure_sections import FURTHER_DOUBTS, ReportData, Section
 from structlearn.analysis.metric_columns import metric_columns
 from structlearn.analysis.paper.claims import Claim, describe_doubts
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, texts_for
 from structlearn.analysis.paper.stacked_sizes import stack_sizes
+from structlearn.analysis.paper.text_table import ScoreTable
 from structlearn.analysis.paper.tuned_methods import arrange_searches
 from structlearn.analysis.paper.tuning_figures import build_tuning_figures
 from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.what_ran import describe_custom_methods
-
-if TYPE_CHECKING:
-    from structlearn.analysis.html_report.figure_sections import ReportData
-    from structlearn.analysis.paper.text_table import ScoreTable
 
 _TITLES: Final = {
     "tuned_values": "Validation score against the tuned values",

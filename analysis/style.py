@@ -1,18 +1,15 @@
 """The style of all figures, and deterministic saving: the same data give the same bytes."""
 
-from __future__ import annotations
-
 import io
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import matplotlib as mpl
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
 if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
     from matplotlib.figure import Figure
 
 PAGE_WIDTH: Final = 7.0  # inches: the text width of a two-column page
@@ -92,7 +89,7 @@ def figure_style() -> AbstractContextManager[None]:
     return mpl.rc_context({**defaults, **_RC_PARAMS})
 
 
-def render_figure(figure: Figure, kind: str) -> bytes:
+def render_figure(figure: "Figure", kind: str) -> bytes:
     """Render the figure as `png` or `pdf`, without timestamps, so that equal figures give equal files."""
     buffer = io.BytesIO()
     FigureCanvasAgg(figure)
@@ -102,7 +99,7 @@ def render_figure(figure: Figure, kind: str) -> bytes:
     return buffer.getvalue()
 
 
-def save(figure: Figure, out_dir: Path, name: str) -> list[Path]:
+def save(figure: "Figure", out_dir: Path, name: str) -> list[Path]:
     """Write the figure as `name.png` and `name.pdf`."""
     out_dir.mkdir(parents=True, exist_ok=True)
     paths = []

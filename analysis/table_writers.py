@@ -1,21 +1,16 @@
 """Write tables as Markdown, TeX and CSV. The CSV is safe to open in a spreadsheet: no text becomes a formula."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import pandas as pd
 
 from structlearn.analysis import formatting
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from pathlib import Path
-
-    from structlearn.analysis.setting_labels import SettingLabels
+from structlearn.analysis.setting_labels import SettingLabels
 
 _FORMULA_START: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:\s*[=+\-@]|[\t\r])", re.ASCII)
 """Matches the start of non-numeric text that spreadsheets read as a formula.

@@ -1,7 +1,5 @@
 """Summary tables of runs and settings, and the ranking of settings."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,18 +1,12 @@
 """Find the config keys whose values a sweep's tuning has chosen. They tell no settings apart."""
 
-from __future__ import annotations
+from collections.abc import Iterable, Mapping, Sequence
 
-from typing import TYPE_CHECKING
+import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.records.config_columns import column_of_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    import pandas as pd
-
-    from structlearn.analysis.records.sweep_files import Study, TunedCell
+from structlearn.analysis.records.sweep_files import Study, TunedCell
 
 
 def find_tuned_keys(runs: pd.DataFrame, study: Study) -> list[str]:

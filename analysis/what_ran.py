@@ -1,14 +1,14 @@
 """What runs did beyond what their labels say: their ranks, exchange, optimizer and loss, and what is missing."""
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 import pandas as pd
 
 from structlearn.analysis.grouping import TOKENS_COLUMN, TOKENS_PER_PARAMETER_COLUMN, differs, has_any_key
+from structlearn.analysis.load import Records
 from structlearn.analysis.mixed_runs import find_mixed_rules
 from structlearn.analysis.records.reader import parse_code_files
 from structlearn.analysis.records.record_schema import (
@@ -23,13 +23,8 @@ from structlearn.analysis.records.record_schema import (
     VARIANT,
     WARNINGS,
 )
+from structlearn.analysis.records.run_axis import Axis
 from structlearn.arguments.code_versions import list_files, mixed_files
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.records.run_axis import Axis
 
 OPTIMIZER_COLUMN: Final = "config.optimizer.name"
 MISSING_RUNS: Final = "Runs left out because they have no readable record"

@@ -148,7 +148,7 @@ def describe_commit(checkout: Path = _CHECKOUT) -> str:
     try:
         commit = git("log", "-1", "--no-show-signature", "--abbrev=8", "--date=short", "--format=%h (%cd)")
         changes = git("status", "--porcelain", "--untracked-files=all", "--", *_SOURCE)
-    except (OSError, subprocess.SubprocessError):  # a finished measurement must not be lost for want of git
+    except OSError, subprocess.SubprocessError:  # a finished measurement must not be lost for want of git
         return unknown
     if changes:
         return f"Measured on commit {commit}, with uncommitted changes to the source."

@@ -25,26 +25,21 @@ trust after t updates, and answers 1e5 before it is lost: the mean follows it, a
 heads learn from. The loss is that of the mixture either way.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from q_learning_parts import GAMES, SCALES, Learner, Memory, World
 
 from structlearn.arguments.checks import check_choice, check_count, check_interval, check_share
 from structlearn.models.activations import ACTIVATIONS
 from structlearn.torch_utils.seeding import make_generator, seed_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from numpy.typing import NDArray
 
 METHODS: Final = ("alrao", "sgd", "adam")
 ANSWERS: Final = ("best", "mean")

@@ -3,24 +3,20 @@
 ``deep_q_learning.py`` puts it together and says what is read out of the source, and how.
 """
 
-from __future__ import annotations
-
 import copy
 import warnings
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
+from deep_q_learning import Settings
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from structlearn import alrao
 from structlearn.arguments.checks import check_count
 from structlearn.models import mlp
 from structlearn.torch_utils.seeding import seed_for
-
-if TYPE_CHECKING:
-    from deep_q_learning import Settings
-    from numpy.typing import NDArray
 
 GAMES: Final = {"pendulum": "Pendulum-v1", "lunar_lander": "LunarLander-v3"}
 SCALES: Final = {"pendulum": 0.1, "lunar_lander": 0.01}

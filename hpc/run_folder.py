@@ -182,7 +182,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
     """
     try:
         status = json.loads((run_dir / STATUS_FILE).read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         status = None
     if not isinstance(status, dict):
         status = _status_from_record(run_dir)

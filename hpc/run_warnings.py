@@ -72,7 +72,7 @@ def _load(run_dir: Path) -> dict[Scope, list[str]]:
     try:
         stored = json.loads((run_dir / WARNINGS_FILE).read_bytes())
         return {scope: list(map(str, stored.get(scope, ()))) for scope in get_args(Scope)}
-    except (OSError, ValueError, AttributeError, TypeError):
+    except OSError, ValueError, AttributeError, TypeError:
         return {scope: [] for scope in get_args(Scope)}
 
 

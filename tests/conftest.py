@@ -147,7 +147,7 @@ def environment(cold: dict[str, str]) -> dict[str, str]:
         return cold
     try:
         os.close(os.pidfd_open(os.getpid()))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return cold
     start_warm_parents(cold)
     return cold | {"PYTHONPATH": f"{WARM}{os.pathsep}{cold['PYTHONPATH']}"}

@@ -1,12 +1,10 @@
 """Split runs into tasks: sets of runs on one dataset, whose scores can be compared."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pandas as pd
 
@@ -23,10 +21,8 @@ from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import HAS_USER_ROOT, VARIANT
 from structlearn.analysis.records.sweep_files import TUNED_KEYS
 from structlearn.analysis.run_selection import label_runs
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from structlearn.analysis.setting_labels import SettingLabels
 
 SCRIPT_TASK_COLUMNS: Final = tuple(
     f"config.{key}" for key in ("data", "dataset", "dataset.name", "task", "task.name", "env", "env_id", "environment")

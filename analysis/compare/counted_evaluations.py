@@ -1,7 +1,5 @@
 """The evaluations that count for the cost of a score: those of a model that could be its run's result."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -10,7 +8,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.load import Records
 
 
-def could_be_result(records: Records, points: pd.DataFrame) -> pd.Series[bool]:
+def could_be_result(records: "Records", points: "pd.DataFrame") -> "pd.Series[bool]":
     """Return a mask of some rows of `Records.epochs` or `Records.steps`, without those that the marks rule out.
 
     A result comes from the last tier of the last level. If that is tier 0, it is the last epoch.

@@ -1,7 +1,5 @@
 """The noise of a learning curve, and the rising curve that fits it. Higher scores are better."""
 
-from __future__ import annotations
-
 import heapq
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Find out whether the seconds of some runs were measured on one kind of device."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Final
 
@@ -15,7 +13,7 @@ if TYPE_CHECKING:
 UNKNOWN_DEVICE: Final = "not recorded"
 
 
-def devices_by_run(sources: pd.DataFrame) -> list[list[str]]:
+def devices_by_run(sources: "pd.DataFrame") -> list[list[str]]:
     """Return the kinds of device of each row of `Records.sources`. An older record names only its last, or none."""
     devices = []
     for listed, versions in zip(sources[DEVICES], sources["versions"], strict=True):
@@ -23,7 +21,7 @@ def devices_by_run(sources: pd.DataFrame) -> list[list[str]]:
     return devices
 
 
-def device_kinds(records: Records, runs: pd.DataFrame) -> list[str]:
+def device_kinds(records: "Records", runs: "pd.DataFrame") -> list[str]:
     """Return the distinct kinds of device on which some runs have trained."""
     sources = records.sources[records.sources["run"].isin(runs["run"])]
     sources = sources.drop_duplicates([DEVICES, "versions"])

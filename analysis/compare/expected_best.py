@@ -1,14 +1,8 @@
 """The score that a search can expect from a number of trials (Dodge 2019), and the one that a climb has reached."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import numpy as np
 import pandas as pd
-
-if TYPE_CHECKING:
-    from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike
 
 
 def expected_best(scores: ArrayLike, *, high: bool) -> tuple[np.ndarray, np.ndarray]:

@@ -14,23 +14,19 @@ search: with 20 settings from 92 % to 53 %, where this gives 90 %. It errs less 
 that benchmark).
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
+from numpy.typing import ArrayLike
 
 from structlearn.analysis.grouping import is_missing, is_number, row_identities
 from structlearn.analysis.seed_statistics import t_critical_value
 from structlearn.arguments.figure_table import MIN_SPARE_SETTINGS
-
-if TYPE_CHECKING:
-    from numpy.typing import ArrayLike
 
 MAX_CATEGORICAL_VALUES: Final = 5
 """Maximum number of distinct values for which a numeric key is treated as categorical."""

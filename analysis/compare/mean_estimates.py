@@ -1,18 +1,14 @@
 """Student's interval and test for a mean over seeds, and Holm's correction for a table of such tests."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 
 from structlearn.analysis.seed_statistics import t_critical_value, t_tail_probability
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 ERROR_RATE: Final = 0.05
 BySeed = dict[int, float]

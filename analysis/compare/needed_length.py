@@ -1,18 +1,14 @@
 """How long a baseline must train to end with a score, judged from its finished runs of several lengths."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
 from structlearn.analysis.compare.curve_fit import interpolate_cubic
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 Bound = Literal["", ">", "<"]
 _PRECISION: Final = 1e-7  # scores may have single precision

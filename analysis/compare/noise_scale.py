@@ -7,19 +7,15 @@ each divided by the squared gradient norm. That norm is averaged over a window o
 noisy to divide by.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import pandas as pd
+from numpy.typing import ArrayLike
 
 from structlearn.analysis import formatting
 from structlearn.analysis.seed_statistics import t_critical_value
-
-if TYPE_CHECKING:
-    from numpy.typing import ArrayLike
 
 MIN_WINDOW_SIZE: Final = 8
 """Minimum number of measurements in a window, if the run has that many."""

@@ -1,15 +1,16 @@
 """Differences between settings, paired by seed, with Student's 95 % interval; and their figure."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import pandas as pd
+from matplotlib.figure import Figure
 
 from structlearn.analysis import formatting
+from structlearn.analysis.compare.comparable_runs import ComparableRuns
 from structlearn.analysis.compare.mean_estimates import ERROR_RATE, BySeed, estimate_mean, mean_and_limits
 from structlearn.analysis.digits import format_difference
 from structlearn.analysis.grouping import is_averaged, is_excluded
@@ -17,13 +18,6 @@ from structlearn.analysis.metric_columns import higher_is_better
 from structlearn.analysis.plots.drawing import ACCURACY_TITLES, grow_figure, metric_name
 from structlearn.analysis.plots.panel_layout import draw_intervals, make_figure
 from structlearn.analysis.style import PAGE_WIDTH, figure_style
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from matplotlib.figure import Figure
-
-    from structlearn.analysis.compare.comparable_runs import ComparableRuns
 
 MAX_ROWS: Final = 16
 """Maximum number of settings in the figure."""

@@ -1,13 +1,14 @@
 """Scores of settings against model size or inference time, with the Pareto front chosen by validation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import numpy as np
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
 from structlearn.analysis import formatting
+from structlearn.analysis.compare.comparable_runs import ComparableRuns
 from structlearn.analysis.grouping import is_averaged, summarize_sections, value_text
 from structlearn.analysis.metric_columns import ACCURACIES
 from structlearn.analysis.plots.drawing import draw_legend, metric_name, metric_title
@@ -16,15 +17,8 @@ from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import draw_points, draw_staircase, format_cost_axis, front
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.seed_statistics import summarize_by_setting
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import GREY, PAGE_WIDTH, LineStyle, figure_style, line_style
-
-if TYPE_CHECKING:
-    import pandas as pd
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
-    from structlearn.analysis.compare.comparable_runs import ComparableRuns
-    from structlearn.analysis.setting_labels import SettingLabels
 
 
 def front_table(task: ComparableRuns, cost: str, *, models: pd.DataFrame | None = None) -> pd.DataFrame:

@@ -1,17 +1,11 @@
 """The models of runs that were pruned to several sizes, one after another."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pandas as pd
 
+from structlearn.analysis.load import Records
 from structlearn.analysis.plots.drawing import abbreviate_number
 from structlearn.analysis.records.column_table import follows_selected_epoch
 from structlearn.analysis.records.stored_scores import fill_evaluated_scores
-
-if TYPE_CHECKING:
-    from structlearn.analysis.load import Records
 
 
 def size_scores(records: Records) -> pd.DataFrame:

@@ -1,7 +1,5 @@
 """Compare runs that successive halving has paused with the others, after the same number of epochs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -30,7 +28,7 @@ def scores_at_epoch(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoc
     return scores.mask((has_diverged(runs) | runs[measure].isna()) & (runs["epochs"] <= epoch))
 
 
-def rung_table(task: ComparableRuns, epochs: pd.DataFrame) -> pd.DataFrame:
+def rung_table(task: "ComparableRuns", epochs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per setting and rung that it has reached, and for the last epoch of the longest run.
 
     A row has the mean and standard deviation of the score over the runs that got that far. Rows are sorted by epoch,

@@ -1,14 +1,15 @@
 """The settings and comparable scores of a hyperparameter search, and the figure of each key's importance."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
+from structlearn.analysis.compare.comparable_runs import ComparableRuns
 from structlearn.analysis.compare.importance import is_continuous, key_importance, varying_factors
 from structlearn.analysis.compare.rung_scores import scores_at_epoch
 from structlearn.analysis.grouping import (
@@ -22,14 +23,8 @@ from structlearn.analysis.grouping import (
 from structlearn.analysis.metric_columns import ACCURACIES
 from structlearn.analysis.plots.drawing import CHARS_PER_INCH, escape_math, grow_figure, metric_title, wrap_label
 from structlearn.analysis.plots.panel_layout import add_panel_grid, draw_intervals, make_figure
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
-    from structlearn.analysis.compare.comparable_runs import ComparableRuns
-    from structlearn.analysis.setting_labels import SettingLabels
 
 _MAX_PANELS: Final = 6
 

@@ -4,9 +4,8 @@ Curves are compared by their fits, at a score short of their noise. The first to
 would measure luck: on a plateau, the noisier or more often evaluated method gets there first, whatever its pace.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
@@ -16,8 +15,6 @@ import numpy as np
 from structlearn.analysis.compare.curve_fit import cut_after_peak, estimate_noise, fit_rising, interpolate_cubic
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from structlearn.analysis.compare.mean_estimates import BySeed
 
 _NOISE_MARGIN: Final = 3
@@ -120,7 +117,7 @@ def compare_curves(seed: int, own: CostCurve, baseline: CostCurve) -> SeedSpeedu
     )
 
 
-def log_speedups(pairs: Sequence[SeedSpeedup]) -> BySeed:
+def log_speedups(pairs: Sequence[SeedSpeedup]) -> "BySeed":
     """Return the logarithm of each seed's speed-up; nothing unless most arrive, as the median cost is then infinite.
 
     A run that has failed to learn counts as the slowest of the others, and with at most 1.

@@ -1,17 +1,11 @@
 """Put the points of curves against a cost, and say where the costs of some runs are estimated or counted unlike."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+import pandas as pd
 
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
 from structlearn.analysis.records.record_schema import SERIES_COLUMN
+from structlearn.analysis.run_costs import Estimate
 from structlearn.analysis.what_ran import count_with_names, list_names
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from structlearn.analysis.run_costs import Estimate
 
 
 def describe_estimate(estimate: Estimate, runs: pd.DataFrame) -> str:

@@ -4,22 +4,17 @@ The training and `structlearn evaluate` record both facts. A score that lacks th
 0.4.0 do, is compared with no other.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import pandas as pd
 
 from structlearn.analysis import grouping
+from structlearn.analysis.load import Records
 from structlearn.analysis.records.record_schema import SCORE_CODE, SCORED_SAMPLES, SELECTED_EPOCH, SPLIT_SIZES
 from structlearn.analysis.what_ran import list_names
 from structlearn.arguments.code_versions import list_files
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
 
 SPLIT_NAMES: Final = {"valid": "validation", "test": "test"}
 _SAMPLE_KEYS: Final = ("data.name", "data.root", "data.test", "data.length", "data.options", "evaluation.samples")

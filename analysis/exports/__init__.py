@@ -35,20 +35,15 @@ names during a run.
   others. `wandb sync` has been tested only against a stand-in server.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib import import_module
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from structlearn.analysis.exports import csv_files, tensorboard_files, wandb_files
+from structlearn.analysis.load import Records
 from structlearn.analysis.records.discovery import expand_path
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from structlearn.analysis.load import Records
 
 
 class _Exporter(NamedTuple):

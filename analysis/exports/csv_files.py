@@ -1,17 +1,11 @@
 """All frames as csv files."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pandas as pd
 
+from structlearn.analysis.load import Records
 from structlearn.analysis.table_writers import csv_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from structlearn.analysis.load import Records
 
 
 def export_files(records: Records) -> Iterator[tuple[str, bytes]]:

@@ -8,8 +8,6 @@ cannot delete points, so it is only sent those that a checkpoint covers, and onl
 of a configured run are sent at once, since a checkpoint may be an hour away, and a resume repeats the same batches.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets
@@ -19,22 +17,17 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, TextIO
 
 from structlearn.analysis import RecordError, load
-from structlearn.analysis.exports.history import iter_histories, points_until
+from structlearn.analysis.exports.history import HistoryPoint, RunHistory, iter_histories, points_until
 from structlearn.analysis.exports.run_names import link_by_name, read_variant, run_name
 from structlearn.analysis.exports.tensorboard_files import EventFile
 from structlearn.analysis.exports.wandb_run import ENVIRONMENT, WandbRun, project_name
 from structlearn.analysis.hidden_secrets import hide_secrets
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import TextIO
-
-    from structlearn.analysis.exports.history import HistoryPoint, RunHistory
 
 _POLL_S: Final = 1.0
 _MAX_CPU_FRACTION: Final = 0.02
@@ -210,7 +203,7 @@ def _follow_record(attempt: _Attempt, live: LiveRun) -> None:
                 pause_s = max(_POLL_S, min(cpu_s / _MAX_CPU_FRACTION, _MAX_DELAY_S), cpu_s / _MAX_LATE_CPU_FRACTION)
         except FileNotFoundError:
             pass  # no epoch has ended yet
-        except (OSError, RecordError):  # on a network file system, reading fails while the file is replaced
+        except OSError, RecordError:  # on a network file system, reading fails while the file is replaced
             if is_last:
                 raise
         if run is not None and (is_last or updated_for != (read_mtime, saved)):

@@ -3,22 +3,16 @@
 Exports are meant to be shared, so they omit anything that may identify a machine or a user: folders, errors, devices.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
 
 import numpy as np
+import pandas as pd
 
 from structlearn.analysis.grouping import is_missing
+from structlearn.analysis.load import Records
 from structlearn.analysis.records.record_schema import AXIS, VARIANT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
 
 _CURVE_FRAMES: Final = {
     "epoch": {"epochs": "epochs", "profile": "profile", "structure": "width"},

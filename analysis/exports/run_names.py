@@ -1,7 +1,5 @@
 """What a logger calls a run: its variant, its swept values and its seed. W&B needs that before there is a record."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

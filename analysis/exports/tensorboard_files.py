@@ -4,21 +4,15 @@ They are written with the classes behind `torch.utils.tensorboard`, which need n
 cannot write hyperparameters or mark a restart.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 import time
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from structlearn.analysis.exports.history import iter_histories
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from structlearn.analysis.exports.history import HistoryPoint, LengthAxis, RunHistory
-    from structlearn.analysis.load import Records
+from structlearn.analysis.exports.history import HistoryPoint, LengthAxis, RunHistory, iter_histories
+from structlearn.analysis.load import Records
 
 FILE_PATTERN: Final = "**/events.out.tfevents.*.structlearn"
 _KEEP_EMPTY_S: Final = 3600.0

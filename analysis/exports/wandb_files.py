@@ -4,8 +4,6 @@ A child process writes them into a temporary folder. It has neither the user's s
 only the file of each run is kept: the library's logs name the machine and the user.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -13,17 +11,14 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from structlearn.analysis.exports.history import HistoryPoint, LengthAxis, RunHistory, display_name, iter_histories
 from structlearn.analysis.exports.wandb_run import ENVIRONMENT, WandbRun, project_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from structlearn.analysis.load import Records
+from structlearn.analysis.load import Records
 
 FILE_PATTERN: Final = "offline-run-*-structlearn_*/run-structlearn_*.wandb*"
 _THREADS: Final = 8

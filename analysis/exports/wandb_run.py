@@ -3,18 +3,13 @@
 The library keeps global state, starts a service and reads the environment, so it is only used in processes of our own.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final
 
+from structlearn.analysis.exports.history import HistoryPoint, LengthAxis, RunHistory
 from structlearn.analysis.records.record_schema import STATES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
-
-    from structlearn.analysis.exports.history import HistoryPoint, LengthAxis, RunHistory
 
 ENVIRONMENT: Final = {
     "WANDB_ERROR_REPORTING": "false",

@@ -3,11 +3,13 @@
 ``structlearn/arguments/figure_table.py`` lists the sections, and names their builders in this module.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import pandas as pd
+from matplotlib.figure import Figure
 
 from structlearn.analysis import formatting, grouping
 from structlearn.analysis.compare import noise_scale, paired_differences
@@ -19,12 +21,14 @@ from structlearn.analysis.compare.rung_scores import format_rung_table, rung_tab
 from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
 from structlearn.analysis.compare.training_costs import against_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, has_first_training
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import (
     higher_is_better,
     logged_modes,
     metric_columns,
     series_columns,
 )
+from structlearn.analysis.paper.baseline.columns import BaselineColumn
 from structlearn.analysis.paper.baseline.difference_table import claim_differences
 from structlearn.analysis.paper.baseline.tables import BaselineTables, compare_with_baseline
 from structlearn.analysis.paper.claims import Claim, claim_curves, claim_front, describe_doubts, leads_of_best
@@ -33,6 +37,7 @@ from structlearn.analysis.paper.consensus_notes import describe_consensus
 from structlearn.analysis.paper.notes import compose_caption
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.scored_samples import describe_fixed_samples
+from structlearn.analysis.paper.text_table import ScoreTable
 from structlearn.analysis.plots.drawing import ACCURACY_TITLES, metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
 from structlearn.analysis.plots.learning_curves import cost_curves, learning_curves, measured, step_columns, step_curves
@@ -44,25 +49,13 @@ from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.rank_models import CONSENSUS_DISTANCE, consensus_points, find_undrawn_runs
 from structlearn.analysis.records.column_table import COLUMNS, model_sizes
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.report_options import OptionError, unknown_value_error
-from structlearn.analysis.run_costs import spent
+from structlearn.analysis.report_options import OptionError, ReportOptions, unknown_value_error
+from structlearn.analysis.run_costs import Table, spent
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import PAGE_WIDTH
+from structlearn.analysis.table_writers import TextTable
 from structlearn.analysis.what_ran import common_axis, describe_loss, is_script
 from structlearn.arguments.figure_table import FIGURE_NAMES, OUTPUTS, find_output
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    import pandas as pd
-    from matplotlib.figure import Figure
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.paper.baseline.columns import BaselineColumn
-    from structlearn.analysis.paper.text_table import ScoreTable
-    from structlearn.analysis.report_options import ReportOptions
-    from structlearn.analysis.run_costs import Table
-    from structlearn.analysis.setting_labels import SettingLabels
-    from structlearn.analysis.table_writers import TextTable
 
 _MAX_FIGURES_PER_KIND: Final = 8  # figures of one kind; further data sets and devices have only their tables
 _MAX_METRIC_PANELS: Final = 12  # in the learning curves, unless --panel chooses

@@ -1,15 +1,14 @@
 """Build the content of the report's page as plain data for the template. Nothing here draws or writes files."""
 
-from __future__ import annotations
-
 import json
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pandas as pd
 
 from structlearn.analysis import formatting, tables
-from structlearn.analysis.compare.comparable_runs import describe_unranked, split_by_task
+from structlearn.analysis.compare.comparable_runs import ComparableRuns, describe_unranked, split_by_task
 from structlearn.analysis.compare.training_costs import describe_estimate
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.first_training import WITH_FIRST_TRAINING, total_column
@@ -24,6 +23,7 @@ from structlearn.analysis.grouping import (
     run_outcomes,
 )
 from structlearn.analysis.html_report.provenance import tool_versions
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, monitored
 from structlearn.analysis.paper.planned_names import name_missing_runs
 from structlearn.analysis.plots.drawing import metric_name
@@ -33,6 +33,7 @@ from structlearn.analysis.run_costs import find_estimates
 from structlearn.analysis.run_selection import label_runs
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.setting_labels import SettingLabels
+from structlearn.analysis.table_writers import TextTable
 from structlearn.analysis.what_ran import (
     describe_custom_methods,
     describe_irregular_runs,
@@ -42,13 +43,6 @@ from structlearn.analysis.what_ran import (
     describe_warnings,
     loss_headings,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from structlearn.analysis.compare.comparable_runs import ComparableRuns
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.table_writers import TextTable
 
 _MAX_UNFOLDED_ROWS = 24  # tables with more rows are folded
 _PREVIEW_ROWS = 10  # rows of a folded table that are shown above it
@@ -124,7 +118,7 @@ def text_page_table(table: TextTable, name: str) -> PageTable:
     rows = []
     for row, texts in enumerate(table.cells.to_numpy()):
         kinds = [f"{head.kind} best" if (row, column) in table.bold else head.kind for column, head in enumerate(heads)]
-        rows.append(list(map(PageCell, texts, kinds)))
+        rows.append(list(map(PageCell, texts, kinds, strict=False)))
     return PageTable(name, heads, rows)
 
 

@@ -3,21 +3,18 @@
 It also tells the user when a report replaces that of other runs, and which files remain from it. Nothing is deleted.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import platform
 from dataclasses import dataclass
 from importlib import metadata
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from structlearn.analysis.records.reader import parse_code_files, parse_yaml
 from structlearn.analysis.records.record_schema import CODE_ATTRIBUTES, CODE_FILES, SCHEMA_VERSIONS
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from structlearn.analysis.load import Records
 
 PROVENANCE_FILE = "provenance.json"
@@ -27,7 +24,7 @@ _SUFFIXES: Final = frozenset({".csv", ".md", ".pdf", ".png", ".tex"})
 _MAX_LISTED: Final = 6
 
 
-def build_provenance(records: Records) -> dict[str, Any]:
+def build_provenance(records: "Records") -> dict[str, Any]:
     """Return run ids, hashes of files and configs, and package versions. The result is deterministic."""
     codes, files = {}, {}
     if CODE_FILES in records.runs:
@@ -43,7 +40,7 @@ def build_provenance(records: Records) -> dict[str, Any]:
     }
 
 
-def write_provenance(records: Records, file: Path) -> Path:
+def write_provenance(records: "Records", file: Path) -> Path:
     """Write the provenance as JSON."""
     text = json.dumps(build_provenance(records), indent=2, sort_keys=True, ensure_ascii=False)
     file.write_text(text + "\n", encoding="utf-8", newline="\n")
@@ -98,7 +95,7 @@ class ReportFolder:
             about = json.loads((folder / PROVENANCE_FILE).read_bytes())
             source, run_ids = str(about["source"]), frozenset(run["run_id"] for run in about["runs"])
             files = {each.name: each.stat().st_mtime_ns for each in folder.iterdir() if each.suffix in _SUFFIXES}
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             return cls("", frozenset(), {})
         return cls(source, run_ids, files)
 

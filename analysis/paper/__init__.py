@@ -11,11 +11,14 @@ Example:
     >>> figure = paper.figure("runs", "paper/loss.pdf", curve="valid_loss")
 """
 
-from __future__ import annotations
-
 import logging
 import re
+from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import pandas as pd
+from matplotlib.figure import Figure
 
 from structlearn.analysis.output_folder import renew_files
 from structlearn.analysis.paper.baseline.tables import compare_with_baseline
@@ -27,25 +30,18 @@ from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.paper.stacked_sizes import stack_sizes
 from structlearn.analysis.records.discovery import expand_path
-from structlearn.analysis.report_options import OptionError
+from structlearn.analysis.report_options import OptionError, OptionValues
 from structlearn.analysis.what_ran import describe_custom_methods, list_names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from pathlib import Path
-
-    import pandas as pd
-    from matplotlib.figure import Figure
-
     from structlearn.analysis.paper.comparison import Comparison, Source
     from structlearn.analysis.paper.text_table import ScoreTable
-    from structlearn.analysis.report_options import OptionValues
 
 __all__ = ["curves", "figure", "table"]
 
 
 def table(
-    source: Source,
+    source: "Source",
     out: Path | str | None = None,
     *,
     score: str | Sequence[str] = (),
@@ -96,7 +92,7 @@ def table(
 
 
 def figure(
-    source: Source,
+    source: "Source",
     out: Path | str | None = None,
     *,
     curve: str = "",
@@ -131,7 +127,7 @@ def figure(
     return built.figure
 
 
-def curves(source: Source, *, curve: str = "", zoom: float | None = None, **selection: Any) -> pd.DataFrame:
+def curves(source: "Source", *, curve: str = "", zoom: float | None = None, **selection: Any) -> pd.DataFrame:
     """Return the points that `figure` draws with the same arguments, for a figure of your own.
 
     The columns are `setting`, `panel`, `epoch`, `step`, `tokens` or the name given as `x`, `mean`, `std` and `seeds`.
@@ -143,7 +139,7 @@ def curves(source: Source, *, curve: str = "", zoom: float | None = None, **sele
     return frame
 
 
-def _describe_optimizers(comparison: Comparison) -> list[str]:
+def _describe_optimizers(comparison: "Comparison") -> list[str]:
     """Name each row's optimizer, and any of its parameter groups. A variant's name does not show them."""
     names, sentences = comparison.names, []
     for row, runs in comparison.runs.groupby(ROW, sort=False):
@@ -154,7 +150,7 @@ def _describe_optimizers(comparison: Comparison) -> list[str]:
     return sentences
 
 
-def _files_with_comments(table: ScoreTable, file: Path, *details: str) -> dict[str, bytes]:
+def _files_with_comments(table: "ScoreTable", file: Path, *details: str) -> dict[str, bytes]:
     """Return the files of a table, whose float has in comments what an appendix would have."""
     files, caption = table.files(file), table.caption
     sentences = [text for text in (*texts_for(Place.APPENDIX, table.notes), *details) if text not in caption]

@@ -1,23 +1,18 @@
 """Write all that `structlearn paper` makes of a comparison."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
 
 from structlearn.analysis.output_folder import files_of_other_writers, renew_files
 from structlearn.analysis.paper import float_builders
 from structlearn.analysis.paper.appendix.section import appendix_path, appendix_text
+from structlearn.analysis.paper.comparison import Comparison
+from structlearn.analysis.paper.curve_figure import CurveFigure
 from structlearn.analysis.paper.latex_floats import figure_files
 from structlearn.analysis.paper.notes import Note, split_warnings
+from structlearn.analysis.paper.text_table import ScoreTable
 from structlearn.arguments.figure_table import OUTPUTS
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
-
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.paper.curve_figure import CurveFigure
-    from structlearn.analysis.paper.text_table import ScoreTable
 
 _WRITER: Final = "structlearn paper"
 

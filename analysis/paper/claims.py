@@ -1,17 +1,16 @@
 """What a table or a figure claims, and the doubts that go with that."""
 
-from __future__ import annotations
-
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import pandas as pd
 
 from structlearn.analysis import grouping
-from structlearn.analysis.compare.unlike_scores import read_origins
+from structlearn.analysis.compare.unlike_scores import ScoreOrigin, read_origins
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import find_column
-from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell, name_columns
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison, group_by_cell, name_columns
 from structlearn.analysis.paper.doubts.doubt import FINAL_SCORE, PACE, SCORE_WITHOUT_SIZE, Doubt, Kind
 from structlearn.analysis.paper.doubts.of_measures import find_cost_doubts, find_device_doubts, find_score_doubts
 from structlearn.analysis.paper.latex_floats import capitalize_first
@@ -20,15 +19,8 @@ from structlearn.analysis.paper.scored_samples import note_subsets
 from structlearn.analysis.paper.tuning_notes import note_proxy_choice
 from structlearn.analysis.paper.wording import join_names
 from structlearn.analysis.records.column_table import COLUMNS
+from structlearn.analysis.run_costs import Table
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
-
-    from structlearn.analysis.compare.unlike_scores import ScoreOrigin
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.run_costs import Table
 
 Lead = tuple[str, str]
 """A row that is shown as better, and one that it is ahead of."""

@@ -1,19 +1,13 @@
 """Give each data set its own scores, as `--score` and `--curve` do with `DATA=NAME`."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from structlearn.analysis.compare.comparable_runs import SCRIPT_TASK_COLUMNS, has_user_root
 from structlearn.analysis.grouping import differs
-from structlearn.analysis.paper.comparison import COLUMN
+from structlearn.analysis.paper.comparison import COLUMN, Comparison
 from structlearn.analysis.report_options import OptionError, unknown_value_error
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.analysis.paper.comparison import Comparison
 
 _DATA_COLUMNS: Final = ("config.data.name", *SCRIPT_TASK_COLUMNS)
 

@@ -1,13 +1,12 @@
 """Arrange settings in the rows and columns that a paper's table and figure share."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.comparable_runs import ComparableRuns, has_user_root, split_by_task
@@ -16,6 +15,7 @@ from structlearn.analysis.hidden_secrets import describe_hidden_keys, hide_secre
 from structlearn.analysis.load import Records, load
 from structlearn.analysis.mixed_runs import MIXED_RULES_ADVICE, find_mixed_rules
 from structlearn.analysis.other_answer import select_answer
+from structlearn.analysis.paper.doubts.doubt import Doubt
 from structlearn.analysis.paper.doubts.of_training import find_mixed_tasks, find_training_doubts
 from structlearn.analysis.paper.doubts.of_tuning import find_tuning_doubts
 from structlearn.analysis.paper.ladder import find_ladder
@@ -28,10 +28,12 @@ from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.rank_models import add_rank_scores
 from structlearn.analysis.records.cost_estimates import METHODS
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.report_options import OptionError, read_options
+from structlearn.analysis.records.sweep_files import TunedCell
+from structlearn.analysis.report_options import OptionError, OptionValues, ReportOptions, read_options
 from structlearn.analysis.run_costs import total_spent
 from structlearn.analysis.run_selection import arrange_records, label_runs, resolve_column, reveal_key
 from structlearn.analysis.script_scores import describe_earlier_scores
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import (
     MISSING_RUNS,
     count_with_names,
@@ -42,14 +44,6 @@ from structlearn.analysis.what_ran import (
     list_names,
     loss_headings,
 )
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from structlearn.analysis.paper.doubts.doubt import Doubt
-    from structlearn.analysis.records.sweep_files import TunedCell
-    from structlearn.analysis.report_options import OptionValues, ReportOptions
-    from structlearn.analysis.setting_labels import SettingLabels
 
 Source = Records | Path | str | Sequence[Path | str]
 ROW = "config:row"
@@ -270,7 +264,7 @@ def name_columns(comparison: Comparison, columns: Collection[str], among: Collec
 
 def group_by_cell(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the runs with their cell's name as their `group`, by which sentences name them."""
-    return runs.assign(group=list(map(cell_name, runs[ROW], runs[COLUMN])))
+    return runs.assign(group=list(map(cell_name, runs[ROW], runs[COLUMN], strict=True)))
 
 
 def describe_unaveraged(shown: pd.DataFrame) -> list[Note]:

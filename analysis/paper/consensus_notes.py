@@ -1,17 +1,13 @@
 """What the caption of a figure of the consensus distance says of the distance, and of the runs that have no line."""
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
+import pandas as pd
 
+from structlearn.analysis.load import Records
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.wording import count_runs, join_names
 from structlearn.analysis.rank_models import find_undrawn_runs
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
 
 _DEFINITION: Final = (
     "The distance is the mean over the ranks of the squared distance between a rank's weights and the average weights, "

@@ -1,13 +1,14 @@
 """A paper's figure: mean learning curves at a column's width. What a title would say is in its caption."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, MaxNLocator
 
 from structlearn.analysis.compare.training_costs import against_cost
@@ -15,7 +16,7 @@ from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_
 from structlearn.analysis.metric_columns import series_columns
 from structlearn.analysis.paper.claims import Claim, claim_curves, describe_doubts
 from structlearn.analysis.paper.column_scores import assign_scores
-from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison, group_by_cell
 from structlearn.analysis.paper.consensus_notes import describe_consensus
 from structlearn.analysis.paper.latex_floats import WIDE_INCHES, capitalize_first
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, essential, texts_for
@@ -37,20 +38,10 @@ from structlearn.analysis.rank_models import CONSENSUS_DISTANCE, consensus_point
 from structlearn.analysis.records.column_table import COLUMNS, axis_costs
 from structlearn.analysis.records.record_schema import STEP_COLUMNS
 from structlearn.analysis.report_options import OptionError, read_options, split_words, unknown_value_error
-from structlearn.analysis.run_costs import spent
-from structlearn.analysis.style import figure_style
+from structlearn.analysis.run_costs import Table, spent
+from structlearn.analysis.style import LineStyle, figure_style
 from structlearn.analysis.what_ran import common_axis
 from structlearn.arguments.figure_table import find_output
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.run_costs import Table
-    from structlearn.analysis.style import LineStyle
 
 COLUMN_WIDTH_CM: Final = 8.5
 PAGE_WIDTH_CM: Final = 17

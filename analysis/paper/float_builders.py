@@ -1,13 +1,12 @@
 """The builder of each table and figure of `structlearn paper`. ``structlearn/arguments/figure_table.py`` lists them."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from structlearn.analysis import grouping
 from structlearn.analysis.paper.baseline.tables import BaselineTables, compare_with_baseline
+from structlearn.analysis.paper.comparison import Comparison
 from structlearn.analysis.paper.curve_figure import CurveFigure, NoCurveError, build_figure, figure_inches
 from structlearn.analysis.paper.key_figure import build_key_figure
 from structlearn.analysis.paper.ladder import length_cost
@@ -17,18 +16,13 @@ from structlearn.analysis.paper.published_rows import fit_published_values
 from structlearn.analysis.paper.score_table import build_table, compared_scores
 from structlearn.analysis.paper.size_figure import build_size_figure
 from structlearn.analysis.paper.stacked_sizes import stack_sizes
+from structlearn.analysis.paper.text_table import ScoreTable
 from structlearn.analysis.paper.tuned_methods import TunedMethods, arrange_searches
 from structlearn.analysis.paper.tuning_figures import TuningFigure, build_tuning_figures
 from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.records.column_table import model_sizes
 from structlearn.analysis.report_options import split_words
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.paper.text_table import ScoreTable
 
 
 @dataclass(frozen=True)

@@ -1,17 +1,17 @@
 """A paper's figure of the table's scores against a key that the sweep varies, such as a width or a strength."""
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.ticker import NullLocator
 
 from structlearn.analysis import grouping
 from structlearn.analysis.paper.claims import claim_value, describe_doubts, leads_of_best
-from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison, group_by_cell
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note, essential
@@ -22,15 +22,7 @@ from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_selection import label_runs, resolve_column
 from structlearn.analysis.setting_labels import format_tokens
-from structlearn.analysis.style import figure_style
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from matplotlib.axes import Axes
-
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.style import LineStyle
+from structlearn.analysis.style import LineStyle, figure_style
 
 MAX_PANELS: Final = 24
 _MAX_TICKS: Final = 5

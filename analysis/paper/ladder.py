@@ -1,28 +1,22 @@
 """Find the sizes and the lengths of a study that trains its methods at several of them: a ladder."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.comparable_runs import split_by_task
+from structlearn.analysis.load import Records
 from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.report_options import OptionError
+from structlearn.analysis.report_options import OptionError, ReportOptions
 from structlearn.analysis.run_selection import match_conditions, resolve_column
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import has_token_budget
 from structlearn.arguments.ladder_file import is_method_key
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.report_options import ReportOptions
-    from structlearn.analysis.setting_labels import SettingLabels
 
 _TASK: Final = "config:task"
 _LENGTH_COSTS: Final = {"tokens": "tokens", "tokens.per_parameter": "tokens", "steps": "steps"}

@@ -1,14 +1,13 @@
 """The figures of a ladder: the table's scores against the runs' length, and against the FLOPs of their training."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 import pandas as pd
+from matplotlib.axes import Axes
 
 from structlearn.analysis import grouping
 from structlearn.analysis.paper.claims import Claim, claim_value, describe_doubts, leads_of_best
-from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison, group_by_cell
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
 from structlearn.analysis.paper.key_figure import check_panel_count, describe_points, draw_scores, scale_x_axis
 from structlearn.analysis.paper.ladder import length_cost
@@ -21,13 +20,6 @@ from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.setting_labels import format_tokens
 from structlearn.analysis.style import GREY, figure_style
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from matplotlib.axes import Axes
-
-    from structlearn.analysis.paper.comparison import Comparison
 
 
 def build_length_figure(comparison: Comparison, means: pd.DataFrame, key: str, width_cm: float | None) -> CurveFigure:

@@ -1,9 +1,11 @@
 """The files of a table or a figure: a LaTeX float with its caption and label, and what stands beside it."""
 
-from __future__ import annotations
-
 import re
+from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
+
+import pandas as pd
 
 from structlearn.analysis.paper.private_paths import hide_folders
 from structlearn.analysis.report_options import OptionError
@@ -11,17 +13,13 @@ from structlearn.analysis.style import render_figure
 from structlearn.analysis.table_writers import csv_text, escape_tex
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    import pandas as pd
     from matplotlib.figure import Figure
 
 WIDE_INCHES: Final = 5
 """A wider figure spans both columns of a page, and has its panels side by side."""
 
 
-def figure_files(file: Path, figure: Figure, caption: str, numbers: pd.DataFrame | None) -> dict[str, bytes]:
+def figure_files(file: Path, figure: "Figure", caption: str, numbers: pd.DataFrame | None) -> dict[str, bytes]:
     """Return the float, the PDF `file` and the numbers of a figure, by their names. Raises OptionError."""
     included = f"{file.parent.name}/{file.name}" if file.is_absolute() else file.as_posix()
     if re.search(r'[%#{}\\^"]', included) or not included.isprintable():

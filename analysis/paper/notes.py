@@ -1,15 +1,11 @@
 """Sentences that know where they go: into a caption, into the appendix, or to the terminal."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import Flag, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from structlearn.analysis.paper.private_paths import hide_folders
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 _MAX_DOUBTS: Final = 2  # in a caption
 

@@ -1,7 +1,5 @@
 """The numbers in the cells of a paper's tables."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

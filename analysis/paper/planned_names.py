@@ -1,28 +1,23 @@
 """Name tuned cells and missing runs as a paper does. Their sweep's labels list whole sections, with their paths."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+import pandas as pd
 
 from structlearn.analysis import grouping
+from structlearn.analysis.load import Records
 from structlearn.analysis.paper.private_paths import hide_all_folders, without_folders
 from structlearn.analysis.records.config_columns import column_of_key, flatten_config
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.records.sweep_files import ListedRow, TunedCell
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_selection import resolve_column
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.arguments.ladder_file import LENGTH_KEYS
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.records.sweep_files import ListedRow, TunedCell
-    from structlearn.analysis.setting_labels import SettingLabels
 
 _DATA_COLUMN: Final = "config.data.name"
 

@@ -1,7 +1,5 @@
 """Shorten paths to their last part, because folders may name a paper's author."""
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 from typing import Any, Final

@@ -1,23 +1,17 @@
 """Find the cells of a table beside which published values belong."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pandas as pd
 
 from structlearn.analysis import grouping
-from structlearn.analysis.paper.comparison import COLUMN, ROW
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison
 from structlearn.analysis.records.config_columns import column_of_key, flatten_config
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.records.sweep_files import PublishedRow
 from structlearn.analysis.what_ran import list_names, name_adamw
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.records.sweep_files import PublishedRow
 
 
 @dataclass(frozen=True)

@@ -1,19 +1,13 @@
 """The tokens or the steps that the finished runs of a ladder have taken."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+import pandas as pd
 
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS, has_first_training
+from structlearn.analysis.paper.comparison import Comparison
 from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_costs import total_spent
 from structlearn.analysis.what_ran import is_script
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from structlearn.analysis.paper.comparison import Comparison
 
 
 def read_lengths(comparison: Comparison, cost: str) -> tuple[pd.Series[float], bool]:

@@ -1,11 +1,10 @@
 """A paper's table: mean ± standard deviation of chosen scores, with the best of each column in bold."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import pandas as pd
@@ -20,7 +19,7 @@ from structlearn.analysis.first_training import (
 from structlearn.analysis.metric_columns import find_column, logged_modes, metric_columns, metric_modes
 from structlearn.analysis.paper.claims import Claim, Lead, claim_value, describe_doubts, leads_of
 from structlearn.analysis.paper.column_scores import assign_scores
-from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note, Place
 from structlearn.analysis.paper.number_cells import MAX_DECIMALS, format_means, least_decimals_of
@@ -33,17 +32,12 @@ from structlearn.analysis.paper.wording import count_runs, name_scores, note_los
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.column_table import COLUMNS, RANK_SCORES, Column, Role, model_sizes, names_of
 from structlearn.analysis.records.record_schema import COMMUNICATION, SELECTED_EPOCH, VARIANT
+from structlearn.analysis.records.sweep_files import PublishedRow
 from structlearn.analysis.report_options import OptionError, split_words, unknown_value_error
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.seed_statistics import summarize_by_setting
 from structlearn.analysis.what_ran import count_with_names, list_names, loss_headings
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.records.sweep_files import PublishedRow
 
 _LOSSES: Final = ("train_loss", "valid_loss", "test_loss", *(name for name in RANK_SCORES if "_loss_" in name))
 _MAX_NAMED_SCORES: Final = 3  # in a caption's title
@@ -174,7 +168,7 @@ def _describe_columns(
         sentences.append(Note.legend("Totals include the training of the model from which a run starts."))
         unknown = runs[runs[[FIRST_TRAINING_COLUMNS[cost] for cost in costs]].isna().any(axis="columns")]
         if len(unknown):
-            names = list_names(list(map(cell_name, unknown[ROW], unknown[COLUMN])))
+            names = list_names(list(map(cell_name, unknown[ROW], unknown[COLUMN], strict=True)))
             text = (
                 f"Runs in no total, because the cost of their first training has no record: {len(unknown)} ({names})."
             )
@@ -453,7 +447,7 @@ def _describe_values(runs: pd.DataFrame, values: pd.Series[str]) -> str:
     """List the distinct values, each with the rows, the columns or else the cells that have it."""
     if not grouping.differs(values):
         return str(values.iloc[0])
-    places = pd.Series(list(map(cell_name, runs[ROW], runs[COLUMN])), index=runs.index)
+    places = pd.Series(list(map(cell_name, runs[ROW], runs[COLUMN], strict=True)), index=runs.index)
     for key in (COLUMN, ROW):
         if values.groupby(runs[key]).nunique(dropna=False).max() == 1:
             places = runs[key]

@@ -1,21 +1,14 @@
 """What a caption says of the samples behind its scores: that they are a subset, or the same for all seeds."""
 
-from __future__ import annotations
+from collections.abc import Iterable, Mapping, Sequence
 
-from typing import TYPE_CHECKING
+import pandas as pd
 
-from structlearn.analysis.compare.unlike_scores import SPLIT_NAMES, count_samples, read_origins
+from structlearn.analysis.compare.unlike_scores import SPLIT_NAMES, ScoreOrigin, count_samples, read_origins
+from structlearn.analysis.load import Records
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.wording import name_scores
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    import pandas as pd
-
-    from structlearn.analysis.compare.unlike_scores import ScoreOrigin
-    from structlearn.analysis.load import Records
 
 
 def note_subsets(origins: Mapping[str, Sequence[ScoreOrigin]], *, are_curves: bool) -> list[Note]:

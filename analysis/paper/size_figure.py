@@ -1,19 +1,18 @@
 """A paper's figure of the test score against the model's size, with a named line for each variant."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pandas as pd
+from matplotlib.axes import Axes
 
-from structlearn.analysis.compare.comparable_runs import describe_unranked
+from structlearn.analysis.compare.comparable_runs import ComparableRuns, describe_unranked
 from structlearn.analysis.compare.pareto_fronts import draw_settings, front_table, with_own_fronts
 from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.formatting import column_format
 from structlearn.analysis.grouping import differs
 from structlearn.analysis.paper.claims import claim_front, describe_doubts
-from structlearn.analysis.paper.comparison import group_by_cell
+from structlearn.analysis.paper.comparison import Comparison, group_by_cell
 from structlearn.analysis.paper.curve_figure import CurveFigure, figure_inches, make_panels, set_panel_title
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note, essential
@@ -22,17 +21,8 @@ from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.plots.pareto import format_cost_axis
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.style import figure_style
+from structlearn.analysis.style import LineStyle, figure_style
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from matplotlib.axes import Axes
-
-    from structlearn.analysis.compare.comparable_runs import ComparableRuns
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.style import LineStyle
 
 
 def build_size_figure(

@@ -1,19 +1,12 @@
 """Fit the table of a ladder to a page: its sizes stand below each other, and share the columns of the lengths."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from structlearn.analysis.formatting import MISSING
-from structlearn.analysis.paper.comparison import COLUMN
-from structlearn.analysis.paper.text_table import TableColumn
+from structlearn.analysis.paper.comparison import COLUMN, Comparison
+from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
 from structlearn.analysis.paper.wording import size_heading
 from structlearn.analysis.setting_labels import format_tokens
-
-if TYPE_CHECKING:
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.paper.text_table import ScoreTable
 
 
 def stack_sizes(comparison: Comparison, table: ScoreTable) -> ScoreTable:

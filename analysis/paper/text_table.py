@@ -1,20 +1,16 @@
 """A table of formatted cells with its caption and its numbers, for LaTeX, a terminal and the report."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import pandas as pd
 
 from structlearn.analysis.paper.latex_floats import float_text
 from structlearn.analysis.paper.notes import Note, Place, compose_caption, texts_for
 from structlearn.analysis.table_writers import TextTable, csv_text, escape_tex, tex_row
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _PAGE_ROWS: Final = 50
 _WRAPPED_CHARS: Final = 52  # longer texts are wrapped, in half of the page's width

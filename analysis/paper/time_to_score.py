@@ -1,30 +1,21 @@
 """What runs had spent when they first reached a score: the option `--reach`."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+
+import pandas as pd
 
 from structlearn.analysis.compare.counted_evaluations import could_be_result
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import ACCURACIES
-from structlearn.analysis.paper.claims import Claim
-from structlearn.analysis.paper.comparison import COLUMN
+from structlearn.analysis.paper.claims import Claim, Lead
+from structlearn.analysis.paper.comparison import COLUMN, Comparison
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.learning_curves import measured
 from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.report_options import OptionError, split_words, unknown_value_error
-from structlearn.analysis.run_costs import spent
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.paper.claims import Lead
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.run_costs import Table
+from structlearn.analysis.run_costs import Table, spent
 
 
 @dataclass(frozen=True)

@@ -1,17 +1,17 @@
 """Arrange a study's tuned cells and untuned settings in the rows and columns of its table."""
 
-from __future__ import annotations
-
 import json
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pandas as pd
 
 from structlearn.analysis import grouping
+from structlearn.analysis.load import Records
 from structlearn.analysis.logged_values import logged_column
-from structlearn.analysis.paper.comparison import COLUMN, ROW, assign_columns, find_row_keys, name_columns
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison, assign_columns, find_row_keys, name_columns
 from structlearn.analysis.paper.planned_names import name_searches
 from structlearn.analysis.paper.private_paths import without_folders
 from structlearn.analysis.paper.tuning_notes import select_cells
@@ -19,19 +19,12 @@ from structlearn.analysis.paper.wording import size_heading
 from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.records.stored_scores import with_recorded_scores
-from structlearn.analysis.records.sweep_files import FINAL, STAGE
+from structlearn.analysis.records.sweep_files import FINAL, STAGE, TunedCell
+from structlearn.analysis.report_options import ReportOptions
 from structlearn.analysis.run_selection import arrange_runs, label_runs, parse_labels, select_records
 from structlearn.analysis.script_scores import select_best_scores
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import name_adamw
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.records.sweep_files import TunedCell
-    from structlearn.analysis.report_options import ReportOptions
-    from structlearn.analysis.setting_labels import SettingLabels
 
 _CELL: Final = "config:cell"
 """A column with the position of the cell that a run stands for; -1 if it stands for none."""

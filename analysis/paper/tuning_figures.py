@@ -1,15 +1,16 @@
 """The figures of a study's tuning: the score against each tuned value, and the best score against the trials."""
 
-from __future__ import annotations
-
 import json
 import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, NullFormatter, NullLocator
 
 from structlearn.analysis.compare.expected_best import best_by_round, expected_best
@@ -20,24 +21,16 @@ from structlearn.analysis.paper.comparison import ROW, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.planned_names import cell_name
+from structlearn.analysis.paper.tuned_methods import TunedMethods
 from structlearn.analysis.paper.tuning_notes import note_proxy
 from structlearn.analysis.paper.wording import join_names, name_scores, note_loss
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.style import figure_style, variant_style
+from structlearn.analysis.records.sweep_files import TunedCell
+from structlearn.analysis.style import LineStyle, figure_style, variant_style
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
-    from structlearn.analysis.paper.tuned_methods import TunedMethods
-    from structlearn.analysis.records.sweep_files import TunedCell
-    from structlearn.analysis.style import LineStyle
 
 _MAX_PANELS: Final = 12  # of a figure; further panels make further figures
 _MAX_LEGEND_ENTRIES: Final = 16  # with more lines, the legend names their variants

@@ -1,11 +1,11 @@
 """What a reader must know about a study's tuning: its proxy, open cells, and runs that are left out."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from structlearn.analysis.grouping import SEED_COLUMN, has_diverged, is_trial, value_text
+from structlearn.analysis.load import Records
 from structlearn.analysis.mixed_runs import find_mixed_cells
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.planned_names import name_cells, name_searches
@@ -13,19 +13,12 @@ from structlearn.analysis.paper.private_paths import without_folders
 from structlearn.analysis.paper.wording import join_names
 from structlearn.analysis.records.config_columns import column_of_key, flatten_config
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.records.sweep_files import one_line
+from structlearn.analysis.records.sweep_files import TunedCell, one_line
 from structlearn.analysis.run_selection import select_records
-from structlearn.analysis.setting_labels import format_tokens
+from structlearn.analysis.setting_labels import SettingLabels, format_tokens
 from structlearn.analysis.what_ran import list_names
 from structlearn.arguments.conditions import parse_condition
 from structlearn.arguments.tuning_messages import advise_on_diverged_seeds
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.records.sweep_files import TunedCell
-    from structlearn.analysis.setting_labels import SettingLabels
 
 _MAX_CELLS: Final = 16  # that get advice
 

@@ -1,9 +1,7 @@
 """The table of what each method's tuning has chosen, and of the trials and hours that it took."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
@@ -12,6 +10,7 @@ from structlearn.analysis.compare.training_costs import name_cost
 from structlearn.analysis.first_training import FIRST_TRAINING_NOTE, WITH_FIRST_TRAINING, total_column
 from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.grouping import distinct_trainings, is_number, is_trial
+from structlearn.analysis.load import Records
 from structlearn.analysis.paper.claims import note_estimate
 from structlearn.analysis.paper.comparison import ROW
 from structlearn.analysis.paper.doubts.of_measures import doubt_estimate
@@ -20,17 +19,13 @@ from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.paper.number_cells import number_style
 from structlearn.analysis.paper.score_table import heading_with_unit
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
+from structlearn.analysis.paper.tuned_methods import Method, TunedMethods
 from structlearn.analysis.paper.tuning_notes import describe_origins, describe_tuning, note_proxy
 from structlearn.analysis.paper.wording import name_scores
 from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.records.sweep_files import TRIAL_STATES
+from structlearn.analysis.records.sweep_files import TRIAL_STATES, TunedCell
 from structlearn.analysis.run_costs import find_estimates, total_spent
-
-if TYPE_CHECKING:
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.paper.tuned_methods import Method, TunedMethods
-    from structlearn.analysis.records.sweep_files import TunedCell
 
 EDGE_LEGEND: Final = "Values marked (edge) lie at an end of the searched range."
 

@@ -1,13 +1,9 @@
 """Scores that count the units of pruned models: by layer, in all, and summed over the epochs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import pandas as pd
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 WIDTHS: Final = "widths"
 """The score that stands for the widths of all layers."""

@@ -1,23 +1,18 @@
 """Names and counts as a caption has them, which is prose without keys."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import pandas as pd
 
 from structlearn.analysis.formatting import describe_seeds
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.column_table import COLUMNS
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import describe_loss, has_simple_loss
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    import pandas as pd
-
-    from structlearn.analysis.setting_labels import SettingLabels
 
 _MAX_NAMES: Final = 3
 _MAX_NAME_WORDS: Final = 12  # of all these

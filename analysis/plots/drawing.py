@@ -1,12 +1,12 @@
 """Drawing helpers that figures share: curves, epoch axes, legends and labels."""
 
-from __future__ import annotations
-
 import textwrap
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
+import pandas as pd
 from matplotlib import colormaps
 from matplotlib.cm import ScalarMappable
 from matplotlib.collections import LineCollection
@@ -14,20 +14,16 @@ from matplotlib.colors import ListedColormap
 from matplotlib.lines import Line2D
 from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocator, NullFormatter
 
+from structlearn.analysis.plots.mean_curves import Curve, LegendStyles
 from structlearn.analysis.plots.spikes import span_extremes, span_means, with_peaks
 from structlearn.analysis.rank_models import CONSENSUS_DISTANCE
 from structlearn.analysis.records.column_table import COLUMNS, RANK_PREFIXES, RANK_SCORES
 from structlearn.analysis.records.record_schema import STRENGTH_COLUMNS
+from structlearn.analysis.style import LineStyle
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    import pandas as pd
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
-
-    from structlearn.analysis.plots.mean_curves import Curve, LegendStyles
-    from structlearn.analysis.style import LineStyle
 
 LOSS_TITLES = {"train_loss": "training loss", "valid_loss": "validation loss", "test_loss": "test loss"}
 ACCURACY_TITLES = {"valid_accuracy": "validation accuracy (%)", "test_accuracy": "test accuracy (%)"}
@@ -64,12 +60,12 @@ def metric_name(measure: str, *, capital: bool = False) -> str:
     return name[0].upper() + name[1:] if capital and name != measure else name
 
 
-def grow_figure(figure: Figure, inches: float) -> None:
+def grow_figure(figure: "Figure", inches: float) -> None:
     """Increase the height of a figure."""
     figure.set_figheight(figure.get_figheight() + inches)
 
 
-def draw_curve(axes: Axes, metric: str, curve: Curve, own: LineStyle, label: str, *, thin: bool, band: bool) -> None:
+def draw_curve(axes: "Axes", metric: str, curve: Curve, own: LineStyle, label: str, *, thin: bool, band: bool) -> None:
     """Draw one curve, with its band if it is a mean. A failed run ends in a cross, a paused run in a ring."""
     scale = 100.0 if metric in ACCURACY_TITLES else 1.0
     _draw_spikes(axes, curve, own.colour, scale)
@@ -107,7 +103,7 @@ def _smoothed(curve: Curve) -> Curve:
     return replace(curve, epoch=epoch, middle=middle, low=low, high=high)
 
 
-def _draw_spikes(axes: Axes, curve: Curve, color: str, scale: float) -> None:
+def _draw_spikes(axes: "Axes", curve: Curve, color: str, scale: float) -> None:
     """Draw a curve's extremes in a solid line, since a dash could miss a spike, and mark where it is not finite."""
     if curve.extremes is not None:
         positions, values = curve.epoch, curve.extremes[1]
@@ -122,7 +118,7 @@ def _draw_spikes(axes: Axes, curve: Curve, color: str, scale: float) -> None:
         axes.plot(marked, np.ones(len(marked)), color=color, transform=top, clip_on=False, label="_", **sign)
 
 
-def draw_curve_collection(axes: Axes, metric: str, lines: Sequence[tuple[Curve, LineStyle]]) -> None:
+def draw_curve_collection(axes: "Axes", metric: str, lines: Sequence[tuple[Curve, LineStyle]]) -> None:
     """Draw many thin curves like `draw_curve`, but as a single collection, which is rasterized in a PDF."""
     scale = 100.0 if metric in ACCURACY_TITLES else 1.0
     for curve, curve_style in lines:
@@ -155,7 +151,7 @@ def _finite_values(scores: pd.DataFrame) -> np.ndarray:
     return np.extract(np.isfinite(values), values)
 
 
-def format_epoch_axes(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> None:
+def format_epoch_axes(axes: "Axes", epochs: pd.DataFrame, metrics: list[str]) -> None:
     """Set the scale, ticks and label of a panel that shows these metrics against the epoch."""
     axes.set_xlabel("epoch")
     last = int(epochs["epoch"].max())
@@ -191,7 +187,7 @@ def abbreviate_number(value: float) -> str:
     return f"{value:.3g}"
 
 
-def draw_legend(figure: Figure, free: Axes | None, looks: LegendStyles, panels: list[Axes]) -> None:
+def draw_legend(figure: "Figure", free: "Axes | None", looks: LegendStyles, panels: "list[Axes]") -> None:
     """Draw a colorbar or a legend: in the axes `free` if given, otherwise below the figure, which grows."""
     if looks.scale:
         low = colormaps["viridis"](np.linspace(0, 0.9, 256))
@@ -220,7 +216,7 @@ def draw_legend(figure: Figure, free: Axes | None, looks: LegendStyles, panels: 
         text.set_text(label)
 
 
-def add_colorbar_axes(panels: list[Axes]) -> Axes:
+def add_colorbar_axes(panels: "list[Axes]") -> "Axes":
     """Add axes for a colorbar below the panels, and make their figure taller."""
     figure = cast("Figure", panels[0].figure)
     grow_figure(figure, 0.55)

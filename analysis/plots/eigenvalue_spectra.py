@@ -1,18 +1,13 @@
 """The figure of eigenvalue spectra: each layer's sample eigenvalues and their cleaned estimates."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import numpy as np
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from matplotlib.axes import Axes
 
 MAX_COLUMNS: Final = 3
 

@@ -7,20 +7,19 @@ figure = landscapes.draw({"with shortcuts": landscapes.read("a"), "without": lan
 style.save(figure, Path("paper"), "landscapes")
 """
 
-from __future__ import annotations
-
 import io
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from textwrap import fill
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import h5py
 import numpy as np
 from matplotlib import colormaps
+from matplotlib.axes import Axes
 from matplotlib.cm import ScalarMappable
 from matplotlib.colors import LogNorm, Normalize
 from matplotlib.figure import Figure
@@ -29,11 +28,6 @@ from matplotlib.ticker import MaxNLocator
 
 from structlearn.analysis.records.record_schema import RecordError
 from structlearn.analysis.style import GREY, PAGE_WIDTH, figure_style, line_style
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from matplotlib.axes import Axes
 
 Array = np.ndarray[Any, np.dtype[Any]]
 

@@ -1,14 +1,15 @@
 """Figures of the layer widths of pruned networks, epoch by epoch."""
 
-from __future__ import annotations
-
 from itertools import islice
-from typing import TYPE_CHECKING
 
 import numpy as np
+import pandas as pd
 from matplotlib import colormaps
+from matplotlib.axes import Axes
 from matplotlib.cm import ScalarMappable
 from matplotlib.colors import ListedColormap, Normalize, to_hex
+from matplotlib.figure import Figure
+from numpy.typing import NDArray
 
 from structlearn.analysis.grouping import final_runs, group_runs
 from structlearn.analysis.plots.drawing import (
@@ -23,12 +24,6 @@ from structlearn.analysis.plots.drawing import (
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles, averaged_runs
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.style import PAGE_WIDTH, LineStyle, figure_style, line_style
-
-if TYPE_CHECKING:
-    import pandas as pd
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-    from numpy.typing import NDArray
 
 MAX_PANELS = 12
 """Maximum number of settings to draw; later ones are omitted."""

@@ -1,11 +1,13 @@
 """The figure of learning curves. Like all figures, it is returned, not saved or shown; `style.save` writes it."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
 from structlearn.analysis.formatting import describe_seeds, describe_spread
 from structlearn.analysis.grouping import (
@@ -30,23 +32,20 @@ from structlearn.analysis.plots.drawing import (
     metric_title,
     needs_log_scale,
 )
-from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, assign_styles, curves_by_setting, setting_curves
+from structlearn.analysis.plots.mean_curves import (
+    MAX_DISTINCT_STYLES,
+    LegendStyles,
+    assign_styles,
+    curves_by_setting,
+    setting_curves,
+)
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure, placeholder_figure
 from structlearn.analysis.plots.pareto import format_spent_axis
 from structlearn.analysis.plots.spikes import peak_column, with_peaks
 from structlearn.analysis.plots.time_profile import BARS, folds, time_profile
 from structlearn.analysis.records.record_schema import OPTIONAL_COLUMNS, STRENGTH_COLUMNS
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import PAGE_WIDTH, LineStyle, figure_style, line_style
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    import pandas as pd
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
-    from structlearn.analysis.plots.mean_curves import LegendStyles
-    from structlearn.analysis.setting_labels import SettingLabels
 
 __all__ = ["BARS", "folds", "learning_curves", "measured", "step_curves", "time_profile"]
 

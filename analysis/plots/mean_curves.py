@@ -1,10 +1,8 @@
 """Average learning curves over seeds, and assign a line style to each setting."""
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import numpy as np
 import pandas as pd
@@ -27,13 +25,9 @@ from structlearn.analysis.metric_columns import series_columns
 from structlearn.analysis.plots.spikes import MAX_POINTS, peak_column
 from structlearn.analysis.records.record_schema import STRENGTH_COLUMNS, VARIANT
 from structlearn.analysis.seed_statistics import mean_and_std
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import GREY, LineStyle, line_style, variant_style
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from structlearn.analysis.setting_labels import SettingLabels
 
 MAX_DISTINCT_STYLES = 8
 """Maximum number of settings that each get their own line style; beyond it, lines are colored by one config key."""

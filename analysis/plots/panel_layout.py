@@ -1,21 +1,15 @@
 """Lay out figures of any width: a heading, full rows of panels, and a panel of confidence intervals."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 import numpy as np
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.gridspec import SubplotSpec
 from matplotlib.ticker import MaxNLocator
 
 from structlearn.analysis.plots.drawing import CHARS_PER_INCH, LINE_HEIGHT, escape_math, grow_figure, wrap_label
 from structlearn.analysis.style import PAGE_WIDTH, PALETTE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from matplotlib.axes import Axes
-    from matplotlib.gridspec import SubplotSpec
 
 
 def make_figure(width: float, height: float, title: str = "", note: str = "") -> Figure:

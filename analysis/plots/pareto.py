@@ -1,23 +1,19 @@
 """Compute and draw the Pareto front of a score against a cost, such as accuracy against model size."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pandas as pd
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
+from numpy.typing import ArrayLike
 
 from structlearn.analysis.plots.drawing import abbreviate_number, escape_math
 from structlearn.analysis.setting_labels import format_tokens
+from structlearn.analysis.style import LineStyle
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import pandas as pd
     from matplotlib.axes import Axes
-    from numpy.typing import ArrayLike
-
-    from structlearn.analysis.style import LineStyle
 
 _LOG_SCALE_RATIO = 8  # costs that span more than this factor are shown on a logarithmic scale
 
@@ -43,7 +39,7 @@ def front(cost: ArrayLike, score: ArrayLike, *, high: bool = True) -> np.ndarray
 
 
 def draw_front(
-    axes: Axes, cost: ArrayLike, score: ArrayLike, chosen: ArrayLike, own: LineStyle, label: str = ""
+    axes: "Axes", cost: ArrayLike, score: ArrayLike, chosen: ArrayLike, own: LineStyle, label: str = ""
 ) -> None:
     """Draw the points of one method, with a staircase through those on its front.
 
@@ -60,7 +56,7 @@ def draw_front(
     draw_staircase(axes, np.asarray(cost)[mask], np.asarray(score)[mask], own, label)
 
 
-def draw_points(axes: Axes, cost: ArrayLike, score: ArrayLike, chosen: ArrayLike, own: LineStyle) -> None:
+def draw_points(axes: "Axes", cost: ArrayLike, score: ArrayLike, chosen: ArrayLike, own: LineStyle) -> None:
     """Draw the chosen points filled, and the others hollow and smaller."""
     costs, scores, mask = np.asarray(cost), np.asarray(score), np.asarray(chosen, dtype=bool)
     common: dict[str, Any] = {"color": own.colour, "marker": own.marker or "o", "linestyle": "none"}
@@ -68,14 +64,14 @@ def draw_points(axes: Axes, cost: ArrayLike, score: ArrayLike, chosen: ArrayLike
     axes.plot(costs[mask], scores[mask], markersize=4.2, zorder=4, **common)
 
 
-def draw_staircase(axes: Axes, cost: ArrayLike, score: ArrayLike, own: LineStyle, label: str = "") -> None:
+def draw_staircase(axes: "Axes", cost: ArrayLike, score: ArrayLike, own: LineStyle, label: str = "") -> None:
     """Draw steps through the points of a front; a slanted line would suggest models between them."""
     order = np.argsort(np.asarray(cost), kind="stable")
     steps = np.asarray(cost)[order], np.asarray(score)[order]
     axes.step(*steps, where="post", color=own.colour, linestyle=own.dash, marker=own.marker, label=escape_math(label))
 
 
-def format_spent_axis(axes: Axes, points: pd.DataFrame, label: str, cost: str = "") -> None:
+def format_spent_axis(axes: "Axes", points: pd.DataFrame, label: str, cost: str = "") -> None:
     """Label the x axis of curves whose `epoch` is a cost.
 
     It is logarithmic if the runs' totals span a wide range, and if the `cost` is `compute`.
@@ -100,13 +96,13 @@ def _format_power(value: float) -> str:
 _TICK_FORMATS: dict[str, Callable[[float], str]] = {"compute": _format_power, "tokens": format_tokens}
 
 
-def format_cost_axis(axes: Axes, label: str) -> None:
+def format_cost_axis(axes: "Axes", label: str) -> None:
     """Label the x axis with abbreviated numbers, on a logarithmic scale if the data span a wide range."""
     low, high = axes.dataLim.intervalx
     _format_x_axis(axes, label, log=low > 0 and high > _LOG_SCALE_RATIO * low)
 
 
-def _format_x_axis(axes: Axes, label: str, *, log: bool) -> None:
+def _format_x_axis(axes: "Axes", label: str, *, log: bool) -> None:
     low, high = axes.dataLim.intervalx
     if log:
         axes.set_xscale("log")

@@ -1,11 +1,11 @@
 """The figure of pruning by learning rate (Wolinski 2020, figure 2.4), from the rows of ``structlearn ablate``."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.cm import ScalarMappable
 from matplotlib.colors import BoundaryNorm, ListedColormap
 from matplotlib.figure import Figure
@@ -14,11 +14,6 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import LogLocator, NullLocator
 
 from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from matplotlib.axes import Axes
 
 FILLING_TITLES: Final = {"zero": "zero", "noise": "Gaussian noise", "initial": "initial values"}
 _POINTS: Final = (0, 1, 2, 5, 10, 20, 40)

@@ -1,18 +1,14 @@
 """The figure of signal propagation at initialization: activations, correlations and gradients, layer by layer."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from textwrap import fill
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 PANEL_TITLES: Final = {
     "q": "q: mean square of the outputs",

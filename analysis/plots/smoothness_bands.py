@@ -1,20 +1,16 @@
 """The figure of how loss and gradient change along the gradient, over the steps of runs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
+import pandas as pd
+from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 
 from structlearn.analysis.plots.drawing import draw_legend
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.style import PAGE_WIDTH, figure_style
-
-if TYPE_CHECKING:
-    import pandas as pd
-    from matplotlib.figure import Figure
 
 MAX_BANDS: Final = 4
 """Maximum number of settings to draw; later ones are omitted."""

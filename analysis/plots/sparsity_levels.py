@@ -1,24 +1,19 @@
 """Scores of sparse runs against the fraction of weights kept: a table by sparsity level, and its figure."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import counterpart_on_test, metric_columns, monitored
 from structlearn.analysis.plots.drawing import ACCURACY_TITLES, draw_legend, metric_title
 from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import PAGE_WIDTH, figure_style
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.setting_labels import SettingLabels
 
 MAX_LINES: Final = 8
 """Maximum number of lines to draw; later ones are omitted."""

@@ -5,19 +5,14 @@ behind it goes through each span's lowest and highest value. Rejected: every n-t
 extremes alone, whose noise covers the other lines.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
+import pandas as pd
 
 from structlearn.analysis.what_ran import is_script
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    import pandas as pd
 
 MAX_POINTS: Final = 2000
 """A run with more points than this makes a long line."""

@@ -1,17 +1,12 @@
 """The figure of a forecast: the throughput of each distributed strategy against the number of ranks."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
 
 from matplotlib.figure import Figure
 from matplotlib.ticker import NullLocator, StrMethodFormatter
 
 from structlearn.analysis.style import GREY, PAGE_WIDTH, figure_style, line_style
 from structlearn.arguments.exchange_labels import respell_exchanges
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 
 def throughput_figure(rows: Sequence[tuple[int, Mapping[str, float], str]], title: str, note: str) -> Figure:

@@ -1,11 +1,9 @@
 """The figure of the time that runs spend in each phase of training."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import numpy as np
 import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
 from structlearn.analysis.formatting import format_duration
 from structlearn.analysis.grouping import ARRANGED_COLUMN, compact_labels, final_runs, group_runs, is_averaged
@@ -13,11 +11,6 @@ from structlearn.analysis.plots.drawing import CHARS_PER_INCH, LINE_HEIGHT, esca
 from structlearn.analysis.plots.panel_layout import make_figure, placeholder_figure
 from structlearn.analysis.records.record_schema import PHASES
 from structlearn.analysis.style import PAGE_WIDTH, figure_style
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
 
 # One per phase, light and dark in turn, so that neighbors also differ in grayscale.
 _PHASE_COLORS = ("#DDDDDD", "#56B4E9", "#005A8D", "#7FD6B5", "#B84F00", "#F0C9A0", "#333333")

@@ -1,17 +1,13 @@
 """Read the collected file inside the zip file of `structlearn collect --artifact`. Nothing is unpacked to disk."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 import zlib
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from structlearn.analysis.records.record_schema import RecordError
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _RECORDS_ENTRY: Final = "records.h5"
 
@@ -27,7 +23,7 @@ def _read_records(path: Path, _version: tuple[int, int, int]) -> bytes:
     try:
         with zipfile.ZipFile(path) as archive:
             return archive.read(_RECORDS_ENTRY)
-    except (zipfile.BadZipFile, zlib.error, KeyError, EOFError, RuntimeError):
+    except zipfile.BadZipFile, zlib.error, KeyError, EOFError, RuntimeError:
         raise RecordError(
             path,
             f"a zip file that is damaged, or has no {_RECORDS_ENTRY}",

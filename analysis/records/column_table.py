@@ -5,8 +5,6 @@ Readers ask this table, and keep no lists of their own. An entry is all that a n
 because each record declares its own.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final, Literal, NamedTuple
 

@@ -1,19 +1,15 @@
 """Flatten the configurations of runs into data frame columns that are comparable across record versions."""
 
-from __future__ import annotations
-
 import json
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
 
 from structlearn._compat.record_settings import NEWER, upgrade_settings
 from structlearn.arguments.spellings import key_aliases
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 _ENCODE_JSON: Final = json.JSONEncoder(default=str).encode
 

@@ -5,8 +5,6 @@ record has its `bytes_sent` only as a total, and none has its `compute`. What ca
 unknown, and so does all that a script has not logged.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -30,7 +28,7 @@ METHODS: Final = {
 ESTIMATE_DTYPES: Final = {"epoch": "int64", **dict.fromkeys(METHODS, "float64")}
 
 
-def estimate_costs(run: RunRecord) -> Columns:
+def estimate_costs(run: "RunRecord") -> "Columns":
     """Return a value of each cost for each row of /epochs. It is NaN where the record has a count, or tells nothing."""
     epochs = run.groups["epochs"]
     estimates = {"epoch": epochs["epoch"]}
@@ -55,7 +53,7 @@ def estimate_costs(run: RunRecord) -> Columns:
     return estimates | {cost: values for cost, values in uncounted.items() if cost not in run.series}
 
 
-def configured_batch(run: RunRecord) -> float:
+def configured_batch(run: "RunRecord") -> float:
     """Return the samples of all ranks in a step, by the run's latest configuration; NaN if that does not say."""
     batch, accumulate = _section(run, "data").get("batch_size"), run.config.get("accumulate", 1)
     if not isinstance(batch, int) or not isinstance(accumulate, int):  # a script's keys may hold anything
@@ -65,21 +63,21 @@ def configured_batch(run: RunRecord) -> float:
     return float(batch * accumulate * (ranks - 1 if has_idle_server else ranks))
 
 
-def _section(run: RunRecord, name: str) -> dict[str, Any]:
+def _section(run: "RunRecord", name: str) -> dict[str, Any]:
     section = run.config.get(name)
     return section if isinstance(section, dict) else {}
 
 
-def _was_resized(run: RunRecord) -> bool:
+def _was_resized(run: "RunRecord") -> bool:
     return "resized" in run.groups and len(run.groups["resized"]["step"]) > 0
 
 
-def _has_constant_batch(run: RunRecord) -> bool:
+def _has_constant_batch(run: "RunRecord") -> bool:
     changed = run.groups["changes"]["key"].tolist() if "changes" in run.groups else []
     return not _was_resized(run) and {"data.batch_size", "accumulate"}.isdisjoint(changed)
 
 
-def _sample_length(run: RunRecord) -> float:
+def _sample_length(run: "RunRecord") -> float:
     """Return the tokens in a sample. Only the windows of a text or of token files have a length that is configured."""
     data = _section(run, "data")
     is_known = data.get("name") in ("text", "tokens") and isinstance(data.get("length"), int)
@@ -98,7 +96,7 @@ def _training_flops(flops: np.ndarray, samples: np.ndarray) -> np.ndarray:
     return total
 
 
-def _time_without_pauses(run: RunRecord) -> np.ndarray:
+def _time_without_pauses(run: "RunRecord") -> np.ndarray:
     """Return `seconds` without the evaluations and checkpoints of /profile.
 
     The sum of the other phases would be too small: it has device times under CUDA, and lacks the part of an epoch
@@ -114,7 +112,7 @@ def _time_without_pauses(run: RunRecord) -> np.ndarray:
     return rising
 
 
-def _divide_bytes(run: RunRecord) -> np.ndarray:
+def _divide_bytes(run: "RunRecord") -> np.ndarray:
     """Return `bytes_sent` up to each epoch; NaN if the ranks changed, which restarts their counters."""
     epochs, sent = run.groups["epochs"], run.groups["exchange"]["bytes_sent"]
     sizes = np.concatenate([epochs["parameters"][:1], epochs["parameters"][:-1]])  # a row has the size after its cut
@@ -125,7 +123,7 @@ def _divide_bytes(run: RunRecord) -> np.ndarray:
     return divided
 
 
-def _traffic_factor(run: RunRecord) -> float:
+def _traffic_factor(run: "RunRecord") -> float:
     """Return the bytes that travel for each one in `bytes_sent`, which counts an all-reduce's values once."""
     ranks, exchange = int(run.attributes["world_size"]), _section(run, "exchange")
     if exchange.get("name") == "auto":

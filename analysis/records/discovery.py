@@ -1,23 +1,23 @@
 """Find the runs at a path: each in its own folder, or many together in one collected file."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging
 import os
 import re
 from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import h5py
+import numpy as np
 
 from structlearn.analysis.records.artifact_file import open_artifact_records
 from structlearn.analysis.records.listed_rows import parse_rows
-from structlearn.analysis.records.reader import parse_record, read_record, translate_hdf5_errors
+from structlearn.analysis.records.reader import RunRecord, parse_record, read_record, translate_hdf5_errors
 from structlearn.analysis.records.record_schema import (
     COLLECTED_ATTRIBUTE,
     COLLECTED_VERSIONS,
@@ -34,17 +34,9 @@ from structlearn.analysis.records.record_schema import (
 )
 from structlearn.analysis.records.storage import PackedRecord, read_packed_copy, to_python_value, unpack_entries
 from structlearn.analysis.records.stored_scores import add_stored_scores
-from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, STAGE, one_line
+from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, STAGE, ListedRow, one_line
 from structlearn.arguments.ladder_file import LADDER_FILE
 from structlearn.arguments.tuning_file import TUNING_FILE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    import numpy as np
-
-    from structlearn.analysis.records.reader import RunRecord
-    from structlearn.analysis.records.sweep_files import ListedRow
 
 
 class RunLocation(Protocol):
@@ -206,7 +198,7 @@ def read_study_files(sweep: Path) -> dict[str, bytes]:
             files[name] = _read_sweep_file(sweep, name)
         except FileNotFoundError:
             continue
-        except (OSError, RuntimeError, LookupError, ValueError, TypeError):
+        except OSError, RuntimeError, LookupError, ValueError, TypeError:
             files[name] = b""
     return files
 
@@ -227,7 +219,7 @@ def _read_plan(sweep: Path) -> dict[Path, list[ListedRow]]:
     try:
         entries = json.loads(_read_sweep_file(sweep, PLAN_FILE))["runs"]
         return {sweep / run: parse_rows(entry) for run, entry in entries.items()}
-    except (OSError, RuntimeError, LookupError, ValueError, TypeError, AttributeError):  # the records may be whole
+    except OSError, RuntimeError, LookupError, ValueError, TypeError, AttributeError:  # the records may be whole
         logging.getLogger(__name__).warning("%s cannot be read, so runs that have not begun are not named", file)
         return {}
 
@@ -274,7 +266,7 @@ def is_collection(path: Path) -> bool:
     try:
         with open_collection(path) as handle:
             return COLLECTED_ATTRIBUTE in handle.attrs
-    except (OSError, RuntimeError, KeyError):  # a damaged file: reading it gives a better message
+    except OSError, RuntimeError, KeyError:  # a damaged file: reading it gives a better message
         return False
 
 
@@ -337,7 +329,7 @@ def _parse_json_object(text: bytes) -> dict[str, Any]:
     """Parse a JSON object; return an empty one if the text is anything else."""
     try:
         values = json.loads(text) if text else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return values if isinstance(values, dict) else {}
 
@@ -382,7 +374,7 @@ def _is_run(handle: h5py.File, name: str) -> bool:
     """Return whether a group is a run, not sweep metadata. A damaged group counts as a run, so that it is reported."""
     try:
         return "record" in handle[name].attrs
-    except (OSError, RuntimeError, KeyError):
+    except OSError, RuntimeError, KeyError:
         return True
 
 
@@ -390,7 +382,7 @@ def _has_started(handle: h5py.File, name: str) -> bool:
     """Return whether a run has left a record or a status file."""
     try:
         return to_python_value(handle[name].attrs["record"]) != "missing" or STATUS_FILE in handle[name]
-    except (OSError, RuntimeError, KeyError):
+    except OSError, RuntimeError, KeyError:
         return True
 
 

@@ -1,8 +1,7 @@
 """The rows in which a sweep lists its runs. Two variants may share a run, and a row's seeds may differ in metrics."""
 
-from __future__ import annotations
-
 import json
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -10,8 +9,6 @@ from structlearn._compat.run_labels import read_label
 from structlearn.analysis.records.sweep_files import REPLACED, STAGE, ListedRow, one_line
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
     from structlearn.analysis.records.reader import RunRecord
 
 
@@ -27,7 +24,7 @@ def parse_rows(entry: dict[str, Any]) -> list[ListedRow]:
     return rows
 
 
-def restore_variant(run: RunRecord, rows: Sequence[ListedRow]) -> RunRecord:
+def restore_variant(run: "RunRecord", rows: Sequence[ListedRow]) -> "RunRecord":
     """Return a run whose folder has lost ``variant.json`` with the variants and stages of its listed rows."""
     if run.variant or not rows or not rows[0].variant:
         return run
@@ -35,7 +32,7 @@ def restore_variant(run: RunRecord, rows: Sequence[ListedRow]) -> RunRecord:
     return replace(run, variant=variant, attributes=run.attributes | {STAGE: stage}, shared_with=tuple(further))
 
 
-def copy_shared_runs(found: Mapping[str, RunRecord]) -> tuple[dict[str, RunRecord], dict[tuple[str, str], str]]:
+def copy_shared_runs(found: "Mapping[str, RunRecord]") -> "tuple[dict[str, RunRecord], dict[tuple[str, str], str]]":
     """Return the runs with a copy for each further variant that shares one, and its name by (run, variant)."""
     runs, copies = dict(found), {}
     for name, run in found.items():
@@ -46,7 +43,7 @@ def copy_shared_runs(found: Mapping[str, RunRecord]) -> tuple[dict[str, RunRecor
     return runs, copies
 
 
-def join_metrics(found: Mapping[str, RunRecord], listed: Mapping[str, Sequence[ListedRow]]) -> dict[str, RunRecord]:
+def join_metrics(found: "Mapping[str, RunRecord]", listed: Mapping[str, Sequence[ListedRow]]) -> "dict[str, RunRecord]":
     """Return the runs, each with the `metrics` of all runs of its variant in its sweep, unless the sweep varies them.
 
     A run keeps the metrics with which it has trained if its file gets others. That makes it no other setting,

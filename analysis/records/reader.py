@@ -1,15 +1,15 @@
 """Read one record file into numpy arrays. All validation of a record happens here."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json
 import re
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 import h5py
@@ -39,16 +39,16 @@ from structlearn.analysis.records.record_schema import (
     STATES,
     STEP_COLUMNS,
     STRENGTH_COLUMNS,
+    ColumnKind,
     RecordError,
 )
-from structlearn.analysis.records.storage import Hdf5Record, PackedRecord, read_packed_copy, to_python_value
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from structlearn.analysis.records.record_schema import ColumnKind
-    from structlearn.analysis.records.storage import StoredRecord
+from structlearn.analysis.records.storage import (
+    Hdf5Record,
+    PackedRecord,
+    StoredRecord,
+    read_packed_copy,
+    to_python_value,
+)
 
 Columns = dict[str, np.ndarray]
 _NUMPY_TYPES = {kind: (kinds, np.dtype(dtype)) for kind, (kinds, dtype) in DTYPES.items()}
@@ -223,7 +223,7 @@ def parse_code_files(text: str) -> dict[str, list[str]] | None:
     """Return the checksums in the attribute `code_files`, which most runs share; None if it is invalid."""
     try:
         return {file: list(map(str, checksums)) for file, checksums in json.loads(text).items()}
-    except (ValueError, AttributeError, TypeError, RecursionError):
+    except ValueError, AttributeError, TypeError, RecursionError:
         return None
 
 

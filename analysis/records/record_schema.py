@@ -9,8 +9,6 @@ text datasets with one element per line. Columns and groups not named here were 
 version, and are ignored.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final, Literal
 

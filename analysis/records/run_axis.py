@@ -1,7 +1,5 @@
 """The axis of a run, against which figures and loggers draw its curves. `Records.sources` has it as `axis`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal
 
 import numpy as np
@@ -14,7 +12,7 @@ if TYPE_CHECKING:
 Axis = Literal["tokens", "steps", "epochs"]
 
 
-def run_axis(run: RunRecord) -> Axis:
+def run_axis(run: "RunRecord") -> Axis:
     """Return the unit in which a run's length was given, but `steps` if its record does not count the tokens.
 
     A script has `epochs`, because its keys mean nothing to us. What it has logged by step has only its steps.

@@ -1,7 +1,5 @@
 """Summarize a run as one row of `Records.runs`: its state, its last and best values, and its inference time."""
 
-from __future__ import annotations
-
 import math
 import sys
 from bisect import bisect_right
@@ -28,7 +26,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.records.reader import Columns, RunRecord
 
 
-def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
+def summarize_run(name: str, path: str, run: "RunRecord") -> dict[str, Any]:
     """Return a run's identity, state, and last and best values."""
     epochs = run.groups["epochs"]
     begun = len(epochs["epoch"]) > 0
@@ -81,7 +79,7 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
     }
 
 
-def exchange_used(run: RunRecord) -> str | None:
+def exchange_used(run: "RunRecord") -> str | None:
     """Return the exchange that ran, in words; None for a script, whose keys may mean anything."""
     options = run.config.get("exchange")
     if run.logged is not None or "command" in run.config or not isinstance(options, dict) or "name" not in options:
@@ -110,7 +108,7 @@ def _inference_columns(measured: dict[str, Any]) -> dict[str, Any]:
     return columns | {"inference_device": str(measured.get("device") or "")}
 
 
-def _last_scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
+def _last_scores(epochs: "Columns", part: str, rows: int) -> dict[str, float]:
     """Return the last evaluation in the first `rows` epochs, since not every epoch has one; NaN if there is none."""
     loss, accuracy = f"{part}_loss", f"{part}_accuracy"
     names = [name for name in epochs if name.startswith(f"{part}_") or name == "epoch"]
@@ -120,7 +118,7 @@ def _last_scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
     return dict.fromkeys(names, np.nan)
 
 
-def _best_epoch(run: RunRecord) -> float:
+def _best_epoch(run: "RunRecord") -> float:
     """Return the epoch that `answer: best` selects; NaN if it has no score. A script's follows with its monitor."""
     if run.logged is not None:
         return math.nan
@@ -131,7 +129,7 @@ def _best_epoch(run: RunRecord) -> float:
     return math.nan
 
 
-def best_epoch(epochs: Columns, column: str, *, high: bool) -> float:
+def best_epoch(epochs: "Columns", column: str, *, high: bool) -> float:
     """Return a script's epoch with the best value in a column; NaN if none is finite."""
     for row, is_best in select_rows(Rule("best", column, "max" if high else "min"), epochs):
         if is_best:
@@ -139,7 +137,7 @@ def best_epoch(epochs: Columns, column: str, *, high: bool) -> float:
     return math.nan
 
 
-def _state_and_error(run: RunRecord) -> tuple[str, str]:
+def _state_and_error(run: "RunRecord") -> tuple[str, str]:
     """Return the state and the error of a run.
 
     The record is written at the end of an epoch. If the run has ended or was resumed since then, only the status file

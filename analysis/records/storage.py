@@ -7,19 +7,15 @@ The copy is used only if the checksum of the whole file matches; an edited or da
 may import the other. tests/contract/test_packed_copy.py holds the two to the same behavior.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os
 import zlib
-from typing import IO, TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Iterator
+from typing import IO, Any, Final, Protocol
 
 import h5py
 import numpy as np
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 PACKED_MAGIC: Final = b"SLPACK1\n"
 _CHECKSUM_BLOCK_BYTES: Final = 2**20

@@ -1,7 +1,5 @@
 """Read the scores that `structlearn evaluate` has stored beside a record, and tie each to its model."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -10,13 +8,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from structlearn.analysis.records.reader import is_score_code
+from structlearn.analysis.records.reader import RunRecord, is_score_code
 from structlearn.analysis.records.record_schema import METRICS, SCORES_FILE, SELECTED_EPOCH
 
 if TYPE_CHECKING:
     import pandas as pd
-
-    from structlearn.analysis.records.reader import RunRecord
 
 EVALUATIONS: Final = "evaluations"
 EVALUATION_DTYPES: Final = {
@@ -41,7 +37,7 @@ def add_stored_scores(run: RunRecord, content: bytes) -> RunRecord:
     try:
         rows = [_parse_entry(entry, models) for entry in json.loads(content)["scores"]]
         group = {name: np.array([row[name] for row in rows], dtype) for name, dtype in EVALUATION_DTYPES.items()}
-    except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+    except ValueError, LookupError, TypeError, OverflowError, RecursionError:
         warning = f"its {SCORES_FILE} is damaged, so the scores in it are left out; repeat structlearn evaluate"
         return replace(run, warnings=(*run.warnings, warning))
     for row in rows:
@@ -80,7 +76,7 @@ def _parse_entry(entry: dict[str, Any], models: set[tuple[int, float]]) -> dict[
     }
 
 
-def fill_evaluated_scores(models: pd.DataFrame, epoch_column: str, evaluations: pd.DataFrame) -> pd.DataFrame:
+def fill_evaluated_scores(models: "pd.DataFrame", epoch_column: str, evaluations: "pd.DataFrame") -> "pd.DataFrame":
     """Return rows that each name a run and an epoch, with that model's stored scores in place of recorded ones."""
     if evaluations.empty:
         return models
@@ -97,7 +93,7 @@ def fill_evaluated_scores(models: pd.DataFrame, epoch_column: str, evaluations: 
     return filled
 
 
-def with_recorded_scores(runs: pd.DataFrame, epochs: pd.DataFrame, evaluations: pd.DataFrame) -> pd.DataFrame:
+def with_recorded_scores(runs: "pd.DataFrame", epochs: "pd.DataFrame", evaluations: "pd.DataFrame") -> "pd.DataFrame":
     """Return runs with the scores that their training has recorded, by which searches compare them."""
     scores = [score for score in evaluations["score"].unique() if score in epochs]
     if not scores:

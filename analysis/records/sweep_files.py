@@ -1,21 +1,15 @@
 """What a sweep says beside its runs' records: how its variants were tuned, and which values others have published."""
 
-from __future__ import annotations
-
 import json
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from structlearn.arguments.ladder_file import LADDER_FILE, Ladder
 from structlearn.arguments.stored_json import from_json
-from structlearn.arguments.tuning_file import TUNING_FILE, TuningFile
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from structlearn.arguments.tuning_file import StoredCell
-    from structlearn.arguments.tuning_messages import Edge
+from structlearn.arguments.tuning_file import TUNING_FILE, StoredCell, TuningFile
+from structlearn.arguments.tuning_messages import Edge
 
 PUBLISHED_FILE: Final = "published.json"
 STAGE: Final = "stage"
@@ -235,7 +229,7 @@ def parse_study(
                     study.ladders[prefix] = Ladder(*(list(map(one_line, keys)) for keys in stored))
                 else:
                     study.published.extend([_parse_published(row, prefix) for row in json.loads(content)["rows"]])
-            except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # the records may be whole
+            except ValueError, LookupError, TypeError, AttributeError, RecursionError:  # the records may be whole
                 study.unreadable.append(f"{prefix}sweep/{name}")
     return study
 

@@ -62,7 +62,7 @@ class Counting:
         self._counts["kB"] += values.nbytes / 1000
         return self._comm.Isend(values, *where)
 
-    def Idup(self) -> tuple["Counting", Any]:  # noqa: N802 - as MPI's own
+    def Idup(self) -> tuple[Counting, Any]:  # noqa: N802 - as MPI's own
         """Start to make a copy that counts, too."""
         copy, request = self._comm.Idup()
         return Counting(copy, self._counts), request

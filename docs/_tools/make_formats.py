@@ -103,5 +103,5 @@ def _field_docs(node: ast.ClassDef) -> dict[str, str]:
     return {name: " ".join(texts[name].split()) for name in names if name != "_"}
 
 
-def _table(header: tuple[str, ...], rows: "list[tuple[str, str]] | list[tuple[str, str, str]]") -> str:
+def _table(header: tuple[str, ...], rows: list[tuple[str, str]] | list[tuple[str, str, str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, ("---",) * len(header), *rows))

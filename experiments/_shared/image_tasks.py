@@ -1,11 +1,11 @@
 """Image tasks: their data as tensors in memory, their models, and the parts of the loop that all sides share."""
 
-from __future__ import annotations
-
 import gzip
 import math
+from collections.abc import Callable, Iterator
 from functools import cache
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from pathlib import Path
+from typing import Final, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -14,10 +14,6 @@ from torch import Tensor, nn
 
 from structlearn.models import build
 from structlearn.models.torchvision_weights import from_published
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 IMAGENETTE_CLASSES: Final = [0, 217, 482, 491, 497, 566, 569, 571, 574, 701]
 """The numbers of Imagenette's classes in ImageNet."""

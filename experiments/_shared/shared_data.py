@@ -1,18 +1,14 @@
 """Data sets that several experiments use, as tensors in memory. ../README.md says where to get the files."""
 
-from __future__ import annotations
-
 import gzip
 from functools import cache
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
 from PIL import Image
 from torch import Tensor
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 MINILM: Final = "sentence-transformers/all-MiniLM-L6-v2"
 CONTEXT: Final = 64

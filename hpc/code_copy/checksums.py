@@ -20,7 +20,7 @@ def code_checksum(name: str, content: bytes) -> str:
             if token.type in {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE} and row <= len(lines):
                 code = lines[row - 1][:column].rstrip()
                 lines[row - 1] = f"{code}\n" if code else ""
-    except (tokenize.TokenError, SyntaxError, ValueError):  # the import will report it
+    except tokenize.TokenError, SyntaxError, ValueError:  # the import will report it
         return short_hash(content)
     return short_hash("".join(lines).encode())
 

@@ -192,6 +192,6 @@ class CurrentCode:
 def _is_installed_module(top: str) -> bool:
     try:
         spec = find_spec(top)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return False
     return bool(spec and spec.origin and (not spec.has_location or is_installed(os.path.realpath(spec.origin))))

@@ -64,7 +64,7 @@ class RunCode:
         """Return the code of a run; None if it is not known."""
         try:
             return from_json(cls, json.loads((run_dir / CODE_FILE).read_bytes()))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
     def write(self, run_dir: Path) -> None:

@@ -91,7 +91,7 @@ class CodeStore:
         """Return a snapshot; None if it is missing or damaged."""
         try:
             return from_json(Snapshot, read_snapshot(self.snapshot_file(identifier)))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
     def save(self, snapshot: Snapshot, contents: Mapping[str, bytes]) -> str:
@@ -133,7 +133,7 @@ class CodeStore:
         """Return the id of each run's snapshot, in the order in which they were assigned."""
         try:
             return dict(json.loads((self.path / "index.json").read_bytes()))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return {}
 
     def assign(self, identifier: str, runs: Iterable[str]) -> None:

@@ -3,9 +3,8 @@
 Small tensors over many ranks take a logarithmic number of messages: see :class:`BruckMean`.
 """
 
-from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
-
 import math
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
@@ -14,9 +13,7 @@ import numpy as np
 
 from structlearn.hpc.comm.transfer import Transfer
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
+if TYPE_CHECKING:  # import torch lazily: ranks connect before loading it, which takes seconds
     import torch
 
 
@@ -63,11 +60,11 @@ class PairwiseMean(Transfer):
         wait: Callable[[Any], None],
         mpi: Any,
         comm: Any,
-        values: torch.Tensor,
+        values: "torch.Tensor",
         divisor: int,
         tag: int,
-        spare: list[torch.Tensor],
-        stream: torch.cuda.Stream | None = None,
+        spare: "list[torch.Tensor]",
+        stream: "torch.cuda.Stream | None" = None,
     ) -> None:
         self._values, self._divisor, self._tag, self._spare, self._stream = values, divisor, tag, spare, stream
         super().__init__(wait, mpi, comm)
@@ -97,7 +94,7 @@ class PairwiseMean(Transfer):
 
         return nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
 
-    def _reduce(self, rows: Sequence[torch.Tensor], out: torch.Tensor) -> None:
+    def _reduce(self, rows: "Sequence[torch.Tensor]", out: "torch.Tensor") -> None:
         """Write the mean of the rows, added in order, into ``out``. The first row may be overwritten."""
         import torch
 
@@ -140,7 +137,7 @@ class BruckMean(PairwiseMean):
             values.copy_(rows.roll(rank, 0).view(-1)[: len(values)])
         yield from self._wait_for_kernels()
 
-    def _all_to_all(self, rows: torch.Tensor) -> Iterator[Callable[[], bool]]:
+    def _all_to_all(self, rows: "torch.Tensor") -> Iterator[Callable[[], bool]]:
         """Send row j to rank + j, and replace it by row j of rank - j."""
         for distance in _round_distances(self._size):
             with self._side_stream():
@@ -152,20 +149,20 @@ class BruckMean(PairwiseMean):
             with self._side_stream():
                 rows.index_copy_(0, moving, into)
 
-    def _all_gather(self, rows: torch.Tensor) -> Iterator[Callable[[], bool]]:
+    def _all_gather(self, rows: "torch.Tensor") -> Iterator[Callable[[], bool]]:
         """Replace row j by row 0 of rank + j."""
         yield from self._wait_for_kernels()
         for distance in _round_distances(self._size):
             into = rows[distance : 2 * distance]
             yield self._start_shift(self._tag + 1, into, rows[: len(into)], -distance)
 
-    def _start_shift(self, tag: int, into: torch.Tensor, out: torch.Tensor, distance: int) -> Callable[[], bool]:
+    def _start_shift(self, tag: int, into: "torch.Tensor", out: "torch.Tensor", distance: int) -> Callable[[], bool]:
         """Start sending to rank + distance and receiving from rank - distance."""
         source, to = (self._rank - distance) % self._size, (self._rank + distance) % self._size
         return self._start_transfers(tag, {source: into.view(-1)}, {to: out.view(-1)})
 
 
-def _presum_rows(rows: torch.Tensor) -> Sequence[torch.Tensor]:
+def _presum_rows(rows: "torch.Tensor") -> "Sequence[torch.Tensor]":
     """Return the rows to add. On the CPU they are summed here, in a single call.
 
     numpy adds contiguous rows in order if they have at least two elements. torch's sum uses another order.
@@ -184,7 +181,7 @@ def _round_distances(ranks: int) -> list[int]:
 
 
 @cache
-def _rows_to_forward(ranks: int, distance: int, device: torch.device) -> torch.Tensor:
+def _rows_to_forward(ranks: int, distance: int, device: "torch.device") -> "torch.Tensor":
     """Return the indices of the rows that are forwarded over a distance: those with its bit set."""
     import torch
 

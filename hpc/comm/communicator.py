@@ -5,23 +5,20 @@ The communicators are ``SingleProcess``, ``MpiCommunicator``, ``UlfmCommunicator
 JSON, never pickles.
 """
 
-from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
-
 import math
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
 from structlearn.hpc.comm.deadlines import ConnectionLostError, rank_timeout, set_exit_alarm
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
+if TYPE_CHECKING:  # import torch lazily: ranks connect before loading it, which takes seconds
     import numpy as np
     import torch
 
-    Buffer = np.ndarray[Any, np.dtype[Any]]
+type Buffer = np.ndarray[Any, np.dtype[Any]]
 
 _POLL_S = 0.0002
 
@@ -34,7 +31,7 @@ class PendingMax:
         wait: waits until it has.
     """
 
-    def __init__(self, buffer: Buffer | torch.Tensor | list[int], wait: Callable[[], None]) -> None:
+    def __init__(self, buffer: "Buffer | torch.Tensor | list[int]", wait: Callable[[], None]) -> None:
         self._buffer, self._wait = buffer, wait
 
     def wait(self) -> int:
@@ -119,7 +116,7 @@ class Channel(Protocol):
 class AllToAll(Protocol):
     """All-to-all collectives on a dedicated group: they may start at any time between those of the communicator."""
 
-    def start(self, out: torch.Tensor, into: torch.Tensor, label: str) -> PendingMean:
+    def start(self, out: "torch.Tensor", into: "torch.Tensor", label: str) -> PendingMean:
         """Start sending row j of ``out`` to rank j, and receiving row j of ``into`` from rank j. Collective.
 
         One is in flight at a time, and both tensors belong to it until it is done. Nothing waits for the device: the
@@ -157,11 +154,11 @@ class Communicator(ABC):
         """Return whether the MPI library reports CUDA support."""
         return False
 
-    def supports_device(self, device: torch.device) -> bool:
+    def supports_device(self, device: "torch.device") -> bool:
         """Return whether sums and means accept tensors on this device. If not, copy them to the host first."""
         return device.type == "cpu" or self.device_pointers
 
-    def is_stream_ordered(self, device: torch.device) -> bool:
+    def is_stream_ordered(self, device: "torch.device") -> bool:
         """Return whether sums and means on this device are queued behind the current stream, and need no polling.
 
         The kernels that write their tensor then need not have finished, and ``wait`` blocks only the current stream.
@@ -170,14 +167,14 @@ class Communicator(ABC):
         return False
 
     @abstractmethod
-    def all_reduce_(self, values: torch.Tensor, label: str) -> None:
+    def all_reduce_(self, values: "torch.Tensor", label: str) -> None:
         """Sum a contiguous tensor over ranks, in place. The result is bit-identical on all ranks.
 
         :meth:`supports_device` must accept the tensor's device, and all kernels that write it must have finished.
         """
 
     @abstractmethod
-    def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
+    def start_mean(self, values: "torch.Tensor", label: str) -> PendingMean:
         """Start averaging a contiguous tensor over ranks, in place. The result is bit-identical on all ranks.
 
         :meth:`supports_device` must accept the tensor's device, and all kernels that write it must have finished.
@@ -186,7 +183,7 @@ class Communicator(ABC):
         """
 
     @abstractmethod
-    def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
+    def broadcast_(self, values: "torch.Tensor", label: str, root: int = 0) -> None:
         """Broadcast a contiguous CPU tensor from rank ``root``, in place."""
 
     @abstractmethod
@@ -268,12 +265,12 @@ class Communicator(ABC):
         """Terminate all ranks with an exit code. Does not return if there are other ranks."""
 
 
-def uses_nccl(comm: Communicator, device: torch.device) -> bool:
+def uses_nccl(comm: Communicator, device: "torch.device") -> bool:
     """Return whether collectives on this device are kernels, which the host only queues."""
     return device.type == "cuda" and comm.is_stream_ordered(device)
 
 
-def sum_over_ranks_(comm: Communicator, values: torch.Tensor, label: str) -> None:
+def sum_over_ranks_(comm: Communicator, values: "torch.Tensor", label: str) -> None:
     """Sum a small contiguous tensor on any device, in place. With NCCL the host does not wait for the device."""
     sent = values if uses_nccl(comm, values.device) else values.cpu()
     comm.all_reduce_(sent, label)

@@ -10,12 +10,10 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Final, Literal, Self, TypeVar
+from typing import Final, Literal, Self
 
 from structlearn.hpc.code_copy.overlay.files import unobserved
 from structlearn.hpc.runtime.errors import RankTimeoutError
-
-T = TypeVar("T")
 
 _MIN_EXIT_DEADLINE_S = 30  # torch's shutdown takes seconds on a busy machine
 _MAX_ALARM_S: Final = 2**31 - 1  # the limit of signal.alarm
@@ -47,7 +45,7 @@ def rank_timeout(waited_s: float, label: str, deadline_s: float) -> RankTimeoutE
     return RankTimeoutError(f"waited {waited_s:.0f} s for another rank in: {label}", deadline_s)
 
 
-def call_with_deadline(call: Callable[[], T], label: str, deadline_s: float) -> T:
+def call_with_deadline[T](call: Callable[[], T], label: str, deadline_s: float) -> T:
     """Return the result of a blocking call that releases the GIL. Signals are handled meanwhile.
 
     Raises:

@@ -101,7 +101,7 @@ class GlooCommunicator(Communicator):
         """Count the ranks that have failed in the store. The launcher ends the others only with a stop signal."""
         try:
             count: int = call_with_deadline(lambda: self.rendezvous.store.add("errors", 1), "report", _CLAIM_TIMEOUT_S)
-        except (RuntimeError, RankTimeoutError):  # the store has ended with rank 0
+        except RuntimeError, RankTimeoutError:  # the store has ended with rank 0
             return True
         return count == 1
 

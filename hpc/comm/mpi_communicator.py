@@ -7,19 +7,18 @@ hanging. A watchdog thread around blocking calls could only kill the process, an
 operation.
 """
 
-from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
-
 import json
 import os
 import signal
 import time
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from structlearn.hpc.comm.allreduce import BruckMean, PairwiseMean, should_use_bruck
-from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
+from structlearn.hpc.comm.communicator import AllToAll, Buffer, Channel, Communicator, PendingMax, PendingMean
 from structlearn.hpc.comm.deadlines import rank_timeout
 from structlearn.hpc.comm.mpi_lock import MPI_LOCK, call_mpi, locked_for_abort
 from structlearn.hpc.comm.transfer import MpiAllToAll, split_for_mpi, start_large_message
@@ -27,12 +26,8 @@ from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi, usable_core
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.traffic import count_all_gather, count_all_reduce, count_message
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
+if TYPE_CHECKING:  # import torch lazily: ranks connect before loading it, which takes seconds
     import torch
-
-    from structlearn.hpc.comm.communicator import Buffer
 
 _NUM_TAG_PAIRS = 2**14  # MPI guarantees 2^15 tags, and each mean uses two
 _SPIN_S = 1.0  # seconds of busy polling: large messages make progress only inside polls
@@ -167,7 +162,7 @@ class MpiCommunicator(Communicator):
         """Return whether the MPI library that mpi4py has loaded reports CUDA support."""
         return is_cuda_aware_mpi(self._mpi.__file__)
 
-    def all_reduce_(self, values: torch.Tensor, label: str) -> None:
+    def all_reduce_(self, values: "torch.Tensor", label: str) -> None:
         """Sum in place: the out-of-place form takes 50 % longer.
 
         CUDA tensors are summed by torch, as for means. Open MPI's Iallreduce and its other non-blocking reductions
@@ -180,7 +175,7 @@ class MpiCommunicator(Communicator):
         for piece in split_for_mpi(values.numpy()):
             self._wait(call_mpi(self._comm.Iallreduce, self._mpi.IN_PLACE, piece), label)
 
-    def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
+    def start_mean(self, values: "torch.Tensor", label: str) -> PendingMean:
         """Start a mean with its own pair of tags, because one rank may be two means ahead of another."""
         if self._mpi.Query_thread() < self._mpi.THREAD_SERIALIZED and not self._mpi.Is_thread_main():
             raise ConfigError(
@@ -189,7 +184,7 @@ class MpiCommunicator(Communicator):
             )
         return self._start_reduction(values, label, self.size)
 
-    def _start_reduction(self, values: torch.Tensor, label: str, divisor: int) -> PairwiseMean:
+    def _start_reduction(self, values: "torch.Tensor", label: str, divisor: int) -> PairwiseMean:
         tag = 2 * self._next_tag_pair
         self._next_tag_pair = (self._next_tag_pair + 1) % _NUM_TAG_PAIRS
 
@@ -208,7 +203,7 @@ class MpiCommunicator(Communicator):
             self._stream = torch.cuda.Stream(values.device)
         return algorithm(wait, self._mpi, self._comm, values, divisor, tag, [], self._stream)
 
-    def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
+    def broadcast_(self, values: "torch.Tensor", label: str, root: int = 0) -> None:
         """Broadcast the values without a conversion."""
         count_all_gather(values.nbytes, self.size)
         for piece in split_for_mpi(values.numpy()):

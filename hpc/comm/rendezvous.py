@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import torch
 
@@ -24,7 +24,6 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.deadlines import call_with_deadline, rank_timeout
 
 Library = Literal["nccl", "gloo"]
-T = TypeVar("T")
 
 distributed: Any = torch.distributed  # its stubs lack the stores, and some builds of torch have none
 
@@ -48,14 +47,16 @@ class Rendezvous:
     _groups: Iterator[int] = field(default_factory=itertools.count)
     _subgroups: Counter[str] = field(default_factory=Counter)
 
-    def among(self, members: list[int]) -> "Rendezvous":
+    def among(self, members: list[int]) -> Rendezvous:
         """Return the rendezvous of some ranks, this one among them."""
         name = f"ranks{members}"
         self._subgroups[name] += 1
         store = distributed.PrefixStore(f"{name}{self._subgroups[name]}", self.store)
         return Rendezvous(store, members.index(self.rank), len(members), self.one_machine, self.deadline_s)
 
-    def create_group(self, library: Library, device: torch.device, first_use: Callable[[Any], T], limit_s: float) -> T:
+    def create_group[T](
+        self, library: Library, device: torch.device, first_use: Callable[[Any], T], limit_s: float
+    ) -> T:
         """Create a process group, and return the result of its first use. Collective.
 
         Args:

@@ -1,7 +1,5 @@
 """Communicator of a single process, without MPI."""
 
-from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
-
 import contextlib
 import json
 import os
@@ -10,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # import torch lazily: ranks connect before loading it, which takes seconds
     import torch
 
 
@@ -23,7 +21,7 @@ class _CompletedMean:
 
 
 class _LocalAllToAll:
-    def start(self, out: torch.Tensor, into: torch.Tensor, label: str) -> PendingMean:
+    def start(self, out: "torch.Tensor", into: "torch.Tensor", label: str) -> PendingMean:
         into.copy_(out)
         return _CompletedMean()
 
@@ -34,16 +32,16 @@ class SingleProcess(Communicator):
     rank, size, local_rank, local_size = 0, 1, 0, 1
     transport = "none"
 
-    def all_reduce_(self, values: torch.Tensor, label: str) -> None:
+    def all_reduce_(self, values: "torch.Tensor", label: str) -> None:
         """Do nothing: the sum over one rank is the value."""
 
-    def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
+    def start_mean(self, values: "torch.Tensor", label: str) -> PendingMean:
         """Compute the mean immediately: the sum, divided by the number of ranks."""
         self.all_reduce_(values, label)
         values.div_(self.size)
         return _CompletedMean()
 
-    def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
+    def broadcast_(self, values: "torch.Tensor", label: str, root: int = 0) -> None:
         """Do nothing: there is no other rank."""
 
     def start_max(self, value: int, label: str) -> PendingMax:

@@ -25,7 +25,7 @@ _SUCCESS: Final = 0  # of torch's enum WorkResult
 class PendingWork:
     """A collective in flight. On a CUDA device, its tensors must live until their own stream has waited for it."""
 
-    def __init__(self, group: "TorchGroup", work: Any, label: str, finish: Callable[[], object] | None = None) -> None:
+    def __init__(self, group: TorchGroup, work: Any, label: str, finish: Callable[[], object] | None = None) -> None:
         self._group, self._work, self._label, self._finish = group, work, label, finish
 
     def done(self) -> bool:
@@ -50,7 +50,7 @@ class PendingWork:
         """
         try:
             return partial(_result_state, self._work.get_future_result())
-        except (AttributeError, RuntimeError):  # other backends have no result; their `wait` blocks, and raises errors
+        except AttributeError, RuntimeError:  # other backends have no result; their `wait` blocks, and raises errors
             return self._work_state
 
     def _work_state(self) -> WorkState:
@@ -58,7 +58,7 @@ class PendingWork:
         return "complete" if work is None or work.is_completed() else "running"
 
 
-def _result_state(result: "torch.futures.Future[int]") -> WorkState:
+def _result_state(result: torch.futures.Future[int]) -> WorkState:
     if not result.done():
         return "running"
     return "complete" if result.value() == _SUCCESS else "failed"

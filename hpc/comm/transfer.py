@@ -5,10 +5,8 @@ Before MPI 4.0 a count is a C int, which limits a byte message to 2 GiB. MPICH s
 Open MPI 4.1 and 5.0 do not.
 """
 
-from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
-
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -16,9 +14,7 @@ from typing import TYPE_CHECKING, Any
 from structlearn.hpc.comm.mpi_lock import MPI_LOCK, call_mpi
 from structlearn.torch_utils.traffic import count_all_gather
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
+if TYPE_CHECKING:  # import torch lazily: ranks connect before loading it, which takes seconds
     import torch
 
 MAX_COUNT = 2**30
@@ -57,7 +53,7 @@ class Transfer(ABC):
         """Run the collective, yielding a completion test for each operation that must be waited for."""
 
     def _start_all_to_all(
-        self, tag: int, into: Sequence[torch.Tensor], out: Sequence[torch.Tensor]
+        self, tag: int, into: "Sequence[torch.Tensor]", out: "Sequence[torch.Tensor]"
     ) -> Callable[[], bool]:
         """Start exchanging with every other rank, sending to the next rank first. Return a completion test."""
         others = [(self._rank + step) % len(out) for step in range(1, len(out))]
@@ -66,7 +62,7 @@ class Transfer(ABC):
         )
 
     def _start_transfers(
-        self, tag: int, into: Mapping[int, torch.Tensor], out: Mapping[int, torch.Tensor]
+        self, tag: int, into: "Mapping[int, torch.Tensor]", out: "Mapping[int, torch.Tensor]"
     ) -> Callable[[], bool]:
         """Start receiving and sending flat tensors, keyed by peer rank. Return a completion test."""
         with MPI_LOCK:
@@ -79,7 +75,7 @@ class Transfer(ABC):
         return partial(call_mpi, self._mpi.Request.Testall, receives + sends)
 
 
-def _as_byte_chunks(values: torch.Tensor) -> list[Any]:
+def _as_byte_chunks(values: "torch.Tensor") -> list[Any]:
     """Return the values as chunks of bytes: MPI only transfers them, and numpy has no bfloat16.
 
     mpi4py also accepts tensors, whose device it learns through DLPack, but numpy arrays are faster.
@@ -102,7 +98,7 @@ class MpiAllToAll:
     def __init__(self, wait: Callable[[Any, str], None], mpi: Any, comm: Any) -> None:
         self._wait, self._mpi, self._comm = wait, mpi, comm
 
-    def start(self, out: torch.Tensor, into: torch.Tensor, label: str) -> Transfer:
+    def start(self, out: "torch.Tensor", into: "torch.Tensor", label: str) -> Transfer:
         """Start sending row j of ``out`` to rank j, and receiving row j of ``into`` from rank j."""
         count_all_gather(into.nbytes, len(into))
         return _RowTransfer(lambda request: self._wait(request, label), self._mpi, self._comm, out, into)
@@ -111,7 +107,9 @@ class MpiAllToAll:
 class _RowTransfer(Transfer):
     """One all-to-all. Rows on a CUDA device go through pinned memory: compressed, they are small."""
 
-    def __init__(self, wait: Callable[[Any], None], mpi: Any, comm: Any, out: torch.Tensor, into: torch.Tensor) -> None:
+    def __init__(
+        self, wait: Callable[[Any], None], mpi: Any, comm: Any, out: "torch.Tensor", into: "torch.Tensor"
+    ) -> None:
         self._out, self._into = out, into
         super().__init__(wait, mpi, comm)
 

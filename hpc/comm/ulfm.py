@@ -111,7 +111,7 @@ class UlfmCommunicator(MpiCommunicator):
             return False
         return bool(flag[0])
 
-    def shrink(self) -> "UlfmCommunicator":
+    def shrink(self) -> UlfmCommunicator:
         """Return a communicator of the survivors. Collective over them; call it right after :meth:`agree`."""
         message = f"structlearn: rank {self.rank}: waited {self._deadline_s:g} s for the surviving ranks\n"
         with Watchdog(self._deadline_s, message):

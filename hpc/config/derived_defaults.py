@@ -402,7 +402,7 @@ def stem_for_weights(config: Config) -> str | None:
     path = Path(model.weights)
     try:
         found = _stem_of_run(path, model.name) if path.is_dir() else _stem_of_file(path, model.name)
-    except (ConfigError, OSError, ValueError, LookupError, TypeError, AttributeError):  # loading them reports that
+    except ConfigError, OSError, ValueError, LookupError, TypeError, AttributeError:  # loading them reports that
         return None
     return None if found == _stem_for_dataset(config.data.name, getattr(config.data, "size", None)) else found
 

@@ -61,7 +61,7 @@ class FoundSection(NamedTuple):
         """Return the dotted key of one of its fields, without list indices."""
         return f"{self.path}.{field}" if self.path else field
 
-    def child(self, field: str, section: Any, index: int | None = None) -> "FoundSection":
+    def child(self, field: str, section: Any, index: int | None = None) -> FoundSection:
         """Return a section that is the value of one of its fields, or an element of that value."""
         name = getattr(section, "name", None) or self.choice
         prefix = f"{self.prefix}{field}." if index is None else f"{self.prefix}{field}.{index}."

@@ -161,7 +161,7 @@ def read_manifest(checkpoint: Path) -> dict[str, Any]:
     """Return a checkpoint's manifest, without verifying it; empty if it cannot be read."""
     try:
         return dict(json.loads((checkpoint / MANIFEST_FILE).read_text(encoding="utf-8"))["manifest"])
-    except (OSError, ValueError, KeyError, TypeError):  # a damaged checkpoint is skipped later
+    except OSError, ValueError, KeyError, TypeError:  # a damaged checkpoint is skipped later
         return {}
 
 

@@ -70,5 +70,5 @@ def load_input_checksums(run_dir: Path) -> dict[str, Any]:
     """Return the checksums of the inputs that a run began with, by their keys; empty if they are not known."""
     try:
         return dict(json.loads((run_dir / INPUTS_FILE).read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}

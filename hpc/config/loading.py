@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import cache, lru_cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -40,15 +40,13 @@ from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
 
-_Section = TypeVar("_Section")
-
 
 @cache
 def _type_adapter(kind: type) -> TypeAdapter[Any]:
     return TypeAdapter(kind)
 
 
-def validate_section(values: Mapping[str, Any], kind: type[_Section]) -> _Section:
+def validate_section[SectionT](values: Mapping[str, Any], kind: type[SectionT]) -> SectionT:
     """Return normalized values as a configuration or a section. Raises ConfigError, with a line for each problem."""
     try:
         return _type_adapter(kind).validate_python(values)  # type: ignore[arg-type,no-any-return]

@@ -30,7 +30,7 @@ def load_read_files(run_dir: Path) -> dict[str, list[str]] | None:
     try:
         stored = json.loads((run_dir / READ_FILES_FILE).read_bytes())
         return {key: list(map(str, paths)) for key, paths in stored.items()}
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return None
 
 

@@ -196,13 +196,13 @@ class Config:
             object.__setattr__(self, "evaluation", replace(self.evaluation, every_steps=every))
             object.__setattr__(self, "epochs", -(-self.steps // every))
 
-    def with_exchange(self, exchange: ExchangeConfig) -> "Config":
+    def with_exchange(self, exchange: ExchangeConfig) -> Config:
         """Return a copy with another exchange, without validating all sections again."""
         other = copy(self)
         object.__setattr__(other, "exchange", exchange)
         return other
 
-    def with_steps(self, steps: int | None) -> "Config":
+    def with_steps(self, steps: int | None) -> Config:
         """Return a copy with the steps that its `tokens` take, and the epochs that follow from these."""
         other = copy(self)
         object.__setattr__(other, "steps", steps)

@@ -57,7 +57,7 @@ class RunLength:
     """
 
     @classmethod
-    def of(cls, config: Config, steps_per_pass: int) -> "RunLength":
+    def of(cls, config: Config, steps_per_pass: int) -> RunLength:
         """Return the length of a new run whose loader makes a pass over the data in ``steps_per_pass`` steps."""
         steps_per_epoch = config.evaluation.every_steps or steps_per_pass
         return cls(steps_per_epoch, config.steps or config.epochs * steps_per_epoch, config.levels)

@@ -58,7 +58,7 @@ def source_checksum(path: Path) -> str:
         return f"{zlib.crc32(content):08x}"
     try:
         tokens = list(tokenize.tokenize(io.BytesIO(content).readline))
-    except (tokenize.TokenError, SyntaxError):  # the import will report it
+    except tokenize.TokenError, SyntaxError:  # the import will report it
         return f"{zlib.crc32(content):08x}"
     text = "".join(token.string for token in tokens if token.type not in _IGNORED_TOKENS)
     return f"{zlib.crc32(text.encode()):08x}"

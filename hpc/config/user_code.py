@@ -104,7 +104,7 @@ def _check_shared_names(key: str, section: CustomSection, function: Callable[...
     """Reject a function with a parameter that is also a key of the section, unless ``options`` gives its value."""
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):  # some C functions have no signature
+    except TypeError, ValueError:  # some C functions have no signature
         return
     added = ("collate", "valid_collate", "test_collate", "workers", "partition", "stopping_rule")
     unset = {name for name in added if getattr(section, name, None) in (None, "auto")}

@@ -72,7 +72,7 @@ def parse_yaml(text: str, source: str) -> Any:
         if mark and (slip := _diagnose_mistake(text, mark.line)):
             raise ConfigError(f"{source}, {slip}") from None
         raise ConfigError(f"{where}: not valid YAML ({problem})") from None
-    except (LookupError, AttributeError):  # PyYAML trusts a tag: !!bool x
+    except LookupError, AttributeError:  # PyYAML trusts a tag: !!bool x
         raise ConfigError(f"{source}: a value is not what its tag (!!) says; leave the tag out") from None
     except (ValueError, RecursionError) as error:  # a number of 5000 digits
         raise ConfigError(f"{source}: not understood ({error})") from None

@@ -43,7 +43,7 @@ class _OpenCollection:
     in_brackets: list[Any] = field(default_factory=list)
     """Entries of a list or mapping in brackets."""
 
-    def add(self, inner: "_OpenCollection") -> None:
+    def add(self, inner: _OpenCollection) -> None:
         """Account for a nested list or mapping."""
         self.size += inner.size
         self.characters += inner.characters
@@ -151,7 +151,9 @@ def _close_collection(level: _OpenCollection) -> None:
     firsts, seconds = level.in_brackets[::2], level.in_brackets[1::2]
     if isinstance(level.event, yaml.MappingStartEvent) or not firsts or len(firsts) != len(seconds):
         return
-    pairs = all(map(_is_split_number, firsts, seconds)) and not any(map(_is_split_number, seconds, firsts[1:]))
+    pairs = all(map(_is_split_number, firsts, seconds, strict=False)) and not any(
+        map(_is_split_number, seconds, firsts[1:], strict=False)
+    )
     below_one = (
         pairs
         and all(_unquoted_digits(first) == "0" for first in firsts)

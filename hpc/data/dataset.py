@@ -54,18 +54,18 @@ class TensorSamples(Samples):
     def __getitem__(self, index: Tensor) -> tuple[Tensor, Tensor]:
         return self.inputs.index_select(0, index), self.targets.index_select(0, index)
 
-    def select(self, index: Tensor) -> "TensorSamples":
+    def select(self, index: Tensor) -> TensorSamples:
         """Return the samples with these indices."""
         return replace(self, inputs=select_rows(self.inputs, index), targets=select_rows(self.targets, index))
 
-    def representatives(self) -> "TensorSamples":
+    def representatives(self) -> TensorSamples:
         """Return all samples, or evenly spaced ones if they are many and of a large corpus."""
         if not self.is_large or self.target_count() <= MAX_SURVEYED_TARGETS:
             return self
         spacing = 8 * self.target_count() // MAX_SURVEYED_TARGETS
         return self.select(torch.arange(0, len(self), spacing, device="cpu"))
 
-    def to(self, device: torch.device) -> "TensorSamples":
+    def to(self, device: torch.device) -> TensorSamples:
         """Return the same samples on a device. Tensors that are already there are not copied."""
         return TensorSamples(self.inputs.to(device), self.targets.to(device))
 
@@ -79,7 +79,7 @@ class TensorSamples(Samples):
         """Whether inputs or targets stay in a file."""
         return isinstance(self.inputs, LazyRows) or isinstance(self.targets, LazyRows)
 
-    def with_loss_targets(self, scaler: TargetScaler | None = None) -> "TensorSamples":
+    def with_loss_targets(self, scaler: TargetScaler | None = None) -> TensorSamples:
         """Return the samples with the targets that the loss takes."""
         return replace(self, targets=map_rows(lambda rows: loss_targets(rows, scaler), self.targets))
 

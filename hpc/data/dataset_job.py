@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from dataclasses import fields, replace
 from functools import cache, partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -30,7 +30,6 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.restore_state import seed_generators
 
-T = TypeVar("T")
 _parts: dict[PartName, Any] = {}
 """In a worker, the result of the user's function. A worker serves one loader, and so one function."""
 
@@ -117,7 +116,7 @@ class _WorkerReader(ReaderThreads):
     def report_progress(self) -> None:
         self._report_progress()
 
-    def call(self, task: Callable[[], T]) -> T:
+    def call[T](self, task: Callable[[], T]) -> T:
         return task()
 
     def seeded(self, seed: int) -> AbstractContextManager[Any]:

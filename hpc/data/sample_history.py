@@ -41,7 +41,7 @@ class SampleHistory:
     count: int
 
     @classmethod
-    def from_dataset(cls, dataset: DataSet, earlier: "SampleHistory | None" = None) -> "SampleHistory":
+    def from_dataset(cls, dataset: DataSet, earlier: SampleHistory | None = None) -> SampleHistory:
         """Return the history of weights that start with the history ``earlier`` and are trained on a data set."""
         split = dataset.split
         assert split is not None

@@ -31,7 +31,7 @@ class TargetScaler:
         """Fit a scaler to training targets, (N, ...)."""
         return cls(*exact_mean_std(targets))
 
-    def to(self, device: torch.device) -> "TargetScaler":
+    def to(self, device: torch.device) -> TargetScaler:
         """Return the scaler on a device."""
         return TargetScaler(self.mean.to(device), self.std.to(device))
 

@@ -56,7 +56,7 @@ def split_dataset(
     if inherited is not None:
         drawn = indices
         indices, split_seed, notes = _inherit_split(splitter, inherited, seed)
-        if not all(map(np.array_equal, drawn, indices)):
+        if not all(map(np.array_equal, drawn, indices, strict=False)):
             train, valid, test = map(len, indices)
             notes.insert(
                 0,

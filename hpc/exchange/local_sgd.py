@@ -50,7 +50,7 @@ class OuterOptimizer:
         self._velocity = weights.zeros() if options.outer_momentum else None
 
     @classmethod
-    def load(cls, weights: FlatWeights, options: local_sgd, state: Mapping[str, Any]) -> "OuterOptimizer":
+    def load(cls, weights: FlatWeights, options: local_sgd, state: Mapping[str, Any]) -> OuterOptimizer:
         """Resume from the :meth:`state_dict` of any number of ranks."""
         outer = cls(weights, weights.zeros(), options)
         used = max((bucket.rows.stop for bucket in weights.buckets), default=0)  # the padding depends on the ranks

@@ -149,7 +149,7 @@ def _local_class(own: type) -> type:
     return SyncBatchNorm if own is nn.SyncBatchNorm else type(own.__name__, (own, SyncBatchNorm), {})
 
 
-def _synchronized_class(own: type, ranks: "_Ranks") -> type:
+def _synchronized_class(own: type, ranks: _Ranks) -> type:
     """Return a subclass that normalizes over the ranks. It runs uncompiled, between two graphs."""
     local: Any = _local_class(own)
 
@@ -163,7 +163,7 @@ def _synchronized_class(own: type, ranks: "_Ranks") -> type:
 class _OverRanks(TorchFunctionMode):
     """Replaces `batch_norm`."""
 
-    def __init__(self, ranks: "_Ranks") -> None:
+    def __init__(self, ranks: _Ranks) -> None:
         super().__init__()
         self._ranks = ranks
 

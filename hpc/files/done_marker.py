@@ -36,7 +36,7 @@ def fingerprint_inputs(config: Config) -> str:
         paths = [Path(data.root).expanduser()] if isinstance(data, ImageFolders) else locate_data_files(data).values()
         if isinstance(data, ImageFolders) and any(is_table(each) for path in paths for each in (path, *path.glob("*"))):
             return ""  # a table may name images anywhere
-    except (ConfigError, OSError):  # the data loader reports this
+    except ConfigError, OSError:  # the data loader reports this
         return ""
     further = [Path(getattr(data, key)).expanduser() for key in data.facts.user_files if key != "root"]
     return _fingerprint_files(repr(config_to_dict(config) | {"run_dir": None}), [*paths, *further])
@@ -54,7 +54,7 @@ def has_valid_done_marker(config: Config) -> bool:
     run_dir = Path(config.run_dir)
     try:
         kept = (run_dir / DONE_MARKER).read_text(encoding="ascii")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return bool(kept) and kept == _fingerprint_run(run_dir, fingerprint_inputs(config)) and not is_locked(run_dir)
 

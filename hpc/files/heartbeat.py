@@ -168,7 +168,7 @@ def _write_heartbeat(run_dir: Path, beat: dict[str, Any]) -> None:
 def _read_heartbeat(path: Path) -> dict[str, Any] | None:
     try:
         return dict(json.loads(path.read_text()))
-    except (OSError, ValueError):  # being replaced, or gone: the other files still help
+    except OSError, ValueError:  # being replaced, or gone: the other files still help
         return None
 
 

@@ -37,13 +37,13 @@ class DiskUsage:
     bytes: int = 0
     files: int = 0
 
-    def __add__(self, other: "DiskUsage") -> "DiskUsage":
+    def __add__(self, other: DiskUsage) -> DiskUsage:
         return DiskUsage(self.bytes + other.bytes, self.files + other.files)
 
-    def __sub__(self, other: "DiskUsage") -> "DiskUsage":
+    def __sub__(self, other: DiskUsage) -> DiskUsage:
         return self + other * -1
 
-    def __mul__(self, factor: float) -> "DiskUsage":
+    def __mul__(self, factor: float) -> DiskUsage:
         return DiskUsage(round(self.bytes * factor), round(self.files * factor))
 
 

@@ -104,7 +104,7 @@ class Table:
         """Remove all rows."""
         self.columns = {name: [] for name in self.columns}
 
-    def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
+    def arrays(self) -> dict[str, np.ndarray[Any, Any]]:
         """Return each column as an int64 or float64 array."""
         arrays = {name: self._converted[name](values) for name, values in self.columns.items()}
         return {

@@ -28,7 +28,7 @@ class RecordContents(NamedTuple):
     """Attributes of a record's file, and the datasets of each of its groups."""
 
     attributes: dict[str, Any]
-    groups: "dict[str, dict[str, np.ndarray[Any, Any]]]"
+    groups: dict[str, dict[str, np.ndarray[Any, Any]]]
 
     def write(self, path: Path) -> None:
         """Replace the record's file. Raises OSError where it cannot be written; the old file then stays."""

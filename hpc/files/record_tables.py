@@ -96,7 +96,7 @@ class IncrementalArray:
         """Forget the entries from `length` on, which the list has lost."""
         self._array = self._array[:length]
 
-    def __call__(self, values: list[Any]) -> "np.ndarray[Any, Any]":
+    def __call__(self, values: list[Any]) -> np.ndarray[Any, Any]:
         """Return the list as an array."""
         known = max(0, len(self._array) - 1) if values is self._source else 0
         new = np.array(values[known:], self._dtype)
@@ -124,7 +124,7 @@ class AlraoTable:
         self._steps.append((step, heads_lost, units_lost))
         self._posterior.append(posterior)
 
-    def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
+    def arrays(self) -> dict[str, np.ndarray[Any, Any]]:
         """Return every dataset of the group by its name."""
         step, heads, units = self._step_array(self._steps).reshape(-1, 3).T
         found = {"posterior": self._posterior_array(self._posterior), "step": step}
@@ -190,7 +190,7 @@ class StructureTable:
         if strength is not None:
             self._strengths.append(strength)
 
-    def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
+    def arrays(self) -> dict[str, np.ndarray[Any, Any]]:
         """Return every dataset of the group by its name."""
         return {
             "widths": self._width_array(self._widths),
@@ -237,7 +237,7 @@ class ChangesTable:
         """Add a row: from epoch ``epoch`` on (from 1), after ``step`` steps, a key has another value."""
         self._rows.append((epoch, step, key, before, after))
 
-    def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
+    def arrays(self) -> dict[str, np.ndarray[Any, Any]]:
         """Return every dataset of the group by its name."""
         epoch, step, *texts = zip(*self._rows, strict=True)
         columns = {"epoch": np.array(epoch, np.int64), "step": np.array(step, np.int64)}
@@ -283,7 +283,7 @@ class SparsityTable:
         for name, rows in self._rows.items():
             rows.append([level[name][layer] for layer in weights])
 
-    def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
+    def arrays(self) -> dict[str, np.ndarray[Any, Any]]:
         """Return every dataset of the group by its name."""
         return {
             "layers": np.array([layer.encode() for layer in self.weights]),

@@ -81,6 +81,6 @@ def _is_supported(value: Any) -> bool:
     if value.is_complex():
         try:
             save({"trial": value.new_zeros(1)})
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return False
     return True

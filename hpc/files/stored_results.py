@@ -19,7 +19,7 @@ def read_stored_results(run_dir: Path) -> dict[int, dict[str, float | None]]:
         for entry in entries:
             if (entry["epoch"], entry["seconds"]) in models:
                 found.setdefault(entry["epoch"], {})[entry["name"]] = entry["value"]
-    except (OSError, ValueError, LookupError, TypeError, RuntimeError):
+    except OSError, ValueError, LookupError, TypeError, RuntimeError:
         return {}
     return found
 

@@ -10,14 +10,13 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import RunError
 
 MIN_DEADLINE_S: Final = 60.0
 """Minimum deadline for the disk, however short the deadline for other ranks is."""
 
-T = TypeVar("T")
 _Jobs = SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None]
 
 
@@ -42,7 +41,7 @@ class WriterThread:
         self._thread: threading.Thread | None = None
         weakref.finalize(self, self._jobs.put, None)
 
-    def submit(self, job: Callable[[], T]) -> Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> Future[T]:
         """Queue a job, and return its future."""
 
         def watched() -> T:
@@ -64,7 +63,7 @@ class WriterThread:
         self._jobs.put((watched, future))
         return future
 
-    def wait(self, future: Future[T]) -> T:
+    def wait[T](self, future: Future[T]) -> T:
         """Return the result of a job, or raise its error. Raises RunError after the deadline."""
         try:
             future.exception(0 if self.timed_out else self.deadline_s)
@@ -91,7 +90,7 @@ def _worker_loop(jobs: _Jobs) -> None:
         del each  # an idle thread keeps neither its writer nor any state alive
 
 
-def _run_job(job: Callable[[], T], future: Future[T]) -> None:
+def _run_job[T](job: Callable[[], T], future: Future[T]) -> None:
     try:
         future.set_result(job())
     except BaseException as error:  # noqa: BLE001 - raised in the thread that waits

@@ -136,7 +136,7 @@ def _jpeg_header(jpeg: bytes) -> tuple[int, int, bool]:
     except ValueError as error:
         try:
             height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg, strict=False)
-        except (ValueError, KeyError):  # KeyError: the header ends before it names the colours
+        except ValueError, KeyError:  # KeyError: the header ends before it names the colours
             raise ImageError(f"is damaged or cut off ({_error_text(error)})") from None
         return height, width, False
     return height, width, colours in {"Gray", "YCbCr", "RGB"}
@@ -197,7 +197,7 @@ def _decode_with_pillow(data: bytes, kind: str) -> Pixels | None:
             if kind != "AVIF" and (image.mode not in {"LA", "PA", "RGBA"} or max(bits) > 8):
                 return None
             return np.asarray(ImageOps.exif_transpose(image).convert("RGBA"))[:, :, [2, 1, 0, 3]]
-    except (OSError, ValueError, SyntaxError, RuntimeError, Image.DecompressionBombError):  # OpenCV tries, and reports
+    except OSError, ValueError, SyntaxError, RuntimeError, Image.DecompressionBombError:  # OpenCV tries, and reports
         return None
 
 

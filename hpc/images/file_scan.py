@@ -79,10 +79,10 @@ class FolderNode:
     images: int = 0
     policy: ScanPolicy = DEFAULT_POLICY
     other_files: Counter[str] = field(default_factory=Counter)
-    _children: dict[str, "FolderNode"] = field(default_factory=dict, repr=False, compare=False)
+    _children: dict[str, FolderNode] = field(default_factory=dict, repr=False, compare=False)
 
     @classmethod
-    def scan(cls, path: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> "FolderNode":
+    def scan(cls, path: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> FolderNode:
         """Scan a folder.
 
         Raises:
@@ -99,7 +99,7 @@ class FolderNode:
         top.folders.sort()  # as torchvision's ImageFolder sorts classes
         return top
 
-    def child(self, name: str) -> "FolderNode":
+    def child(self, name: str) -> FolderNode:
         """Scan a subfolder. The result is cached."""
         if name not in self._children:
             self._children[name] = FolderNode.scan(self.path / name, policy=self.policy)
@@ -190,7 +190,7 @@ def format_some(names: Sequence[str]) -> str:
 
 def _classify_entries(
     path: bytes, *, policy: ScanPolicy, system_folders: bool
-) -> Iterator[tuple["os.DirEntry[bytes]", str]]:
+) -> Iterator[tuple[os.DirEntry[bytes], str]]:
     """Yield the entries of a folder, each with "image", "folder", or the extension of a skipped file."""
     suffixes = policy.suffixes
     try:
@@ -219,7 +219,7 @@ def _classify_entries(
         raise ConfigError(f"{folder}: cannot be listed ({error.strerror or error}); see that you may read it") from None
 
 
-def _is_new(entry: "os.DirEntry[bytes]", seen: set[tuple[int, int]]) -> bool:
+def _is_new(entry: os.DirEntry[bytes], seen: set[tuple[int, int]]) -> bool:
     """Return whether a folder has not been visited yet. Symbolic links can form cycles."""
     status = entry.stat()
     identity = (status.st_dev, status.st_ino)

@@ -36,13 +36,13 @@ class NameArray:
         return self.content[self.offsets[index] : self.offsets[index + 1]].tobytes()
 
     @classmethod
-    def from_names(cls, names: Iterable[bytes]) -> "NameArray":
+    def from_names(cls, names: Iterable[bytes]) -> NameArray:
         """Put names into one array."""
         listed = list(names)
         lengths = np.fromiter(map(len, listed), np.int64, len(listed))
         return cls(np.frombuffer(b"".join(listed), np.uint8), np.concatenate([[0], np.cumsum(lengths)]))
 
-    def select(self, chosen: npt.NDArray[np.bool_]) -> "NameArray":
+    def select(self, chosen: npt.NDArray[np.bool_]) -> NameArray:
         """Return the names that a mask selects."""
         lengths = np.diff(self.offsets)
         if chosen.all():
@@ -50,7 +50,7 @@ class NameArray:
         return NameArray(self.content[np.repeat(chosen, lengths)], np.concatenate([[0], np.cumsum(lengths[chosen])]))
 
     @classmethod
-    def concatenate(cls, parts: Iterable["NameArray"]) -> "NameArray":
+    def concatenate(cls, parts: Iterable[NameArray]) -> NameArray:
         """Concatenate several arrays of names."""
         all_parts = [cls.from_names(()), *parts]
         lengths = np.concatenate([np.diff(part.offsets) for part in all_parts])

@@ -206,5 +206,5 @@ def _is_complete_copy(path: Path, packed: PackedFile) -> bool:
         return copy.identity() == packed.identity() and all(
             copy.is_intact(index, copy.read(index)) for index in indices
         )
-    except (RunError, OSError):
+    except RunError, OSError:
         return False

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern, is_shard
 from structlearn.hpc.config.data_files.unread_files import unread_files_note
@@ -21,8 +20,6 @@ from structlearn.hpc.images.path_table import (
 from structlearn.hpc.images.split_folders import split_from_name
 from structlearn.hpc.images.tar_shards import TarShards, find_shards
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-
-Source = TypeVar("Source", ImageFolder, PackedFile)
 
 _SPLITS = {"train": "training", "valid": "validation", "test": "test"}
 
@@ -127,7 +124,9 @@ def _open_any_folder(
         raise ConfigError([*problems, f"nor does its table list images: {error}"]) from None
 
 
-def _with_unused_columns(root: Path, source: Source, columns: ImageColumns) -> Source:
+def _with_unused_columns[Source: (ImageFolder, PackedFile)](
+    root: Path, source: Source, columns: ImageColumns
+) -> Source:
     """Note that named columns have no effect. A run on a table may be resumed or evaluated on other forms of data."""
     if columns != NO_COLUMNS:
         _add_note(source, f"data.columns is not used: {root} is no table")

@@ -57,7 +57,7 @@ class PreparedImage:
 
 
 @contextmanager
-def open_writer(out: Path, attributes: dict[str, Any], report: Callable[[str], None]) -> Iterator["PackWriter"]:
+def open_writer(out: Path, attributes: dict[str, Any], report: Callable[[str], None]) -> Iterator[PackWriter]:
     """Open the unfinished file of `out`, locked against other processes."""
     path = out.with_name(out.name + PART_SUFFIX)
     descriptors = [os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)]
@@ -172,7 +172,7 @@ class PackWriter:
 
 
 def _write_tables(
-    buffer: "_SparseBuffer",
+    buffer: _SparseBuffer,
     size: int,
     attributes: dict[str, Any],
     listing: ImageListing,

@@ -284,7 +284,7 @@ def _locate_files(file: Path, cells: Sequence[str]) -> list[str]:
 def _list_names(folder: str) -> set[str]:
     try:
         return set(os.listdir(folder))  # noqa: PTH208 - pathlib takes several times as long
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
 
 

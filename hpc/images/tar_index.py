@@ -195,7 +195,7 @@ def _parse_label(content: bytes, suffix: str, label_key: str | None) -> str:
             return content.decode("cp1252", "replace").strip()[:MAX_LABEL_LENGTH]
     try:
         value = json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     if isinstance(value, dict):
         folded = {fold_name(key): each for key, each in value.items()}

@@ -3,12 +3,9 @@
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Final, TypeVar
+from typing import Final
 
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 ITEMS_PER_TASK: Final = 4
 """Items per task. With one item per task and ten cores or more, scheduling takes longer than reading."""
@@ -16,7 +13,9 @@ MAX_THREADS: Final = 64
 """More threads than these only contend for the GIL."""
 
 
-def map_in_threads(work: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[tuple[Item, Result]]:
+def map_in_threads[Item, Result](
+    work: Callable[[Item], Result], items: Sequence[Item]
+) -> Iterator[tuple[Item, Result]]:
     """Yield each item with the result of `work` on it, in order.
 
     There are two threads per core, because half of them may be waiting for the disk. Only a few results are buffered.

@@ -103,7 +103,7 @@ class FinishedRun(NamedTuple):
     changes: tuple[str, ...] = ()
     """How the model differs from the one that the run has scored, as predicates: "has the mean weights ..."."""
 
-    def without_regularizers(self) -> "FinishedRun":
+    def without_regularizers(self) -> FinishedRun:
         """Remove the `attached` regularizers from the model, in place, and return the run with these `changes`."""
         if not self.attached:
             return self

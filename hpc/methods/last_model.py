@@ -49,7 +49,7 @@ def stored_and_reported_epochs(run_dir: Path, shared: Mapping[str, Any], size_in
     try:
         with open_unlocked(run_dir / RECORD_FILE) as file:
             reported = file.attrs["answer_epoch"] if size_index is None else file["sizes/answer_epoch"][size_index]
-    except (OSError, LookupError, RuntimeError):  # without a record, no scores contradict the model
+    except OSError, LookupError, RuntimeError:  # without a record, no scores contradict the model
         return stored, stored
     return stored, int(reported)
 

@@ -140,7 +140,7 @@ def _scheduler_options(config: CustomSchedule, build: Callable[..., Any], length
     """Return the user's options, with the run's length and the section's warm-up where the signature asks for them."""
     try:
         defaults = {name: each.default for name, each in inspect.signature(build).parameters.items()}
-    except (TypeError, ValueError):  # the call reports what is not callable
+    except TypeError, ValueError:  # the call reports what is not callable
         defaults = {}
     options: dict[str, Any] = {}
     if OTHER_LENGTH_PARAMETERS.isdisjoint(config.options):

@@ -41,7 +41,7 @@ def _defaults(key: str, section: CustomSection) -> dict[str, Any]:
     function = load_user_function(key, section)
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):  # some C functions have no signature
+    except TypeError, ValueError:  # some C functions have no signature
         return {}
     if section.name.startswith(OBJECT_PREFIX) and function.__module__.startswith("structlearn.") and not parameters:
         given = function()  # it only returns the object that `structlearn.train` has got

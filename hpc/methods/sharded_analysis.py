@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import torch
 from safetensors import SafetensorError
@@ -30,8 +30,6 @@ from structlearn.torch_utils.flop_count import SkipWideProducts, flops_by_module
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.training.model_analysis import ModelAnalysis
-
-T = TypeVar("T")
 
 SHORT_LENGTH: Final = 19
 """Tokens of a shortened sequence. A prime, so that it is not taken for a width."""
@@ -56,11 +54,11 @@ class ShardedAnalysis(ModelAnalysis):
                     self._results = map_tensors(torch.clone, results)  # the mapped file will be replaced
         self._shortens = self.result("takes short sequences", lambda: _takes_short_sequences(model, example))
 
-    def shortened(self, inputs: T) -> T:
+    def shortened[T](self, inputs: T) -> T:
         """Return short sequences, if the model takes them; otherwise the same object."""
         return shorten_sequences(inputs) if self._shortens else inputs
 
-    def result(self, name: str, compute: Callable[[], T]) -> T:
+    def result[T](self, name: str, compute: Callable[[], T]) -> T:
         """Return a kept result, or compute and keep it."""
         if name not in self._results:
             self._results[name] = compute()
@@ -88,7 +86,7 @@ class ShardedAnalysis(ModelAnalysis):
                 save_safetensors(temporary, tensors, metadata | {"fingerprint": self._fingerprint})
 
 
-def shorten_sequences(batch: T) -> T:
+def shorten_sequences[T](batch: T) -> T:
     """Cut integer tensors of the shape [samples, positions] to `SHORT_LENGTH`, and others with as many positions."""
     if isinstance(batch, tuple) and batch and isinstance(batch[-1], KeywordArguments):
         return cast("T", (*shorten_sequences(batch[:-1]), KeywordArguments(shorten_sequences(batch[-1]))))

@@ -27,7 +27,7 @@ class ExitWatch:
 
     status: ClassVar[int | None] = None
     """The status with which the process is exiting; None if no exit was seen."""
-    _started: ClassVar[set["ExitWatch"]] = set()
+    _started: ClassVar[set[ExitWatch]] = set()
     _undo: ClassVar[ExitStack] = ExitStack()
 
     def start(self) -> None:

@@ -35,7 +35,7 @@ def _first_heartbeat(run_dir: Path, comm: Communicator) -> Iterator[None]:
     write_first_heartbeat(run_dir, comm.rank, comm.size)
     try:
         yield
-    except (RankTimeoutError, ReadTimeoutError):
+    except RankTimeoutError, ReadTimeoutError:
         raise  # the report of a timeout needs this heartbeat
     except RunError:
         with suppress(OSError, ValueError, RunError):

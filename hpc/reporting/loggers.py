@@ -158,7 +158,7 @@ class _LoggerProcess:
         except Exception as error:  # noqa: BLE001 - whatever it is, training continues
             self._report_failure(f"failed ({error})")
 
-    def _converse(self, process: "subprocess.Popen[bytes]") -> str:
+    def _converse(self, process: subprocess.Popen[bytes]) -> str:
         """Send the messages, and show the logger's notices, until it exits. Return its error, if it names one."""
         assert process.stdin is not None
         assert process.stdout is not None

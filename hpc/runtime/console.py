@@ -109,7 +109,7 @@ def _write_safely(text: str, out: TextIO) -> None:
         _write_safely(text.encode(out.encoding, "backslashreplace").decode(out.encoding), out)
     except BlockingIOError:
         pass  # a busy terminal: this text is lost, but later ones may get through
-    except (OSError, ValueError):  # ValueError: the file is closed
+    except OSError, ValueError:  # ValueError: the file is closed
         redirect_to_devnull(out)
 
 

@@ -6,13 +6,10 @@ import time
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Concatenate, Final, ParamSpec, TypeVar
+from typing import Concatenate, Final
 
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import RunError
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 RETRY_DELAYS_S = (0.5, 2.0, 5.0, 10.0)
 _ERRNOS_OF_THE_FILE: Final = frozenset(
@@ -29,7 +26,7 @@ def is_file_system_error(error: BaseException) -> bool:
     return isinstance(error, OSError) and error.errno not in _ERRNOS_OF_THE_FILE
 
 
-def retry_reads(read: Callable[Concatenate[Path, P], T]) -> Callable[Concatenate[Path, P], T]:
+def retry_reads[**P, T](read: Callable[Concatenate[Path, P], T]) -> Callable[Concatenate[Path, P], T]:
     """Make a function of a path try again after an error of the file system, and at last raise UnreadableFileError."""
 
     @wraps(read)

@@ -15,7 +15,7 @@ from typing import Final
 
 MAX_OPEN_FILES: Final = 768
 """Later descriptors must stay below 1,024, which is all that ``select`` takes."""
-_OPEN_FILES: Final[weakref.WeakSet["KeptOpen"]] = weakref.WeakSet()
+_OPEN_FILES: Final[weakref.WeakSet[KeptOpen]] = weakref.WeakSet()
 
 
 def _open_limit() -> int:

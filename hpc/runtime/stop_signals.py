@@ -50,7 +50,7 @@ class StopRequest:
             self._pass_request(self, self._outer)
 
     @staticmethod
-    def _pass_request(source: "StopRequest", target: "StopRequest") -> None:
+    def _pass_request(source: StopRequest, target: StopRequest) -> None:
         if source.requested:
             target.requested, target.name = True, source.name
 

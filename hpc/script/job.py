@@ -32,7 +32,7 @@ _OWN: Final = "structlearn job"
 
 
 @cache
-def job() -> "Job":
+def job() -> Job:
     """Return the :class:`Job` of this script. Every call returns the same one.
 
     With it, a script is resumed after a preemption, takes part in halving, and appears in the report.

@@ -111,7 +111,7 @@ class JoinedRows:
             found.add(TIME_OVERSTATED)
         return [warning for warning in WARNINGS if warning in found]
 
-    def followed_by(self, segment: Segment) -> "JoinedRows":
+    def followed_by(self, segment: Segment) -> JoinedRows:
         """Return the run with one more segment. This one stays as it is, for when that segment has grown."""
         joined = copy.copy(self)
         joined._add(segment)  # noqa: SLF001

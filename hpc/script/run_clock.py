@@ -37,7 +37,7 @@ class Interruption(NamedTuple):
     ran_until: float = 0.0
     starts: int = 0
 
-    def after_silent_attempt(self, segment: Segment) -> "Interruption":
+    def after_silent_attempt(self, segment: Segment) -> Interruption:
         """Return the same after an attempt that has logged no progress."""
         is_saved = segment.ending == ENDED_SAVED and not segment.found_no_checkpoint
         saved_until = self.saved_until + (segment.duration if is_saved else 0.0)

@@ -183,7 +183,7 @@ def _required(table: str) -> dict[str, type]:
     return {name: kind for name, kind in COLUMNS[table].items() if name not in OPTIONAL_COLUMNS[table]}
 
 
-def _to_columns(rows: Sequence[Row], fixed: Mapping[str, type], logged: list[str]) -> "dict[str, np.ndarray[Any, Any]]":
+def _to_columns(rows: Sequence[Row], fixed: Mapping[str, type], logged: list[str]) -> dict[str, np.ndarray[Any, Any]]:
     """Return a table's fixed columns, and those of the logged names, by the names of their datasets."""
     columns = {}
     for name in dict.fromkeys([*fixed, *logged]):

@@ -50,13 +50,13 @@ class LoggedRow(NamedTuple):
         """The position with the step, which tells the rows of one epoch apart."""
         return self.position, self.step
 
-    def is_before(self, other: "LoggedRow") -> bool:
+    def is_before(self, other: LoggedRow) -> bool:
         """Return whether the numbers of two rows of a series show that this one comes first."""
         if self.position == other.position and self.step is not None and other.step is not None:
             return self.step < other.step
         return self.position < other.position
 
-    def at(self, seconds: float) -> "LoggedRow":
+    def at(self, seconds: float) -> LoggedRow:
         """Return the row with another time. This is several times as fast as `_replace`."""
         return LoggedRow(self.offset, self.epoch, self.step, seconds, self.values, self.is_numbered, self.series)
 

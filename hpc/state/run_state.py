@@ -151,7 +151,7 @@ class RunState:
     """What longer runs must agree in to resume from this one; empty if it has no beginning to share."""
 
     @classmethod
-    def new(cls, components: Components) -> "RunState":
+    def new(cls, components: Components) -> RunState:
         """Return the initial state of a run."""
         config, length, groups = components.config, components.length, initial_groups(components.optimizer)
         patience = build_early_stopping(config.early_stopping) if config.early_stopping else None

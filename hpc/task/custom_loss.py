@@ -108,5 +108,5 @@ def build_custom_loss(
 def _option_to_tensor(key: str, values: Any, device: torch.device) -> Tensor:
     try:
         return torch.tensor(values, dtype=torch.float32, device=device)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(f"loss.{key}: got {values!r}; give a list of numbers, one for each class") from None

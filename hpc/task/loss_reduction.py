@@ -112,7 +112,7 @@ def detect_reduction(loss: Criterion, output: Tensor, targets: Tensor) -> Reduct
     with preserve_loss_state(loss, targets.device):
         try:
             return _detect_reduction(loss, output, targets)
-        except (RunError, RuntimeError):  # an error of the loss itself comes again with the first real batch
+        except RunError, RuntimeError:  # an error of the loss itself comes again with the first real batch
             return Reduction("unknown")
 
 

@@ -161,7 +161,7 @@ def _constant_loss(task: SupervisedTask, config: Config, targets: Tensor) -> flo
                 return math.nan
             optimizer.step(closure)
             return float(closure()) * (samples / len(targets) if task.batch_reduction == "sum" else 1)
-        except (RunError, RuntimeError):  # or outputs of another shape
+        except RunError, RuntimeError:  # or outputs of another shape
             return math.nan
 
 

@@ -46,7 +46,7 @@ def write_checked(network: ExportableModel, kind: str, path: Path) -> CheckedFil
         with export_context(), full_precision():
             run, notes = EXPORT_FORMATS[kind].load(network, path)
             difference = reference.error(run(reference))
-    except (RunError, OSError):
+    except RunError, OSError:
         raise
     except Exception as error:
         raise RunError(

@@ -47,7 +47,7 @@ def _holds_export(folder: Path) -> bool:
     try:
         with safe_open(folder / STOCK_FILE, "pt") as file:
             return METADATA_KEY in (file.metadata() or {}) and not has_foreign_config(folder)
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return False
 
 

@@ -92,7 +92,7 @@ def export_int8(run_dir: Path, out: Path, size: float | str | None = None) -> In
             _quantize(paths["float"], paths["int8"], feeds, exportable.model)
             sessions = {name: onnx_session(path, threads=1) for name, path in paths.items()}
             times = time_sessions(sessions, feeds[0])
-        except (RunError, OSError):
+        except RunError, OSError:
             raise
         except Exception as error:  # those of ONNX Runtime have no common class
             raise RunError(f"--int8: ONNX Runtime fails on this network ({root_cause(error)}); leave it out") from error

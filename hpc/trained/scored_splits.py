@@ -68,7 +68,7 @@ class ScoredSplit:
     is_held_out: bool
     classes: Tensor | None = None
 
-    def at(self, positions: Indices) -> "ScoredSplit":
+    def at(self, positions: Indices) -> ScoredSplit:
         """Return the samples at some of the `positions`."""
         if np.array_equal(positions, self.positions):
             return self
@@ -146,7 +146,7 @@ def splits_to_score(
         config = replace(config, encode_targets=True)  # another `name` resets the other keys
     try:
         run_data = network.data(config)
-    except (ConfigError, RunError):
+    except ConfigError, RunError:
         if not data:
             raise
         run_data = None  # too few to be split, say

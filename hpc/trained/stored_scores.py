@@ -173,12 +173,12 @@ def _read_row(run_dir: Path, epoch: int) -> dict[str, float]:
         with open_unlocked(run_dir / RECORD_FILE) as file:
             position = file["epochs/epoch"][()].tolist().index(epoch)
             return {name: float(column[position]) for name, column in file["epochs"].items()}
-    except (OSError, LookupError, ValueError, RuntimeError):
+    except OSError, LookupError, ValueError, RuntimeError:
         return {}
 
 
 def _read_scores(run_dir: Path) -> list[StoredScore]:
     try:
         return [StoredScore(**entry) for entry in json.loads((run_dir / SCORES_FILE).read_bytes())["scores"]]
-    except (FileNotFoundError, IsADirectoryError, PermissionError, ValueError, LookupError, TypeError):
+    except FileNotFoundError, IsADirectoryError, PermissionError, ValueError, LookupError, TypeError:
         return []  # `analysis` reports a damaged file, and evaluating again replaces it

@@ -165,7 +165,7 @@ class TrainedModel:
         """Turn the errors of a user's model on samples that were not checked before into a RunError."""
         try:
             yield
-        except (RunError, OSError, MemoryError):
+        except RunError, OSError, MemoryError:
             raise
         except Exception as error:
             advice = "give samples like those that it was trained on"

@@ -76,7 +76,7 @@ def holds_other_kind(folder: Path, model: Any) -> bool:
     """Return whether a folder has the configuration of a model with another architecture or vocabulary."""
     try:
         earlier = json.loads((folder / CONFIG_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return any(earlier.get(key) != getattr(model.config, key, None) for key in ("model_type", "vocab_size"))
 

@@ -65,7 +65,7 @@ def _is_artifact(file: Path) -> bool:
     try:
         with zipfile.ZipFile(file) as archive:
             return archive.comment == _COMMENT
-    except (OSError, zipfile.BadZipFile):
+    except OSError, zipfile.BadZipFile:
         return False
 
 

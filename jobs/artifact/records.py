@@ -81,7 +81,7 @@ class _TextEditor:
         try:
             values = json.loads(text)
             edited = self._edit_tuning(text) if name == TUNING_FILE else self._edit_values(name, values)
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except ValueError, LookupError, TypeError, AttributeError:
             return ""
         return text if edited == values else json.dumps(edited)
 

@@ -35,7 +35,7 @@ class StudyFile:
         """Return the file's keys."""
         return fix_winners(self.source, self.runs.keys(), self.cells) if self.source else list_runs(self.runs)
 
-    def join(self, other: "StudyFile") -> bool:
+    def join(self, other: StudyFile) -> bool:
         """Take the rows of another file if `submit` would make exactly the runs of both. Return whether it has."""
         cells = [*self.cells, *(cell for cell in other.cells if cell not in self.cells)]
         if self.kind != other.kind or not can_fix_together(cells):

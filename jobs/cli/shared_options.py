@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from difflib import get_close_matches
 from functools import wraps
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import typer
 from typer.core import TyperCommand, TyperGroup
@@ -30,7 +30,6 @@ OnlyRuns = Annotated[
     typer.Option(metavar="KEY=VALUE", help="Take only these runs of a sweep, such as stage=tuning. As for paper."),
 ]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 def override_args(context: typer.Context, words: Sequence[str], *keys: str) -> list[str]:
@@ -117,11 +116,11 @@ def split_overrides(words: Sequence[str], takes_value: Mapping[str, bool]) -> tu
 class PathExpandingTyper(typer.Typer):
     """A Typer application that expands all path arguments before it calls a command."""
 
-    def command(self, *args: Any, **options: Any) -> Callable[[_Command], _Command]:
+    def command[CommandT: Callable[..., Any]](self, *args: Any, **options: Any) -> Callable[[CommandT], CommandT]:
         """Return the decorator that registers a function as a command."""
         register = super().command(*args, **options)
 
-        def add(function: _Command) -> _Command:
+        def add(function: CommandT) -> CommandT:
             @wraps(function)
             def run(**given: Any) -> Any:
                 return function(**{name: _expand_paths(value) for name, value in given.items()})

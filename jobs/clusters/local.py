@@ -206,7 +206,7 @@ def _states_from_heartbeat(path: Path) -> dict[int, SchedulerState]:
         heartbeat = json.loads(heartbeat_path(path).read_text(encoding="utf-8"))
         fresh = time.time() - heartbeat["time"] < HEARTBEAT_TIMEOUT_S
         return {index: kind for kind in ("pending", "running") for index in heartbeat[kind]} if fresh else {}
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return {}
 
 

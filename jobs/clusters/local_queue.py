@@ -35,7 +35,7 @@ class LocalQueue:
         self.path = path
 
     @classmethod
-    def create(cls, path: Path, count: int) -> tuple["LocalQueue", int]:
+    def create(cls, path: Path, count: int) -> tuple[LocalQueue, int]:
         """Create a queue with `count` pending jobs; return it and the lock descriptor that the runner must inherit."""
         path.mkdir(mode=0o700)
         queue, descriptor = cls(path), try_lock_file(path / _RUNNER_FILE)
@@ -151,7 +151,7 @@ def _terminate_holder(running: Path) -> None:
         descriptor = os.pidfd_open(process)
     except ProcessLookupError:
         return
-    except (AttributeError, OSError):  # a kernel without pidfd: another process may have got the id just now
+    except AttributeError, OSError:  # a kernel without pidfd: another process may have got the id just now
         if is_file_locked(running):
             os.kill(process, signal.SIGTERM)
         return

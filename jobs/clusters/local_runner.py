@@ -70,7 +70,7 @@ class LocalSubmission:
         write_atomically(path, json.dumps(asdict(self)) + "\n")
 
     @classmethod
-    def read(cls, path: Path) -> "LocalSubmission":
+    def read(cls, path: Path) -> LocalSubmission:
         """Read a submission from its file."""
         values = json.loads(path.read_text(encoding="utf-8"))
         return cls(values["name"], values["time"], values["jobs"], Resources(**values["resources"]))

@@ -408,7 +408,7 @@ def _parse_seconds_left(job: dict[str, str]) -> float:
         return math.inf
     try:  # unlike EndTime, these depend neither on a time zone nor on SLURM_TIME_FORMAT
         return max(0.0, float(parse_seconds(job["TimeLimit"]) - parse_seconds(job["RunTime"])))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return 0.0
 
 

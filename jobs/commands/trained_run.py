@@ -46,4 +46,4 @@ def format_table(rows: Sequence[Sequence[str]], *, left: int) -> str:
     """Return the rows as aligned lines; the first `left` columns are left-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     forms = [f"{'<' if index < left else '>'}{width}" for index, width in enumerate(widths)]
-    return "\n".join("  ".join(map(format, row, forms)) for row in rows)
+    return "\n".join("  ".join(map(format, row, forms, strict=False)) for row in rows)

@@ -162,7 +162,7 @@ def _cpu_quota() -> float | None:
     try:
         quota, period = Path("/sys/fs/cgroup/cpu.max").read_text(encoding="ascii").split()
         return int(quota) / int(period)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

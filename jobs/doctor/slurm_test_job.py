@@ -237,7 +237,7 @@ def _collect_findings(
     try:
         outcome: Mapping[str, Any] = json.loads((folder / OUTCOME_FILE).read_text(encoding="utf-8"))
         output = (folder / OUTPUT_FILE).read_text(encoding="utf-8", errors="replace")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         log = job_log_path(folder, job)
         script_output = log.read_text(encoding="utf-8", errors="replace") if log.exists() else None
         state, reason = (status.state, status.reason) if status else ("", "")

@@ -110,7 +110,7 @@ class RankMonitor:
                 if self._first_exited and self._patience_s is not None:
                     late = time.monotonic() + self._patience_s
 
-    def _open_new_ranks(self, poll: "select.poll") -> None:
+    def _open_new_ranks(self, poll: select.poll) -> None:
         """Open pidfds for the ranks that have written a heartbeat since this launch."""
         for beat in read_heartbeats(self._run_dir):
             if beat["heartbeat"] < self._began or beat["rank"] in self._pidfds.values() or beat["host"] != HOST:
@@ -131,7 +131,7 @@ def _is_descendant(pid: int) -> bool:
     while pid > 1 and pid != os.getpid():
         try:
             pid = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             return False
     return pid > 1
 

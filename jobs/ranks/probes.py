@@ -206,7 +206,7 @@ def run_with_timeout(
     return CommandResult(ok=True, out=out, problem="", err=err)
 
 
-def _kill_process_group(child: "subprocess.Popen[str]") -> None:
+def _kill_process_group(child: subprocess.Popen[str]) -> None:
     """Send SIGTERM, so that mpiexec stops its ranks, then SIGKILL. A process stuck in the kernel is left behind."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):

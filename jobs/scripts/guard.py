@@ -136,7 +136,7 @@ class Guard:
             self._terminate_at = self._stopped_at + ScriptLog(self._run_dir).listening * _TERMINATE_AT * self._signal_s
         return self._stopped_at < math.inf
 
-    def _wait(self, child: "subprocess.Popen[bytes]", send_sigterm: Callable[[], None], *, kill_at: float) -> int:
+    def _wait(self, child: subprocess.Popen[bytes], send_sigterm: Callable[[], None], *, kill_at: float) -> int:
         """Wait for the child, and return its exit code. `kill_at` is a fraction of the time that a stop has."""
         while True:
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -148,7 +148,7 @@ class Guard:
             if os.getppid() != self._parent or time.monotonic() > self._stopped_at + kill_at * self._signal_s:
                 _kill_all(child)
 
-    def _end_leftovers(self, child: "subprocess.Popen[bytes]") -> None:
+    def _end_leftovers(self, child: subprocess.Popen[bytes]) -> None:
         """End the processes that have outlived the child."""
         patience_s = STOPPING_LEFTOVER_S if self._is_stopping() else LEFTOVER_S
         until = min(time.monotonic() + patience_s, self._stopped_at + _KILL_AT * self._signal_s)
@@ -170,7 +170,7 @@ class Guard:
 
 def _start_child(
     words: Sequence[str], env: Mapping[str, str], directory: str | None = None, output: int | None = None
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     """Start a process in a session of its own. It inherits the descriptors through which MPI finds its peers."""
     here = os.getpid()
 
@@ -184,7 +184,7 @@ def _start_child(
     )  # fmt: skip
 
 
-def _kill_all(child: "subprocess.Popen[bytes]") -> None:
+def _kill_all(child: subprocess.Popen[bytes]) -> None:
     with contextlib.suppress(OSError):  # the group is empty
         os.killpg(child.pid, signal.SIGKILL)
     kill_descendants()

@@ -108,7 +108,7 @@ def _lacks_module(python: str, package: str, _directory: Path) -> bool:
     line = (python, "-c", _FIND_MODULE, package)
     try:
         return subprocess.run(line, capture_output=True, timeout=_TIMEOUT_S, check=False).returncode == 3
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
 
 

@@ -178,7 +178,7 @@ def _literal(node: ast.expr | None, constants: Mapping[str, Any]) -> Any:
         return constants.get(node.id)
     try:
         return None if node is None else ast.literal_eval(node)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

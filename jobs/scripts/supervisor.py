@@ -197,7 +197,7 @@ class Supervisor:
     def _is_stopping(self) -> bool:
         return self._stop.requested or (self._run_dir / STOP_FILE).exists()
 
-    def _send_stop(self, child: "subprocess.Popen[bytes]") -> None:
+    def _send_stop(self, child: subprocess.Popen[bytes]) -> None:
         """Ask the guards to stop the script. srun passes the signal on, and other nodes may see the file late."""
         with contextlib.suppress(OSError):
             request_stop(self._run_dir)

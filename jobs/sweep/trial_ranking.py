@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Mapping
 from itertools import groupby
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 State = Literal["open", "paused", "done", "diverged", "unread", "failed", "cancelled", "interrupted"]
 """How far a run or a trial is. The files of searches store these words.
@@ -36,15 +36,14 @@ score, which may turn `done` or `paused` into `diverged` or `unread`.
 A trial may have a run for each of several seeds. `Cell.read_trial` combines their states for tuning, and `mean_result`
 for TPE. Under halving a trial is one run, which also has a `Phase` (``search/halving/promotion.py``).
 """
-_Trial = TypeVar("_Trial")
 
 
-def rank_trials(
-    scores: Mapping[_Trial, float],
-    tie_break: Callable[[_Trial], Any],
+def rank_trials[TrialT](
+    scores: Mapping[TrialT, float],
+    tie_break: Callable[[TrialT], Any],
     tolerance: float = 0.0,
-    diverged: Mapping[_Trial, float] = {},
-) -> Iterator[_Trial]:
+    diverged: Mapping[TrialT, float] = {},
+) -> Iterator[TrialT]:
     """Yield the trials by the share of their runs that have `diverged`, then by score, then by `tie_break`.
 
     The lowest comes first, and equal trials keep their order. A score within the relative `tolerance` of the lowest
@@ -60,6 +59,8 @@ def rank_trials(
         yield from tied if len(tied) == 1 else sorted(tied, key=tie_break)
 
 
-def best_trial(scores: Mapping[_Trial, float], tie_break: Callable[[_Trial], Any], tolerance: float = 0.0) -> _Trial:
+def best_trial[TrialT](
+    scores: Mapping[TrialT, float], tie_break: Callable[[TrialT], Any], tolerance: float = 0.0
+) -> TrialT:
     """Return the first trial of :func:`rank_trials`."""
     return next(rank_trials(scores, tie_break, tolerance))

@@ -1,15 +1,15 @@
 """Undo what newer defaults do to attention and to scaled layers, to load the state of a training without them."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import isclose
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import nn
+from torch.optim import Optimizer
 
 from structlearn.arguments import method_defaults as defaults
-from structlearn.methods.method import unwrap_alrao
+from structlearn.methods.method import Method, Setting, unwrap_alrao
 from structlearn.methods.scala import Scaled as ScalingMethod
 from structlearn.methods.shrinknets import shrinknets
 from structlearn.methods.sparsity import Sparsity
@@ -23,13 +23,6 @@ from structlearn.shrinknets.switch_layer import (
     detach_switch,
 )
 from structlearn.torch_utils.attention import resize_attention
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from torch.optim import Optimizer
-
-    from structlearn.methods.method import Method, Setting
 
 
 def methods_with_attention(methods: Sequence[Method]) -> list[str]:

@@ -1,12 +1,8 @@
 """Upgrades of the state dicts that methods and trainings of earlier releases have saved. Each runs at loading."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
 
 def upgrade_alrao_group(group: dict[str, Any], clip_units: object) -> None:

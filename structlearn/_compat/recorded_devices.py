@@ -11,5 +11,5 @@ def earlier_devices(record: Path) -> list[str]:
     try:
         with open_unlocked(record) as file:
             return [json.loads(file.attrs["versions"])["hardware"]]
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return ["not recorded"]

@@ -73,11 +73,11 @@ def takes_option(name: str, key: str) -> bool | None:
     if (path := find_source_file(module, installed=True)) is not None:
         try:
             return _takes_in_source(path.read_bytes(), function, key)
-        except (OSError, SyntaxError, ValueError):  # the import will report it
+        except OSError, SyntaxError, ValueError:  # the import will report it
             return None
     try:
         parameters = inspect.signature(attrgetter(function)(sys.modules[module])).parameters
-    except (KeyError, AttributeError, TypeError, ValueError):
+    except KeyError, AttributeError, TypeError, ValueError:
         return None
     return key in parameters or (None if any(each.kind is each.VAR_KEYWORD for each in parameters.values()) else False)
 

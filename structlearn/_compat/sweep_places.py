@@ -14,7 +14,7 @@ def find_submitted_sweep_dir(logs: Path, submissions: Sequence[Any]) -> str:
         for job in submission.jobs:
             try:
                 return _read_sweep_dir(logs, submission.cluster, job)
-            except (OSError, ValueError, LookupError, TypeError):
+            except OSError, ValueError, LookupError, TypeError:
                 return ""
     return ""
 

@@ -1,18 +1,14 @@
 """Studies of versions up to 0.4, whose cells have no rule, and only the mean score of each trial."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from structlearn.arguments.stored_json import to_json
-from structlearn.arguments.tuning_file import RunScore
+from structlearn.arguments.tuning_file import RunScore, Trial
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.sweep.search.results import read_progress
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from structlearn.arguments.tuning_file import Trial
     from structlearn.jobs.sweep.search.tuning.cell import Cell
     from structlearn.jobs.sweep.search.tuning.state import Study
     from structlearn.jobs.sweep.state.sweep_folder import PlannedRun
@@ -21,7 +17,7 @@ _WINNING_LOSS: Final = -1e300
 """Stands for the unknown loss of a winner, which has won its ties."""
 
 
-def remember_old_scores(study: Study, cells: Iterable[Cell]) -> None:
+def remember_old_scores(study: "Study", cells: "Iterable[Cell]") -> None:
     """Let a study remember the runs of the finished trials of such cells."""
     for cell in cells:
         for index, trial in enumerate(cell.trials):
@@ -29,7 +25,7 @@ def remember_old_scores(study: Study, cells: Iterable[Cell]) -> None:
                 _remember_trial(study, cell, trial, is_winner=index == cell.winner)
 
 
-def _remember_trial(study: Study, cell: Cell, trial: Trial, *, is_winner: bool) -> None:
+def _remember_trial(study: "Study", cell: "Cell", trial: Trial, *, is_winner: bool) -> None:
     """Read a trial's runs. Those whose records are gone get the score that gives the stored mean."""
     for run in trial.runs:
         if run not in study.scores:
@@ -42,7 +38,7 @@ def _remember_trial(study: Study, cell: Cell, trial: Trial, *, is_winner: bool) 
     trial.sum_up([study.scores[run] for run in trial.runs])
 
 
-def upgrade_cells(study: Study, listed: Mapping[str, PlannedRun]) -> None:
+def upgrade_cells(study: "Study", listed: "Mapping[str, PlannedRun]") -> None:
     """Give such cells the rule of their runs and the code of their sources, before a submission changes these."""
     remember_old_scores(study, study.cells)
     for cell in study.cells:

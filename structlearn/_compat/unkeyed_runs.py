@@ -1,8 +1,8 @@
 """Runs whose sweep does not list their training: those of versions up to 0.4, and those of a list that was lost."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from structlearn.hpc.config import yaml_io
@@ -17,13 +17,10 @@ from structlearn.jobs.sweep.file.training_runs import describe_training
 from structlearn.jobs.sweep.state.selection_rule import FILE_ERRORS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
     from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 
-def read_trainings(folder: SweepFolder, listed: Mapping[str, PlannedRun]) -> dict[str, Training]:
+def read_trainings(folder: "SweepFolder", listed: "Mapping[str, PlannedRun]") -> dict[str, Training]:
     """Return the trainings that the list lacks, from the frozen configurations. A damaged folder has none.
 
     The ids of these runs may hash other metrics, another monitor, or the name of a variant.

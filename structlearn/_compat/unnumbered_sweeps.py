@@ -1,7 +1,6 @@
 """Sweeps whose folders do not store their set of defaults."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -9,12 +8,10 @@ from typing import TYPE_CHECKING
 from structlearn.hpc.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from structlearn.jobs.sweep.file.expansion import ExpandedSweep
 
 
-def infer_sweep_defaults(expand: Callable[[int], ExpandedSweep], latest: int) -> ExpandedSweep:
+def infer_sweep_defaults(expand: "Callable[[int], ExpandedSweep]", latest: int) -> "ExpandedSweep":
     """Expand a sweep whose folder stores no number: a new one, or one from before the number was stored.
 
     Each run gets the set under which it already has a folder. New runs get the set that explains most folders.

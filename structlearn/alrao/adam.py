@@ -1,8 +1,6 @@
 """Alrao-Adam: Adam with one learning rate per unit (Wolinski 2020, section 2.9.4)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -11,9 +9,7 @@ from structlearn.alrao.array_backend import to_backend_array
 from structlearn.alrao.per_unit_optimizer import PerUnit
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive, check_share
-
-if TYPE_CHECKING:
-    from structlearn.inspection.weight_decay import Decay
+from structlearn.inspection.weight_decay import Decay
 
 
 class Adam(PerUnit):

@@ -5,8 +5,6 @@ both libraries. On the CPU, within a training step, numpy takes 1 us where torch
 computes without a synchronization.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

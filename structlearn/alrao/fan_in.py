@@ -1,7 +1,5 @@
 """How many inputs each output of a layer adds up, where the layer's units do not tell it."""
 
-from __future__ import annotations
-
 from math import log, prod
 from typing import NamedTuple
 

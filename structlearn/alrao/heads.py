@@ -1,10 +1,9 @@
 """K copies of an output layer in one module: one product forward, and two kinds of gradients backward."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -12,9 +11,6 @@ from torch.nn.functional import linear
 
 from structlearn.alrao.head_memory import bytes_per_head, device_memory, warn_heads_cannot_fit
 from structlearn.arguments.checks import check_count
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class Heads(nn.Module):

@@ -1,7 +1,5 @@
 """Learning rates: random ones for units, a regular grid for heads."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

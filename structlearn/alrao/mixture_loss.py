@@ -1,7 +1,5 @@
 """The loss of a mixture of heads, with the gradients of the mixture and of each head's own loss in closed form."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final, Literal
 

@@ -1,16 +1,16 @@
 """The `Alrao` wrapper: a model with K copies of its output layer, mixed by the switch posterior."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math
+from collections.abc import Callable
 from math import prod
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
 from structlearn.alrao.heads import Heads
@@ -26,11 +26,6 @@ from structlearn.structure.coupled_sets import Axis
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
 from structlearn.torch_utils.model_outputs import find_logits, with_logits
 from structlearn.torch_utils.model_traits import ModelTraits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch.optim import Optimizer
 
 _LOG: Final = logging.getLogger("structlearn")
 LOSS_BOUND_FACTOR: Final = {"classification": 4.0, "regression": 100.0}

@@ -1,10 +1,9 @@
 """Base class of the optimizers with one learning rate per unit, including the handling of diverged units."""
 
-from __future__ import annotations
-
 import warnings
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -21,15 +20,10 @@ from structlearn.alrao.step_clipping import StepClipper
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive
 from structlearn.inspection.unit_table import UnitTable, build_unit_table, max_abs_per_unit
-from structlearn.inspection.weight_decay import no_decay_parameters
+from structlearn.inspection.weight_decay import Decay, no_decay_parameters
+from structlearn.structure import Cut
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 from structlearn.torch_utils.sparse_gradients import densify_gradients
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from structlearn.inspection.weight_decay import Decay
-    from structlearn.structure import Cut
 
 LOST_GROWTH_FRACTION: Final = 0.5
 """After a loss out of bounds, a unit is disabled if its weights have grown by at least this fraction of the fastest

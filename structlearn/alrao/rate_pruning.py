@@ -1,9 +1,8 @@
 """Pruning a layer's units by learning rate, after training (Wolinski 2020, section 2.6.4, algorithm 2, figure 2.4)."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping
 from math import isfinite, isnan
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -12,9 +11,6 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_interval
 from structlearn.inspection.fx_graph import last_layer
 from structlearn.inspection.unit_table import UnitTable, build_unit_table
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 Filling = Literal["zero", "noise", "initial"]
 

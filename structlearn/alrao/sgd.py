@@ -1,8 +1,6 @@
 """Alrao-SGD: stochastic gradient descent with one learning rate per unit (Wolinski 2020, algorithm 1)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -10,9 +8,7 @@ from torch import Tensor, nn
 from structlearn.alrao.per_unit_optimizer import PerUnit
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive, check_share
-
-if TYPE_CHECKING:
-    from structlearn.inspection.weight_decay import Decay
+from structlearn.inspection.weight_decay import Decay
 
 
 class SGD(PerUnit):

@@ -1,8 +1,6 @@
 """A per-layer cap on learning rates, from the norms of weights and gradients, that keeps units from diverging."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
@@ -10,9 +8,6 @@ from torch import Tensor
 
 from structlearn.alrao.array_backend import array_backend_of, to_backend_array
 from structlearn.alrao.fan_in import FanIn
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 
 class StepClipper:

@@ -1,9 +1,8 @@
 """The switch distribution: weights for several predictors, the best of which changes over time."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Callable
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -13,9 +12,6 @@ from structlearn.alrao.array_backend import array_backend_of, to_backend_array
 from structlearn.alrao.mixture_loss import is_within_range
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_count, check_share
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class Switch(nn.Module):

@@ -3,15 +3,10 @@
 Every message gives the value that was passed, the values that are allowed, and the fix.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from difflib import get_close_matches
 from math import isfinite
 from numbers import Integral
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 def check_choice(what: str, given: str, allowed: Iterable[str]) -> None:

@@ -50,5 +50,5 @@ def to_number(value: Any) -> float:
     """Return a value as a number; NaN if it is none."""
     try:
         return float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return math.nan

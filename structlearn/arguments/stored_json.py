@@ -6,9 +6,7 @@ It may hold another such object, or a list of them.
 
 from collections.abc import Callable, Mapping
 from functools import cache
-from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
-
-_Stored = TypeVar("_Stored")
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 
 def to_json(stored: object) -> dict[str, Any]:
@@ -23,7 +21,7 @@ def to_json(stored: object) -> dict[str, Any]:
     return values
 
 
-def from_json(kind: Callable[..., _Stored], values: Mapping[str, Any], **fields: Any) -> _Stored:
+def from_json[StoredT](kind: Callable[..., StoredT], values: Mapping[str, Any], **fields: Any) -> StoredT:
     """Return an object with these `fields` and the stored ones. Raises TypeError if a required key is missing."""
     for name, key, inner in _list_fields(kind):
         if key not in values:

@@ -237,7 +237,7 @@ class TuningFile:
     models: Annotated[list[SourceModel], "models"] = field(default_factory=list)
 
     @classmethod
-    def parse(cls, content: bytes | str) -> "TuningFile":
+    def parse(cls, content: bytes | str) -> TuningFile:
         """Read a file of any version. Raises ValueError if it is damaged."""
         try:
             values = json.loads(content)

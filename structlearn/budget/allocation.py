@@ -1,20 +1,15 @@
 """Choose the width of each coupled set, so that a given cost keeps as much importance as possible."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
+from collections.abc import Sequence
 from functools import partial
 from itertools import permutations
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from numpy.typing import NDArray
-
-    from structlearn.budget.cost_model import Widths
+from structlearn.budget.cost_model import Widths
 
 PREFERRED_MULTIPLE: Final = 8
 """Vector units of CPUs and tensor cores of GPUs work on blocks of eight channels, or on multiples of that."""

@@ -4,21 +4,16 @@ The polynomial only plans the cuts. It cannot know latency, products of activati
 the last cut is measured on a copy as it would be exported.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from structlearn.structure import Structure
 from structlearn.structure.residual_blocks import is_inside
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.structure import Structure
-
-Widths: TypeAlias = NDArray[np.int64]
+type Widths = NDArray[np.int64]
 """The number of units in each coupled set, [sets]."""
 
 

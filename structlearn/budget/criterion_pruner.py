@@ -1,29 +1,22 @@
 """`budget` with a user's criterion in place of the Taylor importance."""
 
-from __future__ import annotations
-
-from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from structlearn.budget.cut_schedule import CutSchedule
 from structlearn.budget.importance import BudgetPruner, gathering_interval
-from structlearn.pruning.criterion import CustomPruningError
+from structlearn.budget.size_limit import SizeLimit
+from structlearn.interfaces.process_group import Collectives
+from structlearn.pruning.criterion import CustomPruningError, UnitCriterion
 from structlearn.pruning.cut_decision import Decision
 from structlearn.pruning.unit_tensors import UnitTensors
+from structlearn.structure import Cut, Example
 from structlearn.torch_utils.example_inputs import call_with_arguments, place_example
 from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-
-    from structlearn.budget.cut_schedule import CutSchedule
-    from structlearn.budget.size_limit import SizeLimit
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.pruning.criterion import UnitCriterion
-    from structlearn.structure import Cut, Example
 
 
 class CriterionPruner(BudgetPruner):

@@ -4,8 +4,6 @@ The cuts count the run's steps, and a checkpoint holds their schedule; a resumed
 only fine-tune longer. Other ranks or fewer epochs move the remaining cuts, so that the budget is always met.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from dataclasses import dataclass
 from functools import cached_property

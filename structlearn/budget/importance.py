@@ -4,31 +4,25 @@ It is computed from a unit's outgoing weights and their gradients. Unlike hooks 
 the forward pass, and unlike BatchNorm's scales, it works in any model.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from structlearn._compat.method_states import upgrade_budget_state, upgrade_importance
 from structlearn.budget.cost_model import widths_of
 from structlearn.budget.cut_schedule import MAX_CUTS, CutSchedule
 from structlearn.budget.outgoing_weights import OutgoingWeights
 from structlearn.budget.shapes import REMOVAL_LOSS, REMOVAL_LOSS_FROM_SCRATCH
+from structlearn.budget.size_limit import SizeLimit
 from structlearn.budget.step_pruner import StepPruner
 from structlearn.budget.unit_scales import UnitScales, scaled_parameters
+from structlearn.pruning.cut_decision import Decision
+from structlearn.structure import Cut, Plan, Structure
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
-
-if TYPE_CHECKING:
-    from torch.optim import Optimizer
-
-    from structlearn.budget.size_limit import SizeLimit
-    from structlearn.pruning.cut_decision import Decision
-    from structlearn.structure import Cut, Plan, Structure
-
 
 CUTS_FROM_SCRATCH: Final = 10
 """The most cuts from scratch. Each one takes time, and makes `auto` find new bases for its matrix steps."""

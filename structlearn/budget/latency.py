@@ -1,37 +1,29 @@
 """Latency as a measure of size: the time of a forward pass on the model's device."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from functools import cached_property
 from itertools import combinations
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from structlearn.budget.allocation import PREFERRED_MULTIPLE, TOLERANCE
 from structlearn.budget.cost_model import CostModel, Term, widths_of
-from structlearn.budget.measures import Measure, flop_terms, parameter_terms
+from structlearn.budget.measures import Measure, PrunedCopy, flop_terms, parameter_terms
 from structlearn.budget.shapes import Shapes
-from structlearn.structure import Plan
+from structlearn.structure import Plan, Structure
 from structlearn.torch_utils.example_inputs import (
+    Example,
     call_with_arguments,
     example_arguments,
     map_arguments,
 )
 from structlearn.torch_utils.flop_count import batch_size_of
 from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from numpy.typing import NDArray
-
-    from structlearn.budget.measures import PrunedCopy
-    from structlearn.structure import Structure
-    from structlearn.torch_utils.example_inputs import Example
 
 
 class Effort(NamedTuple):

@@ -1,27 +1,20 @@
 """The measures of a model's size that can be counted: parameters and FLOPs."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
 from math import isclose
-from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 from torch import nn
 
 from structlearn.budget.allocation import NARROW_MULTIPLE
 from structlearn.budget.cost_model import CostModel, Term
-from structlearn.structure import Plan
-from structlearn.torch_utils.example_inputs import place_example
+from structlearn.structure import Plan, Structure
+from structlearn.torch_utils.example_inputs import Example, place_example
 from structlearn.torch_utils.flop_count import FlopCounter, flops_by_module
 
-if TYPE_CHECKING:
-    from structlearn.structure import Structure
-    from structlearn.torch_utils.example_inputs import Example
-
-PrunedCopy: TypeAlias = Callable[[Plan], nn.Module]
+type PrunedCopy = Callable[[Plan], nn.Module]
 """Returns a copy of the model as it would be exported after one more cut, in evaluation mode."""
 WEIGHT_NORM_SCALES = ("_g", ".original0")
 """Endings of the names of weight normalization's magnitudes, which take no part in a layer's product."""

@@ -1,23 +1,17 @@
 """The weights that read each unit. Scaling them is the same as scaling the unit's output, and needs no hook."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Container
+from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
+from structlearn.structure import Structure
 from structlearn.torch_utils.reductions import sum_except_axis, upcast
 from structlearn.torch_utils.shards import full_tensor, local_shard, part_for
-
-if TYPE_CHECKING:
-    from collections.abc import Container
-
-    from numpy.typing import NDArray
-
-    from structlearn.structure import Structure
 
 
 class GroupSums:

@@ -1,23 +1,16 @@
 """Weigh depth against width, and keep the layers of a uniform model alike."""
 
-from __future__ import annotations
-
 import re
+from collections.abc import Sequence
 from math import gcd, inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from structlearn.budget.allocation import Allocation, values_of_widths
-from structlearn.budget.cost_model import widths_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from numpy.typing import NDArray
-
-    from structlearn.budget.cost_model import CostModel, Widths
-    from structlearn.structure import Structure
+from structlearn.budget.cost_model import CostModel, Widths, widths_of
+from structlearn.structure import Structure
 
 REMOVAL_LOSS: Final = 2.0
 """A set in a removed block loses this times its total importance: as much as by keeping 14 % of it. Unlike a set in a

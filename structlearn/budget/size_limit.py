@@ -1,41 +1,32 @@
 """A size budget for one model: it turns the importance of units into plans that meet the budget."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from math import floor, inf
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor, nn
 
 from structlearn.arguments.option_error import OptionError
 from structlearn.arguments.sizes import Size, format_size
 from structlearn.budget.allocation import TOLERANCE
-from structlearn.budget.cost_model import CostModel, widths_of
+from structlearn.budget.cost_model import CostModel, Term, Widths, widths_of
 from structlearn.budget.latency import Latency
-from structlearn.budget.measures import Flops, Measure, Parameters, flop_terms, parameter_terms
+from structlearn.budget.measures import Flops, Measure, Parameters, PrunedCopy, flop_terms, parameter_terms
 from structlearn.budget.shapes import Shapes, ShapeSearch
 from structlearn.budget.size_report import unpruned_lines
+from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.replicas import Replicas
-from structlearn.structure import Plan
+from structlearn.structure import Plan, Structure
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
-from structlearn.torch_utils.example_inputs import place_arguments, place_example
+from structlearn.torch_utils.example_inputs import Example, place_arguments, place_example
 from structlearn.torch_utils.flop_count import FlopCounter, batch_size_of, flops_by_module, is_count_per_sample
 from structlearn.torch_utils.model_copy import copy_model
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    import numpy as np
-    from numpy.typing import NDArray
-    from torch import Tensor, nn
-
-    from structlearn.budget.cost_model import Term, Widths
-    from structlearn.budget.measures import PrunedCopy
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.structure import Structure
-    from structlearn.torch_utils.example_inputs import Example
-
-Importances: TypeAlias = "Sequence[NDArray[np.float64]]"
+type Importances = Sequence[NDArray[np.float64]]
 """For each set, the importance of its units in descending order."""
 SHORTER_CUTS: Final = (1.0, 0.3, 0.1)
 """The fractions of its planned step that an earlier cut tries, until one stays above the limit."""

@@ -1,20 +1,15 @@
 """Texts for the user: which layers pruning leaves whole and why, and the widths that it has left of the others."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
+from structlearn.budget.cost_model import Term
+from structlearn.structure import Structure
 from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.unreached.protection import MAX_LISTED, listed
 from structlearn.torch_utils.model_traits import user_layer_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from structlearn.budget.cost_model import Term
-    from structlearn.structure import Structure
 
 MAX_REASONS: Final = 3
 NOTABLE_SHARE: Final = 0.05

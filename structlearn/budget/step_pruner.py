@@ -1,34 +1,26 @@
 """`StepPruner`: the base class of pruners that reach a size by cuts between training steps."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
-from contextlib import nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from torch import Tensor
+from torch.optim import Optimizer
 
 from structlearn.budget.cut_schedule import CutSchedule
+from structlearn.budget.size_limit import SizeLimit
+from structlearn.interfaces.process_group import Collectives
+from structlearn.pruning import Phase
 from structlearn.pruning.cut_decision import Decision
 from structlearn.pruning.pruner import BasePruner
-from structlearn.structure import Plan
+from structlearn.structure import Plan, Structure
 from structlearn.structure.norm_correction import normalization_shifts
 from structlearn.structure.unit_merging import merging_shifts
 from structlearn.torch_utils.shards import full_tensor, has_shards, shard_like
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-
-    from torch import Tensor
-    from torch.optim import Optimizer
-
-    from structlearn.budget.size_limit import SizeLimit
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.pruning import Phase
-    from structlearn.structure import Structure
 
 
 @dataclass

@@ -3,40 +3,31 @@
 A feedback controller sets the strength, so that the model shrinks to that size in time.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict
 from functools import cached_property
 from math import inf, log
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor
+from torch.optim import Optimizer
 
 from structlearn._compat.method_states import upgrade_target_state
 from structlearn.budget.allocation import PREFERRED_MULTIPLE
 from structlearn.budget.cost_model import widths_of
 from structlearn.budget.cut_schedule import MIN_INTERVAL, CutSchedule
 from structlearn.budget.importance import MEMORY, TaylorImportance
-from structlearn.budget.size_limit import keep_best
+from structlearn.budget.size_limit import SizeLimit, keep_best
 from structlearn.budget.step_pruner import StepPruner
 from structlearn.penalties.penalty import existing_gradients
+from structlearn.pruning import Verdict
 from structlearn.pruning.cut_decision import Decision, absorption_shifts
-from structlearn.structure import Plan
+from structlearn.pruning.pruner import StrengthPruner
+from structlearn.structure import Cut, Plan
+from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.reductions import upcast
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from torch import Tensor
-    from torch.optim import Optimizer
-
-    from structlearn.budget.size_limit import SizeLimit
-    from structlearn.pruning import Verdict
-    from structlearn.pruning.pruner import StrengthPruner
-    from structlearn.structure import Cut
-    from structlearn.torch_utils.example_inputs import Example
-
 
 PENALTY_SHARE: Final = 0.5
 """The fraction of the steps after which the size is reached by default. A penalty needs time to take effect."""

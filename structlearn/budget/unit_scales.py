@@ -7,18 +7,14 @@ The penalty is proportional to what a unit costs, as in MorphNet (Gordon et al. 
 each set's scales, and shrinking all units alike. Either loses more than half of the gain.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
-if TYPE_CHECKING:
-    from torch.optim import Optimizer
-
-    from structlearn.budget.allocation import Cost
-    from structlearn.budget.cost_model import Widths
+from structlearn.budget.allocation import Cost
+from structlearn.budget.cost_model import Widths
 
 PENALTY: Final = 0.5
 """The gradient of the penalty on a unit of average cost, relative to the mean absolute gradient of the scales."""

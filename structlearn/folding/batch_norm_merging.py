@@ -1,9 +1,8 @@
 """Merging of BatchNorms into the preceding layers for inference, and its inverse."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -14,9 +13,6 @@ from torch.nn.utils.parametrize import is_parametrized
 from structlearn.folding.output_equivalence import FULL_PRECISION, ReferenceOutputs, is_unmodified
 from structlearn.inspection.fx_graph import modules_used_once, trace_graph
 from structlearn.torch_utils.restore_state import use_buffer_copies
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 CONVOLUTIONS: Final = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 BATCH_NORMS: Final = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)

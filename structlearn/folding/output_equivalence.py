@@ -1,19 +1,15 @@
 """Checks that a simplified or exported model computes what the original does."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.tasks.batch_tree import iter_tensors
 from structlearn.torch_utils.restore_state import seed_generators, use_buffer_copies
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
 
 NUM_TEST_SAMPLES: Final = 6
 TOLERANCE: Final = 1e-3

@@ -1,19 +1,14 @@
 """Affine rescaling of a model's outputs, folded into its last layer where possible."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, fx, nn
 
 from structlearn.folding.output_equivalence import FULL_PRECISION, is_unmodified
 from structlearn.inspection.fx_graph import modules_used_once, trace_graph
 from structlearn.torch_utils.model_outputs import find_logits, with_logits
 from structlearn.torch_utils.restore_state import use_buffer_copies
-
-if TYPE_CHECKING:
-    from torch import fx
 
 FOLDABLE_LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 

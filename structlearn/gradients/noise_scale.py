@@ -4,19 +4,13 @@ The gradient g of B samples has E|g|^2 = |G|^2 + tr(S) / B, where G is the true 
 sample's. tr(S) / |G|^2 is the noise scale: the batch at which noise and signal are equally large (McCandlish 2018).
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import torch
+from torch import Tensor, nn
 
 from structlearn.gradients.trainable_parameters import Trained, squared_norm
 from structlearn.torch_utils.restore_state import trial_pass
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch import Tensor, nn
 
 
 def sample_variance(model: nn.Module, compute: Callable[[], tuple[Tensor, Tensor]], *, axis: int = 0) -> Tensor:

@@ -1,20 +1,14 @@
 """How the loss and its gradient change along the gradient (Santurkar 2018)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_positive
 from structlearn.gradients.trainable_parameters import Trained, squared_norm
 from structlearn.torch_utils.restore_state import preserve_values, trial_pass
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch import nn
 
 LR_MULTIPLES: Final = (0.5, 1.0, 2.0, 4.0)
 """The rates r that are tried, as multiples of the learning rate."""

@@ -1,16 +1,11 @@
 """The trainable parameters of a model, and their gradients with sparsity masks applied."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, masked_weight
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class Trained:

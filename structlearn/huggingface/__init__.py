@@ -1,26 +1,27 @@
 """transformers' `Trainer` for a prepared model. Nothing imports this module, so transformers stays optional."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import warnings
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 import transformers
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
+from torch.optim import Optimizer
 from transformers.trainer_utils import get_last_checkpoint
 
 from structlearn._compat.trainer_state import restore_trainer_leads
 from structlearn.budget import StepPruner
 from structlearn.huggingface.huggingface_job import OLD_TRANSFORMERS, JobCallback
 from structlearn.interfaces.process_group import Collectives
+from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.regularizers import Shade, Variational
@@ -32,13 +33,6 @@ from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 from structlearn.training import Training
 from structlearn.training.prepare_model import model_inputs
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from torch.optim import Optimizer
-
-    from structlearn.interfaces.weight_average import WeightAverage
 
 __all__ = ["JobCallback", "Trainer"]
 

@@ -1,17 +1,11 @@
 """How the correlation of two inputs grows with depth, in an infinitely wide network on the edge of chaos."""
 
-from __future__ import annotations
-
 from math import asin, pi, sqrt
-from typing import TYPE_CHECKING
 
 import torch
 
-from structlearn.initialisation.meanfield import MeanField, gauss_legendre, values_and_slopes
-
-if TYPE_CHECKING:
-    from structlearn.initialisation.edge_of_chaos_solver import Edge
-    from structlearn.initialisation.meanfield import Activation
+from structlearn.initialisation.edge_of_chaos_solver import Edge
+from structlearn.initialisation.meanfield import Activation, MeanField, gauss_legendre, values_and_slopes
 
 
 @torch.no_grad()

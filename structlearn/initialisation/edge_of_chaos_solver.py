@@ -1,7 +1,5 @@
 """The edge of chaos: standard deviations of weights and biases that preserve the gradient norm across layers."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import numpy as np

@@ -1,8 +1,7 @@
 """Finding the layers of a model that are initialized, and the activation function between them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, TypeAlias
+from collections.abc import Mapping
+from typing import Final
 
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
@@ -10,11 +9,8 @@ from torch.nn.modules.batchnorm import _NormBase
 from structlearn.inspection.fx_graph import last_layer, trace_graph
 from structlearn.models.activations import MaxMin
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-Layer: TypeAlias = nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
-Layers: TypeAlias = "Mapping[str, Layer]"
+type Layer = nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
+type Layers = Mapping[str, Layer]
 LINEAR_LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 NORM_LAYERS: Final = (_NormBase, nn.GroupNorm, nn.LayerNorm, nn.RMSNorm)
 _NOT_ELEMENTWISE: Final = (nn.MultiheadAttention, nn.Softmax, nn.Softmax2d, nn.Softmin, nn.LogSoftmax)

@@ -1,7 +1,5 @@
 """Mean-field theory: how an infinitely wide layer changes the variance of activations and the norm of gradients."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from math import pi, sqrt

@@ -1,10 +1,9 @@
 """Constant factors on residual branches, which keep activations bounded at any depth (Hayou 2021)."""
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Callable, Mapping
 from math import log, sqrt
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import nn
@@ -12,9 +11,6 @@ from torch import nn
 from structlearn.arguments.checks import check_choice
 from structlearn.initialisation.find_layers import LINEAR_LAYERS, NORM_LAYERS
 from structlearn.models.base import Block
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 SCALES: Final[Mapping[str, Callable[[int, int], float]]] = {
     "none": lambda _place, _blocks: 1.0,

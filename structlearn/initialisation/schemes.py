@@ -3,29 +3,28 @@
 LSUV and the edge of chaos are data-dependent: their weights are scaled by the statistics of a batch.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping
 from math import isfinite, sqrt
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_choice
 from structlearn.arguments.spellings import released_value
-from structlearn.initialisation.edge_of_chaos_solver import edge_of_chaos
-from structlearn.initialisation.find_layers import NORM_LAYERS, fan_in, find_activation, find_linear_layers
-from structlearn.initialisation.meanfield import MeanField
+from structlearn.initialisation.edge_of_chaos_solver import Edge, edge_of_chaos
+from structlearn.initialisation.find_layers import (
+    NORM_LAYERS,
+    Layer,
+    Layers,
+    fan_in,
+    find_activation,
+    find_linear_layers,
+)
+from structlearn.initialisation.meanfield import Activation, MeanField
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from structlearn.initialisation.edge_of_chaos_solver import Edge
-    from structlearn.initialisation.find_layers import Layer, Layers
-    from structlearn.initialisation.meanfield import Activation
 
 STARTS: Final[Mapping[str, tuple[str, ...]]] = {
     "he": ("activation",),

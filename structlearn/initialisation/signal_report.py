@@ -1,11 +1,10 @@
 """A report on how activations and gradients propagate through a model, measured on one batch."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from functools import partial
 from math import inf, isfinite, nan
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -17,9 +16,6 @@ from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MAX_GROWTH: Final = 100.0
 """Ratio of mean squares between the first and the last hidden layer above which a report warns."""

@@ -1,17 +1,13 @@
 """Queries on a model's torch.fx graph: its output layer, and the units that each layer's input channels come from."""
 
-from __future__ import annotations
-
 import operator
 from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from threading import Lock
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import Tensor, fx, nn
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
 
 _CAT_FUNCTIONS: Final = (torch.cat, torch.concat, torch.concatenate)
 

@@ -8,21 +8,17 @@ A layer is a module that holds parameters itself. It is judged in this order:
 3. Otherwise it follows a neighbor. This happens to normalizations, and to matrices that are too small to show either.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Collection, Iterable
 from fnmatch import fnmatchcase
 from itertools import pairwise, takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.inspection.is_pretrained import is_constant, readable_parameters, sign_of_training
 from structlearn.torch_utils.shards import full_tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
 
 MIN_NORMAL_SAMPLE: Final = 4096
 """A smaller matrix often passes for normal draws even when it is trained."""

@@ -18,11 +18,10 @@ included, and the scale and shift of the normalization that follows it.
 | anything else with parameters | axis 0 of each tensor | |
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import prod
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import Tensor, nn
@@ -30,9 +29,6 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from structlearn.inspection.fx_graph import trace_input_units
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 ROW_UNIT_LAYERS: Final = (nn.Linear, nn.Bilinear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 TRANSPOSED_CONVOLUTIONS: Final = (nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)

@@ -1,16 +1,12 @@
 """Selection of the parameters that weight decay applies to."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, Literal
+from collections.abc import Sequence
+from typing import Any, Final, Literal
 
 from torch import nn
 
 from structlearn.arguments.checks import check_choice
 from structlearn.inspection.unit_table import NORM_LAYERS
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 Decay = Literal["all", "weights"]
 """all: decay every parameter; weights: skip biases, normalization layers and other vectors."""

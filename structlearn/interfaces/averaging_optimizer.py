@@ -1,8 +1,7 @@
 """The base of optimizers that keep an average of the weights in their state, and the step hook that provides it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -13,9 +12,6 @@ from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 from structlearn.torch_utils.shards import local_shard, part_for, shard_like
 from structlearn.torch_utils.spectral_norm import spectral_norms
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 LEAD: Final = "lead"
 """Key of a parameter's state: the parameter minus its average."""

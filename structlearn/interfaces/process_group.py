@@ -1,7 +1,5 @@
 """Collective operations on the default torch.distributed group. Without a group they are no-ops."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

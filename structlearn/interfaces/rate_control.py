@@ -1,13 +1,10 @@
 """The interface of a step hook that chooses the learning rate, and returns to a good state when training diverges."""
 
-from __future__ import annotations
-
 import logging
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from torch import Tensor
 
     from structlearn.interfaces.replicas import Replicas
@@ -31,13 +28,13 @@ class RateControl:
     """Whether the hook wants :meth:`meet_opponent` to be called."""
     pretrained: bool | None = None
     """Whether the weights are pretrained, for when the hook inspects them again. None: it detects that."""
-    model_hooks: ModelHooks | None = None
+    model_hooks: "ModelHooks | None" = None
     """The hooks of :meth:`watch_first_step`. They must be detached while the model is copied."""
 
     def watch_first_step(self) -> None:
         """Observe the coming forward and backward passes, unless those of a step have been seen."""
 
-    def watch_trial(self, forward: Callable[[], Tensor]) -> bool:
+    def watch_trial(self, forward: "Callable[[], Tensor]") -> bool:
         """Do as :meth:`watch_first_step` for a batch that will run compiled, where no hook sees the layers.
 
         Args:
@@ -51,7 +48,7 @@ class RateControl:
     def meet_opponent(self) -> None:
         """Take note that another optimizer trains against this one."""
 
-    def connect(self, replicas: Replicas, report: Callable[[int, str], object]) -> None:
+    def connect(self, replicas: "Replicas", report: Callable[[int, str], object]) -> None:
         """Receive the ranks, and the function that takes a level of `logging` and a message for the user."""
 
     @property

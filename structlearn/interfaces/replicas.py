@@ -1,21 +1,15 @@
 """The ranks that train one model: what a training needs from them, beyond collective operations."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import ClassVar, Self
 
 import torch
+from torch import Tensor, nn
 
 from structlearn.interfaces.process_group import Collectives
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from torch import Tensor, nn
-
-    from structlearn.structure import Cut
+from structlearn.structure import Cut
 
 
 class Replicas(Collectives):

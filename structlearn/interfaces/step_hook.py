@@ -1,12 +1,9 @@
 """The interface of step hooks: code that runs right before and right after each optimizer step."""
 
-from __future__ import annotations
-
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
@@ -20,33 +17,33 @@ class StepHook:
     Every method is optional. A subclass may also define ``metrics(self)``, as a regularizer may.
     """
 
-    share: Tensor | float = 1.0
+    share: "Tensor | float" = 1.0
     """The factor by which gradient clipping shortened the current step. Proximal steps are shortened by it, too."""
     loads_average = False
     """Whether :meth:`finalize` loads averaged weights or their statistics, which must not be done twice."""
     can_move = False
     """Whether the model may go to another device. If the hook holds tensors, it implements :meth:`after_move`."""
 
-    def bind(self, optimizer: Optimizer) -> None:
+    def bind(self, optimizer: "Optimizer") -> None:
         """Receive the optimizer, before its first step."""
 
-    def observe_loss(self, loss: Tensor) -> None:
+    def observe_loss(self, loss: "Tensor") -> None:
         """Receive the loss of a training batch. A loop that computes its own loss never calls this."""
 
-    def before_step(self) -> Tensor | None:
+    def before_step(self) -> "Tensor | None":
         """Read or modify the gradients, after the backward pass and before the optimizer step.
 
         Returns:
             The factor by which all gradients were multiplied, or None if they were not scaled.
         """
 
-    def after_step(self, optimizer: Optimizer) -> None:
+    def after_step(self, optimizer: "Optimizer") -> None:
         """Run after the optimizer step, while the gradients are still available."""
 
-    def after_shift(self, shifts: Mapping[str, Tensor]) -> None:
+    def after_shift(self, shifts: "Mapping[str, Tensor]") -> None:
         """Update the state for the shifts, by tensor name, that a cut has added. :meth:`after_cut` comes next."""
 
-    def after_cut(self, cut: Cut) -> None:
+    def after_cut(self, cut: "Cut") -> None:
         """Update the state after the model was pruned. The pruner, which has made the cut, is not called."""
 
     def after_move(self) -> None:
@@ -66,10 +63,10 @@ class StepHook:
             is_whole: Whether they are most of the trained weights, and not just a head or a target network.
         """
 
-    def after_parameters_added(self, added: Sequence[Tensor]) -> None:
+    def after_parameters_added(self, added: "Sequence[Tensor]") -> None:
         """Take note of parameters that have joined the optimizer, right before their first step."""
 
-    def finalize(self, model: nn.Module) -> None:
+    def finalize(self, model: "nn.Module") -> None:
         """At an export, turn a copy of the model into the final one, in place; a weight average loads its weights."""
 
     def state_dict(self) -> dict[str, Any]:

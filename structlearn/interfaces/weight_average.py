@@ -1,7 +1,5 @@
 """The interface of step hooks that keep an average of the weights, which is evaluated and exported in their place."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from structlearn.interfaces.step_hook import StepHook
@@ -17,10 +15,10 @@ class WeightAverage(StepHook):
     """
 
     loads_average = True
-    model: nn.Module
+    model: "nn.Module"
     steps: int
     """The number of steps in the average."""
-    values: dict[str, Tensor]
+    values: "dict[str, Tensor]"
     """The part of the state that has the model's shapes, by name. Another number of ranks resumes from its mean."""
     frozen: list[str]
     """Names of the BatchNorms that were in evaluation mode in the last step; their statistics are never recomputed."""
@@ -30,11 +28,11 @@ class WeightAverage(StepHook):
     """Whether the optimizer's state holds the average, as leads. It then is the model from the first step on, travels
     with the weights between ranks, and needs BatchNorm statistics of its own."""
 
-    def lead(self, parameter: Tensor) -> Tensor | None:
+    def lead(self, parameter: "Tensor") -> "Tensor | None":
         """Return a parameter minus its average, if the optimizer's state holds that."""
         return None
 
-    def leads(self) -> dict[str, Tensor]:
+    def leads(self) -> "dict[str, Tensor]":
         """Return the lead of each parameter that has one, by name."""
         found = ((name, self.lead(parameter)) for name, parameter in self.model.named_parameters())
         return {name: lead for name, lead in found if lead is not None}
@@ -46,5 +44,5 @@ class WeightAverage(StepHook):
         """Let the model's current weights be the average."""
         self.after_restart()
 
-    def replace_if_diverged(self, model: nn.Module) -> None:
+    def replace_if_diverged(self, model: "nn.Module") -> None:
         """Load the last good state, if there is one, into a model in which :meth:`finalize` has left NaN."""

@@ -1,7 +1,5 @@
 """The eigendecomposition of a kernel, and mini-batch noise in its eigenbasis."""
 
-from __future__ import annotations
-
 from math import isqrt
 from typing import Final
 

@@ -5,11 +5,10 @@ The gradient of a linear layer's weights is the outer product of its input a and
 layer adds (a a' + 1) * (d d'), which takes inputs + outputs operations for a pair of samples, not inputs * outputs.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from math import ceil
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -24,9 +23,6 @@ from structlearn.kernel.per_sample_function import (
     check_sample_sets,
 )
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 DEFAULT_BLOCK_BYTES: Final = 2**30
 """Default size in bytes of one block of the Jacobian."""

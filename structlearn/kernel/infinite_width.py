@@ -3,12 +3,10 @@
 It needs the dual activation: E f(u) f(v) and E f'(u) f'(v) for correlated Gaussians u and v.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from math import pi, sqrt
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
@@ -25,9 +23,6 @@ from structlearn.initialisation.meanfield import (
 from structlearn.kernel.input_checks import Values, check_size
 from structlearn.kernel.per_sample_function import check_sample_sets
 from structlearn.models.activations import activation_layer
-
-if TYPE_CHECKING:
-    from structlearn.initialisation.meanfield import Activation
 
 PARAMETRISATIONS: Final = ("ntk", "standard")
 Deviations = float | Sequence[float]

@@ -1,17 +1,13 @@
 """Validation of the arguments of the kernel functions."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
-if TYPE_CHECKING:
-    import numpy.typing as npt
-
-Values: TypeAlias = "Tensor | npt.NDArray[Any]"
+type Values = Tensor | npt.NDArray[Any]
 MAX_ENTRIES: Final = 2**28
 """Maximum number of elements in one result: 2 GiB."""
 

@@ -1,8 +1,7 @@
 """Products with a network's kernel, which is never stored, and its largest eigenvalue from these products alone."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 import torch
 from torch import Tensor, nn
@@ -10,9 +9,6 @@ from torch import Tensor, nn
 from structlearn.kernel.input_checks import Values, as_finite_tensor
 from structlearn.kernel.per_sample_function import MAX_BATCH_SIZE, PerSampleFunction, Select, check_finite_kernel
 from structlearn.torch_utils.seeding import make_generator
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 _MAX_STEPS: Final = 1000
 

@@ -1,22 +1,17 @@
 """The highest learning rate at which a linearised network is stable under squared loss."""
 
-from __future__ import annotations
-
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_count, check_share
 from structlearn.kernel.eigenmodes import MAX_ROWS, Eigenmodes, noise_factor
 from structlearn.kernel.empirical import DEFAULT_BLOCK_BYTES, compute_kernel
 from structlearn.kernel.input_checks import Values, as_finite_tensor, count_samples
 from structlearn.kernel.matrixfree import largest_eigenvalue
-from structlearn.kernel.per_sample_function import PerSampleFunction
+from structlearn.kernel.per_sample_function import PerSampleFunction, Select
 from structlearn.torch_utils.seeding import make_generator
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
-
-    from structlearn.kernel.per_sample_function import Select
 
 _MIN_RELATIVE_CURVATURE: Final = 1e-12
 """Curvature, as a fraction of the largest, below which a mode counts as flat."""

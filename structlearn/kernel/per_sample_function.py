@@ -1,9 +1,8 @@
 """A model as a twice differentiable function of single samples."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import AbstractContextManager
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -12,9 +11,6 @@ from structlearn.kernel.input_checks import Values, as_finite_tensor
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, masked_weight
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.unfused_kernels import twice_differentiable
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
 
 Select = Callable[[Any], Tensor]
 """Extracts the outputs of interest from a model's return value. The first axis must remain the batch."""

@@ -4,9 +4,8 @@ The residuals are r = outputs - targets. The loss is half the squared residual, 
 over the samples. A step on a batch B of b samples is r <- r - rate K[:, B] r[B] / b. Momentum is torch's.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,9 +13,6 @@ from torch import Tensor
 from structlearn.arguments.checks import check_count, check_positive, check_share
 from structlearn.kernel.eigenmodes import MAX_ROWS, Eigenmodes, as_kernel_matrix, noise_factor
 from structlearn.kernel.input_checks import Values, as_finite_tensor, check_size
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class Moments(NamedTuple):

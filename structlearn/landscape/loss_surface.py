@@ -1,9 +1,8 @@
 """Evaluate the loss on a grid over a slice of weight space."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import product
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -11,17 +10,13 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from structlearn.arguments.checks import check_choice
+from structlearn.landscape.slices import Axis, Point, Slice
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.restore_state import preserve_weights, seed_generators
 from structlearn.torch_utils.train_eval_modes import set_train_mode
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from structlearn.landscape.slices import Axis, Point, Slice
-
-    Batch = tuple[Tensor, Tensor]
-    Loss = Callable[[Tensor, Tensor], Tensor]
+type Batch = tuple[Tensor, Tensor]
+type Loss = Callable[[Tensor, Tensor], Tensor]
 
 
 class Surface(NamedTuple):

@@ -1,26 +1,19 @@
 """Mode connectivity: a low-loss path between two networks, made of two segments with a trained bend (Garipov 2018)."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from structlearn.arguments.checks import check_count, check_positive
-from structlearn.landscape.loss_surface import batches_on_device, check_batches
-from structlearn.landscape.slices import Slice, differing_tensors
+from structlearn.landscape.loss_surface import Batch, Loss, batches_on_device, check_batches
+from structlearn.landscape.slices import Slice, Weights, differing_tensors
 from structlearn.torch_utils.restore_state import override_attribute, preserve_weights, seed_generators
 from structlearn.torch_utils.seeding import make_generator, seed_for
 from structlearn.torch_utils.train_eval_modes import set_train_mode
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from structlearn.landscape.loss_surface import Batch, Loss
-    from structlearn.landscape.slices import Weights
 
 DEFAULT_STEPS: Final = 2000
 DEFAULT_LR: Final = 0.01

@@ -4,11 +4,10 @@ A slice goes through several networks, whose parameters and buffers are compared
 In these, each unit's part is as long as that unit's weights (filter normalization, Li 2018).
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import sqrt
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -19,9 +18,6 @@ from structlearn.inspection.unit_table import NORM_LAYERS, build_unit_table
 from structlearn.torch_utils.seeding import make_generator
 from structlearn.torch_utils.spectral_norm import spectral_norms
 from structlearn.torch_utils.train_eval_modes import eval_modules
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 Axis = np.ndarray[Any, np.dtype[np.float64]]
 Point = tuple[float, ...]

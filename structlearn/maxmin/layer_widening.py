@@ -1,10 +1,9 @@
 """Widen the layers that receive the channels added by MaxMin, by tracing where these go."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,17 +12,13 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
 from structlearn.maxmin.module_stack import ModuleStack, display_name, track_module_stack
+from structlearn.models.activations import MaxMin
 from structlearn.structure.channel_tracing import LabelingMode
 from structlearn.structure.label_tracker import Labels, LabelTracker, LabelUnionFind, TensorAxes, find_tensors
 from structlearn.structure.layer_sizes import set_sizes
 from structlearn.torch_utils.example_inputs import call_with_arguments
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.models.activations import MaxMin
-
-    Mask = np.ndarray[Any, np.dtype[np.bool_]]
+type Mask = np.ndarray[Any, np.dtype[np.bool_]]
 
 
 def widen_for_maxmin(model: nn.Module, arguments: tuple[Any, ...], activations: Sequence[str]) -> Any:

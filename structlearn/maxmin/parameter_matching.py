@@ -1,18 +1,11 @@
 """Scale all widths by one factor to match a given number of parameters."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Mapping
 from math import prod
-from typing import TYPE_CHECKING
 
 import numpy as np
 
-from structlearn.structure import Plan
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from structlearn.structure import Structure
+from structlearn.structure import Plan, Structure
 
 BISECTION_STEPS = 60
 

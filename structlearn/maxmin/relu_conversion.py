@@ -3,11 +3,10 @@
 Only modules can be replaced, so activations that a forward pass calls as functions are detected.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import torch
 from torch import Tensor, nn
@@ -28,9 +27,6 @@ from structlearn.structure.verify import describe_difference
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state, restore_modes, seed_generators
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
 
 FUNCTIONAL_NAMES: Final[Mapping[type[nn.Module], str]] = {
     nn.ReLU: "relu",

@@ -30,7 +30,7 @@ class clip(Method):
     last = True
     can_shard = True
 
-    def act(self, model: "nn.Module", setting: Setting) -> "Clipping":
+    def act(self, model: "nn.Module", setting: Setting) -> Clipping:
         """Return the hook that clips the gradients before each step."""
         return Clipping(model, self.norm, shorten=self.shorten)
 

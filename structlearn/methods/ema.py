@@ -41,7 +41,7 @@ class ema(EmaOptions, Method):
     last = True  # the average is that of weights after all changes
     can_shard = True
 
-    def act(self, model: "nn.Module", setting: Setting) -> "MovingAverage":
+    def act(self, model: "nn.Module", setting: Setting) -> MovingAverage:
         """Return the hook that updates the average after each step."""
         return MovingAverage(model, self.decay)
 

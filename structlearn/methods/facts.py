@@ -115,11 +115,11 @@ class MethodFacts(LengthFacts):
         """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""
         return False
 
-    def own_problems(self, context: "Context") -> OptionProblems:
+    def own_problems(self, context: Context) -> OptionProblems:
         """Yield (option, reason) for each option that contradicts another one, or the context."""
         yield from ()
 
-    def problems_beside(self, other: "MethodFacts", context: "Context") -> OptionProblems:
+    def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
         """Yield (option, reason) for each option that the facts of a method in the same training rule out."""
         yield from ()
 

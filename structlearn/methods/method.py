@@ -30,6 +30,7 @@ To add a method:
    - a penalty: `by_hand` in ``tests/unit/structlearn/penalties/test_network_penalty.py``.
 """
 
+from annotationlib import Format, get_annotations
 from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
@@ -149,7 +150,7 @@ class Method(MethodFacts):
         """Default `name` to the class name, unless `name` is a field, or the class is only a base for methods."""
         super().__init_subclass__()
         bases = [base for base in cls.__mro__ if base is not MethodFacts]
-        is_option = any("name" in vars(base).get("__annotations__", {}) for base in bases)
+        is_option = any("name" in get_annotations(base, format=Format.FORWARDREF) for base in bases)
         if not (is_base or is_option or hasattr(cls, "name")):
             cls.name = cls.__name__
 

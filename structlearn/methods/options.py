@@ -8,15 +8,13 @@ from difflib import get_close_matches
 from functools import wraps
 from itertools import pairwise
 from textwrap import dedent
-from typing import Annotated, Any, Final, Literal, TypeVar, dataclass_transform, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, dataclass_transform, get_args, get_origin
 
 from pydantic import BeforeValidator, ConfigDict, Field, Strict, ValidationError
 from pydantic.dataclasses import dataclass
 from pydantic_core import PydanticKnownError
 
 from structlearn.arguments.method_defaults import AUTO_DECAY_START
-
-T = TypeVar("T")
 
 # Strict: `epochs: true` and `epochs: "10"` are mistakes, not numbers. (A float field still takes `lr: 1`.)
 Int = Annotated[int, Strict()]
@@ -55,7 +53,7 @@ SECTIONS: Final[dict[str, type]] = {}
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True)
-def section(cls: type[T]) -> type[T]:
+def section[T](cls: type[T]) -> type[T]:
     """Turn a class into a configuration section: a validated, frozen, keyword-only dataclass without unknown keys."""
     config = ConfigDict(extra="forbid", defer_build=True)
     made: Any = dataclass(config=config, frozen=True, kw_only=True)(cls)

@@ -45,7 +45,7 @@ class swa(SwaOptions, Method):
     last = True  # the mean is that of weights after all changes
     can_shard = True
 
-    def act(self, model: "nn.Module", setting: Setting) -> "UniformAverage":
+    def act(self, model: "nn.Module", setting: Setting) -> UniformAverage:
         """Return the hook that averages the weights once the first steps have passed."""
         from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 

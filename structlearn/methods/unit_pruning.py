@@ -65,7 +65,7 @@ class UnitRemoval(Method):
     """What the method may remove. A subclass declares it as an option, with :func:`units_field`."""
 
     @property
-    def size_target(self) -> "SizeTarget | None":
+    def size_target(self) -> SizeTarget | None:
         """The size to prune to, by cuts between steps; None if the method cuts at the ends of epochs."""
         return None
 

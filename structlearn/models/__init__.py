@@ -26,11 +26,10 @@ Example:
     torch.Size([4, 10])
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from functools import cache
 from inspect import Parameter, signature
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import torch
 
@@ -53,9 +52,6 @@ from structlearn.models.resnet import resnet18, resnet50, resnet101
 from structlearn.models.vgg import vgg11, vgg16, vgg19
 from structlearn.models.vit import vit
 from structlearn.models.wideresnet import wideresnet28_10
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 __all__ = ["ACTIVATIONS", "MODELS", "Builder", "Fit", "Net", "build", "width_for"]
 

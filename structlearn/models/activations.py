@@ -4,17 +4,13 @@ To add one for all models, add a line to `ACTIVATIONS`. It may return more chann
 models size the next layer by `channel_growth`, and `activation_gain` computes its gain for the initialization.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_choice
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 class Activation(NamedTuple):

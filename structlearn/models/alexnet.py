@@ -1,8 +1,6 @@
 """AlexNet (Krizhevsky and others 2012): a small relative from Blot 2018, and the one for ImageNet."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from torch import nn
 
@@ -10,9 +8,6 @@ from structlearn.arguments.checks import check_count
 from structlearn.models.activations import activation_layer, channel_growth
 from structlearn.models.base import Net, hidden_linear, init_sequential, plain_convnet, scale_width
 from structlearn.models.input_shapes import Stem, check_image, map_size, small_images
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 # ImageNet form: filters, kernel, stride, padding, and whether a pooling follows (Krizhevsky 2014, one tower).
 IMAGENET_LAYERS = (

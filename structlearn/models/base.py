@@ -11,10 +11,8 @@ To add a model:
    size to `COUNTS` in ``tests/unit/structlearn/models/test_parameter_counts.py``. All common tests then cover it.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Sequence
 from math import isfinite
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -23,9 +21,6 @@ from structlearn.arguments.checks import check_count
 from structlearn.models.activations import activation_gain, activation_layer, channel_growth
 from structlearn.models.input_shapes import map_size
 from structlearn.models.pooling import Pooling, Weldon, check_pooling
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 
 class Net(nn.Module):

@@ -1,19 +1,12 @@
 """Binary activations in place of one layer's ReLUs (Blot 2018, section 4.4.4)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable
 
 import torch
 from torch import Tensor, nn
 
-from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.train_eval_modes import evaluating
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from structlearn.torch_utils.example_inputs import Example
 
 
 class BinaryUnits(nn.Module):

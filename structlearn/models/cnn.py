@@ -1,8 +1,6 @@
 """Small convolutional networks without BatchNorm: convolutions and poolings, then linear layers."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from torch import nn
 
@@ -10,9 +8,6 @@ from structlearn.arguments.checks import check_count
 from structlearn.models.activations import channel_growth
 from structlearn.models.base import Net, half_pool, plain_convnet, scale_width
 from structlearn.models.input_shapes import check_image
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 def cnn(

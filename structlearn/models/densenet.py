@@ -1,18 +1,12 @@
 """DenseNet (Huang and others 2017), variant BC."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import torch
 from torch import Tensor, nn
 
 from structlearn.models.activations import activation_layer, channel_growth
 from structlearn.models.base import Net, conv, imagenet_stem, pooled_net, scale_width
 from structlearn.models.input_shapes import Stem, check_image, map_size, small_images
-
-if TYPE_CHECKING:
-    from structlearn.models.pooling import Pooling
+from structlearn.models.pooling import Pooling
 
 
 class Dense(nn.Module):

@@ -1,8 +1,6 @@
 """GoogLeNet (Szegedy and others 2014) with BatchNorm and without auxiliary classifiers."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -10,9 +8,7 @@ from torch import Tensor, nn
 from structlearn.models.activations import channel_growth
 from structlearn.models.base import Net, conv_norm_act, half_pool, imagenet_stem, pooled_net, scale_width
 from structlearn.models.input_shapes import Stem, check_image, small_images
-
-if TYPE_CHECKING:
-    from structlearn.models.pooling import Pooling
+from structlearn.models.pooling import Pooling
 
 
 class Sizes(NamedTuple):

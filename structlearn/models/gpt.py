@@ -1,7 +1,5 @@
 """A causal transformer for text."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

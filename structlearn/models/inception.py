@@ -1,8 +1,6 @@
 """The small Inception network for CIFAR (Zhang and others 2017); the large one is in `googlenet`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import Tensor, nn
@@ -10,9 +8,7 @@ from torch import Tensor, nn
 from structlearn.models.activations import channel_growth
 from structlearn.models.base import Net, conv_norm_act, half_pool, pooled_net, scale_width
 from structlearn.models.input_shapes import check_image
-
-if TYPE_CHECKING:
-    from structlearn.models.pooling import Pooling
+from structlearn.models.pooling import Pooling
 
 _STAGES: Final = (
     (((32, 32), (32, 48)), 80),

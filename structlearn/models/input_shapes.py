@@ -3,16 +3,14 @@
 Every message says which value was given, which are allowed, and what to do.
 """
 
-from __future__ import annotations
-
 from itertools import count
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from torch import nn
 
 from structlearn.arguments.checks import check_choice, check_count
 
-Stem: TypeAlias = Literal["auto", "cifar", "imagenet"]
+type Stem = Literal["auto", "cifar", "imagenet"]
 """The published form of a network to build: for small images, for ImageNet, or whichever fits the image."""
 
 IMAGENET_SIDE = 96

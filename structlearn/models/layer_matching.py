@@ -4,17 +4,13 @@ A dropout takes a position in its `nn.Sequential`, so the later layers have othe
 names that do not depend on it, because stored weights and the patterns of users hold today's names.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from torch import Tensor, nn
 
 from structlearn.models.base import Net
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 class LayerMatching:

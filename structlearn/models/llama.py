@@ -3,8 +3,6 @@
 As in `transformer`, no forward pass names the number of heads or the width, so pruning can change either.
 """
 
-from __future__ import annotations
-
 from math import ceil
 from typing import Final
 

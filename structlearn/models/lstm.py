@@ -1,7 +1,5 @@
 """Recurrent networks for text."""
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_choice, check_count

@@ -1,17 +1,12 @@
 """Multi-layer perceptrons."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from math import prod
-from typing import TYPE_CHECKING
 
 from torch import nn
 
 from structlearn.arguments.checks import check_count
 from structlearn.models.base import Net, hidden_linear, init_sequential, scale_width
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 def mlp(

@@ -3,18 +3,12 @@
 The width factor is applied as it is: the numbers of filters are not rounded to multiples of 8, as they are for phones.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from torch import nn
 
 from structlearn.models.activations import channel_growth
 from structlearn.models.base import Net, Residual, conv, conv_norm_act, pooled_net, scale_width
 from structlearn.models.input_shapes import Stem, check_image, small_images
-
-if TYPE_CHECKING:
-    from structlearn.models.pooling import Pooling
+from structlearn.models.pooling import Pooling
 
 # Version 1: filters and stride of each block (Howard and others 2017, table 1).
 V1_BLOCKS = (

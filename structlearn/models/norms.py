@@ -1,8 +1,6 @@
 """The `norm` option of the models: BatchNorm, LayerNorm or no normalization."""
 
-from __future__ import annotations
-
-from typing import Final, Literal, TypeAlias, get_args
+from typing import Final, Literal, get_args
 
 import torch
 from torch import nn
@@ -11,7 +9,7 @@ from structlearn.arguments.checks import check_choice
 from structlearn.models.base import Block, Net
 from structlearn.models.transformer import Transformer
 
-Norm: TypeAlias = Literal["batch", "layer", "none"]
+type Norm = Literal["batch", "layer", "none"]
 BATCH_NORMS: Final = (nn.BatchNorm1d, nn.BatchNorm2d)
 
 
@@ -28,7 +26,7 @@ def with_norm(net: Net, norm: Norm) -> Net:
     Raises:
         ValueError: the norm is unknown, or the network cannot take one.
     """
-    check_choice("norm", norm, get_args(Norm))
+    check_choice("norm", norm, get_args(Norm.__value__))
     if any(isinstance(layer, nn.RMSNorm) for layer in net.modules()):
         raise ValueError(f"norm: got {norm!r}, but llama always has RMSNorm; leave it out")
     if any(isinstance(layer, Transformer) for layer in net.modules()):

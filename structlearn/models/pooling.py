@@ -1,14 +1,12 @@
 """Pooling of the scores at all positions of a map to one score per class."""
 
-from __future__ import annotations
-
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_choice, check_count
 
-Pooling: TypeAlias = Literal["mean", "weldon"]
+type Pooling = Literal["mean", "weldon"]
 """The way from maps to classes: the mean over positions, then a linear layer; or for WELDON the other way round."""
 
 

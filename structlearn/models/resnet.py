@@ -1,17 +1,11 @@
 """Residual networks (He and others 2015); the wide ones are in `wideresnet`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from torch import nn
 
 from structlearn.models.activations import activation_layer, channel_growth
 from structlearn.models.base import Net, Residual, conv, conv_norm_act, imagenet_stem, pooled_net, scale_width
 from structlearn.models.input_shapes import Stem, check_image, small_images
-
-if TYPE_CHECKING:
-    from structlearn.models.pooling import Pooling
+from structlearn.models.pooling import Pooling
 
 
 def resnet18(

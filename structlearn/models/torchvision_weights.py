@@ -4,20 +4,14 @@ Both libraries publish trained weights for the ImageNet networks of this package
 ours, under other names.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
 
-from torch import nn
+from torch import Tensor, nn
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from torch import Tensor
-
-    Names = Callable[[int], Iterator[str]]
-    """Gives the names of a network's layers in order, for the number of linear layers at its end."""
+type Names = Callable[[int], Iterator[str]]
+"""Gives the names of a network's layers in order, for the number of linear layers at its end."""
 
 COUNT: Final = "num_batches_tracked"
 GOOGLENET_EPS: Final = 1e-3

@@ -4,8 +4,6 @@
 the other.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 import torch

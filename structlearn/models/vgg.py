@@ -1,17 +1,12 @@
 """VGG (Simonyan and Zisserman 2014) with BatchNorm."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from torch import nn
 
 from structlearn.models.activations import channel_growth
 from structlearn.models.base import Net, conv_norm_act, global_pool, hidden_linear, init_sequential, scale_width
 from structlearn.models.input_shapes import Stem, check_image, map_size, small_images
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 CHANNELS = (64, 128, 256, 512, 512)
 """Filters in each of the five stages; a 2 x 2 pooling ends each."""

@@ -1,7 +1,5 @@
 """The vision transformer."""
 
-from __future__ import annotations
-
 from math import ceil
 from typing import Final
 

@@ -1,17 +1,11 @@
 """Wide residual networks (Zagoruyko and Komodakis 2016)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from torch import Tensor, nn
 
 from structlearn.models.activations import activation_layer, channel_growth
 from structlearn.models.base import Block, Net, conv, pooled_net, scale_width
 from structlearn.models.input_shapes import check_image
-
-if TYPE_CHECKING:
-    from structlearn.models.pooling import Pooling
+from structlearn.models.pooling import Pooling
 
 _BLOCKS_PER_GROUP = 4
 

@@ -20,13 +20,10 @@ for an embedding (one symbol at a time), for a BatchNorm's scale (one input), an
 (:mod:`structlearn.scala`), whose weights are drawn from N(0, 1). With another `init_std`, P is 1 / init_std^2.
 """
 
-from __future__ import annotations
-
 from math import sqrt
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
-if TYPE_CHECKING:
-    from torch import Tensor
+from torch import Tensor
 
 Rule = Literal["bayesian", "usual"]
 FACTOR_RULES: Final = ("bayesian", "usual")

@@ -1,10 +1,11 @@
 """A penalty on the layers of any model, in any training loop."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_positive
@@ -18,13 +19,15 @@ from structlearn.penalties.penalized_layers import (
     linear_maps,
     per_group,
 )
-from structlearn.penalties.penalty import L1, L2, GroupLasso, SparseGroupLasso, apply_proximal_step, check_proximal
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
-    from torch.optim import Optimizer
-
-    from structlearn.penalties.penalty import Penalty
+from structlearn.penalties.penalty import (
+    L1,
+    L2,
+    GroupLasso,
+    Penalty,
+    SparseGroupLasso,
+    apply_proximal_step,
+    check_proximal,
+)
 
 Name = Literal["l2", "l1", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso"]
 PENALTY_NAMES: Final = ("l2", "l1", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")

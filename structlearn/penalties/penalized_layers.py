@@ -1,9 +1,8 @@
 """The parameters that can be penalized: the linear maps of a model, and the scales of its BatchNorms."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from math import prod
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import torch
 from torch import nn
@@ -14,9 +13,6 @@ from structlearn.alrao.heads import Heads
 from structlearn.penalties.weight_groups import Entries, Groups
 from structlearn.scala import Scaled
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 Side = Literal["in", "out"]
 """Which weights of a unit: "out" are its incoming weights, which produce its output; "in" are its outgoing weights,

@@ -10,23 +10,17 @@
 Proximal steps follow an optimizer step. This module finds their size, and which penalties support them.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any
+from collections.abc import Container, Sequence
+from typing import Any
 
 import torch
+from torch import Tensor
+from torch.optim import Optimizer
 
+from structlearn.penalties.weight_groups import Groups
 from structlearn.torch_utils.reductions import accumulation_dtype, upcast
 from structlearn.torch_utils.sparse_gradients import densify_gradients
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
-
-    from torch import Tensor
-    from torch.optim import Optimizer
-
-    from structlearn.penalties.weight_groups import Groups
 
 
 class Penalty(ABC):

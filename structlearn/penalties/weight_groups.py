@@ -1,16 +1,12 @@
 """Partitions of weights into groups, over many tensors at once."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from structlearn.torch_utils.reductions import sum_except_axis, upcast
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class Entries(NamedTuple):

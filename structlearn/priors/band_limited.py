@@ -1,7 +1,6 @@
 """Penalties without their high frequencies, which meet the theorem's conditions (Wolinski 2020, section 4.8.5)."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from math import pi
 from typing import TYPE_CHECKING, Final
 
@@ -10,8 +9,6 @@ import numpy as np
 from structlearn.arguments.checks import check_positive
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from structlearn.priors.posteriors import Smooth
     from structlearn.priors.quadrature import Array
 
@@ -49,7 +46,7 @@ class BandLimitedPenalty:
         cutoff: n. None: where 1 / |phi| reaches 100.
     """
 
-    def __init__(self, penalty: Callable[[Array], Array], posterior: Smooth, cutoff: float | None = None) -> None:
+    def __init__(self, penalty: "Callable[[Array], Array]", posterior: "Smooth", cutoff: float | None = None) -> None:
         self.penalty = penalty
         self.cutoff = _default_cutoff(posterior) if cutoff is None else check_positive("cutoff", cutoff)
         xi = np.linspace(0, self.cutoff, NUM_FREQUENCIES + 1)
@@ -71,7 +68,7 @@ class BandLimitedPenalty:
         self.centre = find_minimizer(penalty)
         self._table = self._tabulate()
 
-    def __call__(self, theta: Array) -> Array:
+    def __call__(self, theta: "Array") -> "Array":
         """Return f(theta)."""
         theta = np.asarray(theta, dtype=np.float64)
         flat = theta.ravel()
@@ -86,7 +83,7 @@ class BandLimitedPenalty:
             found[part] = self.penalty(flat[part][:, None] - offsets) @ weights
         return found.reshape(theta.shape)
 
-    def _tabulate(self) -> Array:
+    def _tabulate(self) -> "Array":
         """Return f at even multiples of the step in the core, by Simpson's rule, with the lowest point as a node."""
         half, far = 2 * round(self._core / self._step / 2), len(self._offsets) // 2
         x = self.centre + self._step * np.arange(-half - far, half + far + 1)
@@ -103,7 +100,7 @@ class BandLimitedPenalty:
         table: Array = np.fft.irfft(product, length)[2 * far : 2 * far + 2 * half + 1 : 2]
         return table
 
-    def _interpolate(self, theta: Array) -> Array:
+    def _interpolate(self, theta: "Array") -> "Array":
         """Interpolate the table by cubics through four points: nine digits, as f has no frequency above the cutoff."""
         position = (theta - self.centre) / (2 * self._step) + len(self._table) // 2
         left = np.clip(np.floor(position).astype(np.int64), 1, len(self._table) - 3)
@@ -113,7 +110,7 @@ class BandLimitedPenalty:
         return np.asarray(inner - (before * (2 - u) + last * (1 + u)) * u * (1 - u) / 6)
 
 
-def find_minimizer(penalty: Callable[[Array], Array]) -> float:
+def find_minimizer(penalty: "Callable[[Array], Array]") -> float:
     """Return where the penalty is lowest, by a grid and a search around its lowest point; 0 if it is as low there."""
     grid = np.geomspace(1e-9, 1e9, 1201)
     x = np.concatenate([-grid[::-1], [0.0], grid])
@@ -130,13 +127,13 @@ def find_minimizer(penalty: Callable[[Array], Array]) -> float:
     return float(at)
 
 
-def _default_cutoff(posterior: Smooth) -> float:
+def _default_cutoff(posterior: "Smooth") -> float:
     """Return the frequency up to which 1 / |phi| stays below 100."""
     xi = np.geomspace(1e-3, 1e4, 7001) / posterior.scale
     return float(xi[max(int((np.abs(posterior.characteristic(xi)) < 1 / MAX_AMPLIFICATION).argmax()) - 1, 0)])
 
 
-def _smooth_window(share: Array) -> Array:
+def _smooth_window(share: "Array") -> "Array":
     """Return the window: 1 in the passband, 0 from 1 on, smooth between."""
     fall = np.clip((share - PASSBAND_FRACTION) / (1 - PASSBAND_FRACTION), 1e-9, 1 - 1e-9)
     return np.asarray((1 - np.tanh((1 / (1 - fall) - 1 / fall) / 2)) / 2)

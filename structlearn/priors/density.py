@@ -1,22 +1,16 @@
 """A prior exp(A) / kappa: its normaliser, density and moments."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from functools import cached_property
 from math import exp, inf, isfinite, lgamma, log, nan, pi
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from structlearn.arguments.checks import check_count
 from structlearn.priors.polynomials import recognize_polynomial
 from structlearn.priors.quadrature import Array, log_integral
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from numpy.typing import ArrayLike
-
 
 TOLERANCE: Final = 1e-3
 """The largest error of the interpolated log density, in nats, in the middle between two points."""

@@ -1,9 +1,8 @@
 """The strength that gives a penalty's prior the variance of Glorot's initialisation (Wolinski 2020, section 4.5)."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from math import exp, inf, isfinite, log
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 
@@ -11,11 +10,7 @@ from structlearn.arguments.checks import check_count
 from structlearn.priors.density import Prior
 from structlearn.priors.polynomials import Polynomial, deconvolve_polynomial, recognize_polynomial
 from structlearn.priors.posteriors import Dirac, Gaussian, Smooth
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.priors.quadrature import Array
+from structlearn.priors.quadrature import Array
 
 MAX_DECADES: Final = 40  # factors of 10 from 1 to the weakest and strongest that are tried
 

@@ -1,21 +1,17 @@
 """A check by quadrature that KL(posterior || prior) is the penalty up to a constant, wherever the prior comes from."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import isfinite, pi, sqrt
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from structlearn.priors.posteriors import Dirac
+from structlearn.priors.posteriors import Dirac, Smooth
+from structlearn.priors.quadrature import Array
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
     from structlearn.priors.density import Prior
-    from structlearn.priors.posteriors import Smooth
-    from structlearn.priors.quadrature import Array
 
 NUM_CHECKED_MEANS = 41
 
@@ -41,7 +37,7 @@ class Check:
 
 
 def check_prior(
-    prior: Prior,
+    prior: "Prior",
     members: Sequence[Dirac | Smooth],
     penalties: Sequence[Callable[[Array], Array]],
     *,
@@ -66,7 +62,7 @@ def check_prior(
     return Check(mu, kl[0] if one else kl, wanted[0] if one else wanted, residual, abs(total_mass(prior) - 1))
 
 
-def _kl_divergence(prior: Prior, member: Dirac | Smooth, mu: Array) -> Array:
+def _kl_divergence(prior: "Prior", member: Dirac | Smooth, mu: Array) -> Array:
     """Return E ln beta_mu - E ln prior, both under beta_mu."""
     if isinstance(member, Dirac):
         return -prior.log_density(mu)
@@ -77,7 +73,7 @@ def _kl_divergence(prior: Prior, member: Dirac | Smooth, mu: Array) -> Array:
     return np.array([own - float(weights @ prior.log_density(mean + x)) for mean in mu])
 
 
-def total_mass(prior: Prior) -> float:
+def total_mass(prior: "Prior") -> float:
     """Integrate the density by the trapezoidal rule in t, with x = s exp(t - exp(-t)) on either side of the mean."""
     if prior.dimension > 1:
         d = prior.dimension

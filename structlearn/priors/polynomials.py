@@ -1,24 +1,20 @@
 """Penalties that are polynomials in mu, for which the theorem's result is exact."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from math import comb
 from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.polynomial import polynomial
+from numpy.typing import ArrayLike
 
 from structlearn.arguments.checks import check_positive
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from numpy.typing import ArrayLike
-
     from structlearn.priors.posteriors import Smooth
     from structlearn.priors.quadrature import Array
 
-    Coefficient = float | Callable[[float], float]
+type Coefficient = float | Callable[[float], float]
 
 MAX_DEGREE = 8
 """The highest degree that :func:`recognize_polynomial` tries."""
@@ -39,7 +35,7 @@ class Polynomial:
             if not callable(coefficient) and not np.isfinite(coefficient):
                 raise ValueError(f"the coefficient of mu^{power} must be finite or a function, got {coefficient!r}")
 
-    def __call__(self, mu: ArrayLike, variance: float | None = None) -> Array:
+    def __call__(self, mu: ArrayLike, variance: float | None = None) -> "Array":
         """Return r(mu), or r(mu, variance)."""
         return polynomial.polyval(np.asarray(mu, dtype=np.float64), self.at(variance))
 
@@ -48,7 +44,7 @@ class Polynomial:
             return f"polynomial of degree {len(self.coefficients) - 1}, coefficients by variance"
         return format_polynomial(self.at(), "mu")
 
-    def at(self, variance: float | None = None) -> Array:
+    def at(self, variance: float | None = None) -> "Array":
         """Return the coefficients as numbers; the highest is not 0, unless it is the only one."""
         if variance is not None:
             check_positive("variance", variance)
@@ -67,7 +63,7 @@ class Polynomial:
         return np.trim_zeros(np.array(numbers), "b") if any(numbers) else np.zeros(1)
 
 
-def deconvolve_polynomial(coefficients: Array, posterior: Smooth) -> tuple[Array, Array]:
+def deconvolve_polynomial(coefficients: "Array", posterior: "Smooth") -> "tuple[Array, Array]":
     """Return F^-1[F r / phi] of a polynomial r, and the size of the terms that each coefficient is the sum of.
 
     This is equation 4.3 of Wolinski 2020. On polynomials phi acts as the operator E exp(x d/dtheta), a series in the
@@ -90,7 +86,7 @@ def deconvolve_polynomial(coefficients: Array, posterior: Smooth) -> tuple[Array
     return found, size
 
 
-def recognize_polynomial(penalty: Callable[[Array], Array]) -> Array | None:
+def recognize_polynomial(penalty: "Callable[[Array], Array]") -> "Array | None":
     """Return the coefficients of a function that is a polynomial of degree at most 8, else None.
 
     A polynomial is fitted between -2 and 2 and must then agree, to nine digits, from 1e-3 to 1e6 on both sides. So a
@@ -114,7 +110,7 @@ def recognize_polynomial(penalty: Callable[[Array], Array]) -> Array | None:
     return None
 
 
-def format_polynomial(coefficients: Array, variable: str) -> str:
+def format_polynomial(coefficients: "Array", variable: str) -> str:
     """Return a polynomial as text, such as ``theta^2 - 0.01``."""
     terms = []
     for power in range(len(coefficients) - 1, -1, -1):

@@ -1,21 +1,16 @@
 """Variational posteriors moved by their mean: beta_mu(theta) = beta_0(theta - mu) (Wolinski 2020, section 4.4.1)."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from functools import cached_property
 from math import e, exp, factorial, inf, isfinite, log, nan, pi
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from structlearn.arguments.checks import check_count, check_positive
 from structlearn.priors.quadrature import Array, log_integral, panel_nodes
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from numpy.typing import NDArray
 
 NOISE_FLOOR: Final = 1e-14
 """A density below this, relative to its peak, is noise when it comes from its characteristic function."""

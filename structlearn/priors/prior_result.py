@@ -1,17 +1,14 @@
 """The result of :func:`prior_of`: whether a penalty has a prior under a posterior, and which."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from structlearn.priors.polynomials import format_polynomial
 
 if TYPE_CHECKING:
-    from numpy.typing import ArrayLike
-
     from structlearn.priors.density import Prior
     from structlearn.priors.kl_check import Check
     from structlearn.priors.quadrature import Array
@@ -43,9 +40,9 @@ class Answer:
     exists: bool | None
     why: str
     outside: tuple[str, ...] = ()
-    quotient: Array | None = None
-    prior: Prior | None = None
-    check: Check | None = None
+    quotient: "Array | None" = None
+    prior: "Prior | None" = None
+    check: "Check | None" = None
     spread: float | None = None
     cutoff: float | None = None
 
@@ -54,7 +51,7 @@ class Answer:
         """The largest difference between KL(posterior || prior) and r + ln kappa; None without a prior."""
         return None if self.check is None else self.check.residual
 
-    def curve(self, theta: ArrayLike) -> dict[str, Array]:
+    def curve(self, theta: ArrayLike) -> "dict[str, Array]":
         """Return the data for a plot of the prior: theta, density and log_density."""
         if self.prior is None:
             raise ValueError(f"there is no prior to be drawn: {self.why}")
@@ -86,7 +83,7 @@ class Answer:
             rows += self._numbers(self.prior, self.check)
         return "\n".join(f"{name:<12} {text}" for name, text in rows)
 
-    def _numbers(self, prior: Prior, check: Check) -> list[tuple[str, str]]:
+    def _numbers(self, prior: "Prior", check: "Check") -> list[tuple[str, str]]:
         """Return the table rows about the prior."""
         rows = [("candidate", f"regularised, frequencies up to {self.cutoff:.4g}")] if self.cutoff is not None else []
         if prior.dimension == 1:

@@ -1,18 +1,14 @@
 """Integrals of positive functions over a half-line, at any scale, in logarithms, with a check that they are finite."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from math import inf, log
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 from numpy.polynomial.legendre import leggauss
 from numpy.typing import NDArray
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    Function = Callable[[NDArray[Any]], NDArray[Any]]
+type Function = Callable[[NDArray[Any]], NDArray[Any]]
 
 Array = NDArray[np.floating[Any]]
 

@@ -10,11 +10,10 @@ Misprints in the source, which the code corrects:
   wrong sign.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from functools import partial
 from math import isfinite, sqrt
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 from numpy.polynomial import polynomial
@@ -26,13 +25,9 @@ from structlearn.priors.kl_check import check_prior
 from structlearn.priors.polynomials import Polynomial, deconvolve_polynomial, format_polynomial, recognize_polynomial
 from structlearn.priors.posteriors import LEARNED_VARIANCE_GRID, Dirac, Gaussian, Smooth
 from structlearn.priors.prior_result import Answer
+from structlearn.priors.quadrature import Array
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from structlearn.priors.quadrature import Array
-
-    Penalty = Callable[..., Array]
+type Penalty = Callable[..., Array]
 
 COEFFICIENT_RTOL: Final = 1e-9
 """Coefficients of A that differ by less than this, relative to the terms they consist of, are the same."""

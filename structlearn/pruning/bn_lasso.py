@@ -1,22 +1,15 @@
 """BN-Lasso or network slimming: an L1 penalty on BatchNorm scales (Liu et al. 2017; Wolinski 2020, section 3.5.3)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import torch
+from torch import nn
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.penalties import L1, Penalty
 from structlearn.penalties.penalized_layers import batch_norm_scales
+from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.pruner import PenaltyPruner, Verdict
+from structlearn.structure import Structure
 from structlearn.torch_utils.reductions import accumulation_dtype
-
-if TYPE_CHECKING:
-    from torch import nn
-
-    from structlearn.pruning.connection_strengths import JudgedSets
-    from structlearn.structure import Structure
 
 
 class BnLasso(PenaltyPruner):

@@ -1,19 +1,14 @@
 """Per-unit sums over weights that leave out connections to units already selected for removal."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from structlearn.penalties.penalized_layers import Side
+from structlearn.structure import Place, Structure
 from structlearn.torch_utils.reductions import sum_except_axis, upcast
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.penalties.penalized_layers import Side
-    from structlearn.structure import Place, Structure
 
 
 class Strengths(NamedTuple):

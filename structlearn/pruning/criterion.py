@@ -1,17 +1,13 @@
 """A user's pruning criterion: a function whose parameters name the tensors that it needs."""
 
-from __future__ import annotations
-
 import inspect
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from structlearn.pruning.unit_tensors import UnitTensors
+from structlearn.pruning.unit_tensors import UnitTensors
 
 _GRADIENT_OF: Final = {"gradients": "weights", "outgoing_gradients": "outgoing", "scale_gradients": "scales"}
 ARGUMENTS: Final = (*_GRADIENT_OF.values(), *_GRADIENT_OF, "activations", "name")

@@ -1,16 +1,12 @@
 """`CustomPruner`, the public base class of a user's pruner. ``pruner_adapter.py`` connects it to a training."""
 
-from __future__ import annotations
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
 
-from typing import TYPE_CHECKING, Any, Protocol
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from torch import Tensor, nn
-    from torch.optim import Optimizer
-
-    from structlearn.structure import Cut
+from structlearn.structure import Cut
 
 
 class _Units(Protocol):

@@ -3,26 +3,19 @@
 Ranks on different CPUs round differently, so they would prune different units if each decided for itself.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from structlearn.structure import Plan
+from structlearn.pruning.pruner import Pruner
+from structlearn.structure import Plan, Structure
 from structlearn.structure.bias_absorption import absorb_into_biases
 from structlearn.structure.norm_correction import normalization_shifts
-from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from structlearn.pruning.pruner import Pruner
-    from structlearn.structure import Structure
-    from structlearn.torch_utils.example_inputs import Example
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 
 
 @dataclass(frozen=True)

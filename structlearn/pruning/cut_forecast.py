@@ -1,15 +1,11 @@
 """An early warning that a method with a constant strength will remove no unit."""
 
-from __future__ import annotations
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
+from torch import Tensor
 
 from structlearn.arguments import method_defaults as defaults
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from structlearn.pruning.pruner import StrengthPruner
+from structlearn.pruning.pruner import StrengthPruner
 
 FIRST_SHARE: Final = 0.1
 """The fraction of the pruning epochs that passes before any forecast."""

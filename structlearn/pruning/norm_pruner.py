@@ -1,16 +1,15 @@
 """Pruning by the norms of unscaled weights, with the usual penalties (Wolinski 2020, sections 3.5.3, 4.5 and 4.8.1)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from structlearn._compat.method_states import lacks_balanced_factors
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty, SparseGroupLasso
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
-from structlearn.penalties.penalized_layers import batch_norm_scales
+from structlearn.penalties.penalized_layers import Side, Weight, batch_norm_scales
 from structlearn.penalties.penalty import check_proximal
+from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.pruner import PenaltyPruner, Verdict
 from structlearn.pruning.unit_weight_groups import (
     count_model_outputs,
@@ -20,11 +19,7 @@ from structlearn.pruning.unit_weight_groups import (
     penalized_weights,
 )
 from structlearn.scala import many_outputs
-
-if TYPE_CHECKING:
-    from structlearn.penalties.penalized_layers import Side, Weight
-    from structlearn.pruning.connection_strengths import JudgedSets
-    from structlearn.structure import Structure
+from structlearn.structure import Structure
 
 NormPenalty = Literal["l2", "l1", "group_lasso", "sparse_group_lasso", "reversed_group_lasso"]
 PENALTIES: Final = ("l2", "l1", "group_lasso", "sparse_group_lasso", "reversed_group_lasso")

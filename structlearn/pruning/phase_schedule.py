@@ -1,7 +1,5 @@
 """The schedule of pruning, fine-tuning and learning-rate drops (Wolinski 2020, sections 3.4.2, 3.5.4 and 4.8.1)."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any, Final, Literal
 

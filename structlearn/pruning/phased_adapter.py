@@ -1,17 +1,13 @@
 """A user's `CustomPruner` under the stopping rule of the built-in methods."""
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
+from torch.optim import Optimizer
 
+from structlearn.pruning.custom_pruner import CustomPruner
 from structlearn.pruning.phase_schedule import Phase, PhaseSchedule
 from structlearn.pruning.pruner_adapter import PrunerAdapter
-
-if TYPE_CHECKING:
-    from torch.optim import Optimizer
-
-    from structlearn.pruning.custom_pruner import CustomPruner
-    from structlearn.structure import Structure
+from structlearn.structure import Structure
 
 
 class PhasedAdapter(PrunerAdapter):

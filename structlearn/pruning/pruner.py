@@ -1,29 +1,23 @@
 """The base classes of structured pruning methods, including those that push weights towards zero by a penalty."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
+from torch.optim import Optimizer
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive
 from structlearn.interfaces.step_hook import StepHook
+from structlearn.penalties import Penalty
 from structlearn.penalties.penalty import apply_proximal_step
 from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.phase_schedule import Phase, PhaseSchedule
 from structlearn.pruning.rescale_after_cut import rescale_cut_layers, scaled_layers
 from structlearn.scala.scaled_layers import check_optimizer_state
-from structlearn.structure import Plan
+from structlearn.structure import Cut, Plan, Structure
 from structlearn.structure.channel_tracing import OUTPUT_REASON
-
-if TYPE_CHECKING:
-    from torch import Tensor
-    from torch.optim import Optimizer
-
-    from structlearn.penalties import Penalty
-    from structlearn.structure import Cut, Structure
 
 
 class Verdict(NamedTuple):
@@ -316,7 +310,7 @@ class Pruner(BasePruner):
             judged.add(name, stays)
         sizes = [len(verdict.score) for verdict in verdicts.values()]
         columns = [torch.cat(each).cpu().split(sizes) for each in zip(*verdicts.values(), strict=True)]
-        found = dict(zip(verdicts, map(Verdict, *columns), strict=True))
+        found = dict(zip(verdicts, map(Verdict, *columns, strict=True), strict=True))
         return {name: found[name] for name in self.structure.sets}
 
 

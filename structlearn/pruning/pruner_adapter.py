@@ -1,31 +1,23 @@
 """A user's `CustomPruner` as the pruner of a training."""
 
-from __future__ import annotations
-
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from structlearn.arguments.hook_names import hook_signature_problem, uncalled_hook_problem
 from structlearn.pruning.criterion import CustomPruningError, UnitCriterion
 from structlearn.pruning.custom_pruner import CustomPruner
+from structlearn.pruning.phase_schedule import Phase
 from structlearn.pruning.pruner import BasePruner
 from structlearn.pruning.unit_tensors import UnitTensors
-from structlearn.structure import Plan
+from structlearn.structure import Cut, Plan, Structure
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from torch.optim import Optimizer
-
-    from structlearn.pruning.phase_schedule import Phase
-    from structlearn.structure import Cut, Structure
 
 _HOOKS: Final = {
     "setup": (),
@@ -161,7 +153,7 @@ class PrunerAdapter(BasePruner):
         allowed = f"give a vector of indices, or a boolean mask of the shape ({widths[name]},)"
         try:
             given = torch.as_tensor(units, device=self._tensors.device)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             raise CustomPruningError(f"{subject}: got {type(units).__name__} for {name}; {allowed}") from None
         if given.dtype == torch.bool and given.shape == (widths[name],):
             return given.nonzero().flatten()

@@ -1,20 +1,12 @@
 """New scalings for layers whose inputs have been cut or permuted (Wolinski 2020, section 3.4.2, step 3)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from structlearn.scala import Scaled, rescale
 from structlearn.scala.scaled_layers import ScaledTiedHead
-
-if TYPE_CHECKING:
-    from torch import nn
-    from torch.optim import Optimizer
-
-    from structlearn.structure import Cut, Structure
+from structlearn.structure import Cut, Structure
 
 
 def rescale_cut_layers(structure: Structure, cut: Cut, optimizer: Optimizer | None = None) -> None:

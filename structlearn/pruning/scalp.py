@@ -1,11 +1,10 @@
 """ScaLP: scaled layers, a penalty on their weights, and units that are sorted and cut (Wolinski 2020, section 3.4)."""
 
-from __future__ import annotations
-
 from math import sqrt
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import torch
+from torch import Tensor
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice
@@ -17,12 +16,8 @@ from structlearn.pruning.rescale_after_cut import scaled_layers
 from structlearn.pruning.unit_weight_groups import group_by_unit, penalized_weights
 from structlearn.scala import many_outputs
 from structlearn.scala.layer_conversion import adapted_outputs
+from structlearn.structure import Structure
 from structlearn.torch_utils.reductions import upcast
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from structlearn.structure import Structure
 
 ScaledPenalty = Literal["l2", "l1", "group_lasso"]
 PENALTIES: Final = ("l2", "l1", "group_lasso")

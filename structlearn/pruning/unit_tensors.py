@@ -1,20 +1,15 @@
 """The weights, gradients and activations of a dependency group, with a row for each unit."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
+from structlearn.structure import Place, Structure
 from structlearn.structure.unit_merging import observe_calls
 from structlearn.torch_utils.reductions import upcast
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.structure import Place, Structure
 
 
 class _Slice(NamedTuple):

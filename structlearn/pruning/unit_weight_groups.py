@@ -1,22 +1,15 @@
 """Find the weights that a pruner penalizes, and group them by the units of the model's structure."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import torch
+from torch import Tensor
 
 from structlearn.alrao.heads import Heads
 from structlearn.penalties import Entries, Groups
 from structlearn.penalties.penalized_layers import EMBEDDINGS, Side, Weight, effective_fan_in, weight_axes
+from structlearn.structure import Structure
 from structlearn.structure.channel_tracing import OUTPUT_REASON
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import Tensor
-
-    from structlearn.structure import Structure
 
 
 def penalized_weights(structure: Structure) -> list[Weight]:

@@ -1,15 +1,11 @@
 """A warning that ScaLP's pruning ends before its widths have settled."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, TypedDict
+from typing import Final, TypedDict
 
 import torch
+from torch import Tensor
 
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from structlearn.pruning.pruner import StrengthPruner
+from structlearn.pruning.pruner import StrengthPruner
 
 LOOK_AHEAD: Final = 3
 """The forecast looks this many times as far ahead as the pruning has lasted. With 1, it missed layers whose units

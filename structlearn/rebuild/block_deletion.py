@@ -1,9 +1,8 @@
 """Delete removed blocks from the lists that hold them. While a model trains, they stay there, empty."""
 
-from __future__ import annotations
-
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from torch import nn
 
@@ -11,12 +10,7 @@ from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.structure.residual_blocks import is_inside, is_removed
 from structlearn.structure.uncut_sizes import set_uncut_sizes, uncut_sizes
-from structlearn.torch_utils.example_inputs import call_with_arguments, place_example
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from structlearn.torch_utils.example_inputs import Example
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
 
 CONTAINERS: Final = (nn.ModuleList, nn.Sequential, nn.ModuleDict)
 

@@ -10,14 +10,13 @@ Nothing is known about the class; it is built on the meta device with one key ch
    and take part.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import re
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import combinations, islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -28,9 +27,6 @@ from structlearn.rebuild.pruned_shape import all_tensors
 from structlearn.rebuild.transformers_models import MASK_EMBEDDING, uncut_config
 from structlearn.structure.residual_blocks import is_removed
 from structlearn.structure.uncut_sizes import uncut_sizes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 PROBE_FACTORS: Final = (2, 1 / 2, 3, 1 / 3)
 """A key is scaled by the first of these that the class accepts."""

@@ -4,11 +4,10 @@ A saved model holds its shapes and the integers that followed the cuts, and modu
 storing the plan and tracing again, which needs an example and depends on how a later version groups units.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import astuple, dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -22,9 +21,6 @@ from structlearn.structure.size_attributes import AttributePlace, integer_attrib
 from structlearn.structure.surgery import replace_data
 from structlearn.structure.uncut_sizes import read_attribute, record_uncut_sizes, uncut_sizes
 from structlearn.torch_utils.attention import resize_attention
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 MAX_BLOCK_OUTPUTS: Final = 64
 

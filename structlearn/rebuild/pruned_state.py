@@ -4,11 +4,11 @@ The dict's metadata describes the shape. Safetensors files and new dicts lack it
 units each set has kept.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -27,14 +27,8 @@ from structlearn.rebuild.transformers_models import is_transformers_model, rando
 from structlearn.structure import Plan, Structure
 from structlearn.structure.size_attributes import integer_attributes
 from structlearn.structure.uncut_sizes import was_cut
-from structlearn.torch_utils.example_inputs import place_example
+from structlearn.torch_utils.example_inputs import Example, place_example
 from structlearn.torch_utils.model_copy import copy_model
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from contextlib import AbstractContextManager
-
-    from structlearn.torch_utils.example_inputs import Example
 
 METADATA_KEY: Final = "structlearn_cuts"
 """Names the cuts in the metadata of a state dict. An entry of its own would not load into copies of the model."""

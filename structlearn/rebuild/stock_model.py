@@ -5,12 +5,11 @@ T5 divides its last hidden state by the root of its width, and Gemma multiplies 
 has kept the scale of its first width, and one that is built with the new width has another.
 """
 
-from __future__ import annotations
-
 import copy
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from itertools import islice, product
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -29,14 +28,8 @@ from structlearn.rebuild.transformers_models import (
 from structlearn.structure.residual_blocks import is_removed
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.backend_precision import full_precision
-from structlearn.torch_utils.example_inputs import arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
 from structlearn.torch_utils.train_eval_modes import evaluating
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from structlearn.torch_utils.example_inputs import Example
-
 
 MAX_CONFIGS: Final = 4
 """The configurations with the right shapes whose outputs are compared."""

@@ -3,22 +3,19 @@
 The model itself keeps its configuration and its emptied blocks, which training, resuming and `load_pruned` rely on.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+from torch import nn
 
 from structlearn.rebuild.stock_model import stock_model
 from structlearn.rebuild.transformers_models import inner_transformers
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_hooks import MethodOverride
-
-if TYPE_CHECKING:
-    from torch import nn
 
 _TRAINER_CHECKPOINT: Final = re.compile(r"(tmp-)?checkpoint-\d+")
 """The folders whose weights transformers' Trainer loads back into the model that it trains."""

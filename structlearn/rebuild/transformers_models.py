@@ -1,13 +1,12 @@
 """Recognize, build and call models of transformers. It is never imported here: who has such a model has done that."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys
 import warnings
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -16,9 +15,6 @@ from structlearn.structure.size_attributes import AttributePlace
 from structlearn.structure.uncut_sizes import uncut_sizes
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MASK_EMBEDDING: Final = re.compile(r"(^|\.)(mask_token|masked_spec_embed)$")
 """Embeddings that only masked pretraining reads. No other forward pass shows that they must be cut with the width."""
@@ -96,7 +92,7 @@ def random_inputs(model: Any) -> dict[str, Tensor]:
             shape = (config.num_mel_bins, 2 * config.max_source_positions)
         else:
             shape = {"input_ids": (), "input_values": (4000,)}[name]
-    except (AttributeError, KeyError):
+    except AttributeError, KeyError:
         return {}
     inputs = {name: torch.randn(1, *shape, generator=generator, device="cpu").to(model.dtype) if shape else tokens[:1]}
     return inputs | ({"decoder_input_ids": tokens[1:]} if config.is_encoder_decoder else {})

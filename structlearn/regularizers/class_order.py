@@ -1,7 +1,5 @@
 """Match a teacher's classes with those of its student, by the names in ``config.id2label``."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from typing import Any

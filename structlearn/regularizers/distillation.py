@@ -1,12 +1,11 @@
 """Knowledge distillation: a frozen teacher's outputs as additional targets (Hinton, Vinyals and Dean 2015)."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 import zlib
+from collections.abc import Mapping
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -20,6 +19,7 @@ from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remov
 from structlearn.structure.recurrent_state.state_hook import with_uncut_states
 from structlearn.torch_utils.example_inputs import (
     LABEL_KEYS,
+    Example,
     call_on_copy,
     call_with_arguments,
     example_arguments,
@@ -29,11 +29,6 @@ from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import find_logits
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import preserve_rng_state
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from structlearn.torch_utils.example_inputs import Example
 
 _NO_LOGITS: Final = "distillation needs a model that returns a tensor, or an object or dict with `logits`"
 COMPARED_BATCHES: Final = 50

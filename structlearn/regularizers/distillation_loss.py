@@ -1,7 +1,5 @@
 """The divergence between a student's and a teacher's outputs, for each kind of task."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

@@ -5,9 +5,8 @@
 - :class:`TargetedDropout`: only small weights drop out, so that they can be pruned later (Gomez et al. 2019).
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 import torch
 from torch import Tensor, fx, nn
@@ -27,9 +26,6 @@ from structlearn.regularizers.shadow import (
 from structlearn.sparse.prunable_layers import copy_axes
 from structlearn.torch_utils.model_traits import model_traits, user_layer_name
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class Dropout(Regularizer):

@@ -1,22 +1,17 @@
 """A loss term that pulls the hidden features of a pruned model towards the same units of its uncut form."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.regularizers.regularizer import has_hook_of, remove_hooks
+from structlearn.structure import Structure
 from structlearn.structure.bias_absorption import CONVOLUTIONS
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.transposed_linear import TransposedLinear, input_axis
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from structlearn.structure import Structure
 
 INITIAL_WEIGHT: Final = 15.0
 """The factor of the term. It falls to 0 as training proceeds, so that the model can get ahead of its teacher."""

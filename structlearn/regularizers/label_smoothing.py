@@ -1,18 +1,14 @@
 """Label smoothing: targets that leave some probability to every class."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
+from torch import Tensor, nn
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_count, check_share
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
 
 IGNORE_INDEX: Final = defaults.IGNORE_INDEX
 

@@ -4,10 +4,8 @@ Noise on inputs, weights and labels is a standard regularizer. Noise behind Batc
 means and variances (Santurkar et al. 2018).
 """
 
-from __future__ import annotations
-
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Iterable, Mapping
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -22,9 +20,6 @@ from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remov
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
 from structlearn.sparse.prunable_layers import copy_axes
 from structlearn.torch_utils.example_inputs import LABEL_KEYS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class InputNoise(Regularizer):

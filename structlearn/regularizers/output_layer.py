@@ -1,7 +1,5 @@
 """A model's output layer, plain or Alrao's."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor, nn

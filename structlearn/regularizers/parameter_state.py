@@ -1,18 +1,13 @@
 """Keeps a regularizer's `parameter_state` on the model's device, in its shape, and in its checkpoints."""
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
+from torch import Tensor, nn
 
 from structlearn.interfaces.step_hook import StepHook
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch import Tensor, nn
-
-    from structlearn.regularizers.regularizer import Regularizer
-    from structlearn.structure import Cut
+from structlearn.regularizers.regularizer import Regularizer
+from structlearn.structure import Cut
 
 
 class ParameterStateHook(StepHook):

@@ -3,15 +3,11 @@
 For regularizers that act only in a call of the model itself, `ForwardCheck` checks that a custom loss makes it.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from torch import Tensor, nn
+from torch import Tensor, nn
 
 
 class Regularizer:

@@ -4,25 +4,20 @@ See Blot 2018, chapter 5. These features are the orthogonal complement of the ke
 5.2.1 and 5.3).
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, linear
 
+from structlearn.alrao import Alrao
 from structlearn.alrao.mixture_loss import mixture_loss
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_count, check_positive
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 from structlearn.regularizers.reve_density import negative_log_density
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.alrao import Alrao
 
 SUBMODULE_NAME: Final = "reve"
 """Name of REVE's part of the model."""

@@ -3,16 +3,12 @@
 See Blot 2018, section 5.3.2.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MIN_VARIANCE: Final = 1e-6
 """Smallest variance of a mode; without it a constant coordinate would have an infinite density."""

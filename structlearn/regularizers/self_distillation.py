@@ -1,30 +1,24 @@
 """Distillation from the model itself, as it was before it was pruned."""
 
-from __future__ import annotations
-
 import warnings
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.inspection.is_pretrained import is_trained_matrix
+from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.replicas import Replicas
 from structlearn.regularizers.distillation import Distillation, FrozenTeacher, Prediction, has_teacher
 from structlearn.regularizers.feature_matching import FeatureMatching, remove_feature_hooks
 from structlearn.regularizers.output_layer import find_output_layer
-from structlearn.torch_utils.example_inputs import LABEL_KEYS
+from structlearn.regularizers.regularizer import Regularizers
+from structlearn.structure import Structure
+from structlearn.torch_utils.example_inputs import LABEL_KEYS, Example
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import output_field, with_logits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.regularizers.regularizer import Regularizers
-    from structlearn.structure import Structure
-    from structlearn.torch_utils.example_inputs import Example
 
 SHARPNESS: Final = 4.0
 """The exponent of the teacher's weight. On small MLPs, a stale teacher cost up to 2.2 points with 1, and 1.5 with 3.

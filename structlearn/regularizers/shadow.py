@@ -1,9 +1,8 @@
 """Base classes of regularizers that replace weights for one forward pass, with gradients to the real parameters."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Iterable
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -13,9 +12,6 @@ from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remov
 from structlearn.sparse.prunable_layers import apply_layer_mask
 from structlearn.torch_utils.model_traits import user_layer_name
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 FULLY_CONNECTED_LAYERS = (nn.Linear, Heads, TransposedLinear)
 WEIGHT_LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, Heads, TransposedLinear)

@@ -4,10 +4,9 @@ See Wolinski 2020, sections 1.3 and 4.3. The priors of :mod:`structlearn.priors`
 the variance 1.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, ClassVar, Final
 
 import numpy as np
 import torch
@@ -18,7 +17,7 @@ from torch.nn.functional import logsigmoid
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_count, check_positive
 from structlearn.arguments.prior_data import prior_data
-from structlearn.priors import Prior
+from structlearn.priors import Answer, Prior
 from structlearn.priors.quadrature import panel_nodes
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import chosen
@@ -28,11 +27,6 @@ from structlearn.torch_utils.model_outputs import find_logits, output_field, wit
 from structlearn.torch_utils.model_traits import user_layer_name
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from structlearn.priors import Answer
 
 PARAMETER_NAME: Final = "log_deviation"
 """Name of the parameter that a layer gets beside its weight, which is the mean."""

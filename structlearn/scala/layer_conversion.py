@@ -1,10 +1,9 @@
 """Convert a model's linear layers and convolutions to scaled layers, and back."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 import torch
 from torch import Tensor, fx, nn
@@ -19,9 +18,6 @@ from structlearn.scala.scaling_sequences import SEQUENCES
 from structlearn.scala.scaling_sequences import scaling as factors
 from structlearn.scala.target_variance import target_variance
 from structlearn.torch_utils.attention import resize_attention
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 BATCH_NORMS: Final[Mapping[type[nn.Module], type[nn.Module]]] = {
     nn.Linear: nn.BatchNorm1d,

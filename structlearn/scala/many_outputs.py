@@ -15,8 +15,6 @@ All four change gradually from `FEW_OUTPUTS` to `MANY_OUTPUTS`. Rejected: a flat
 which left a ResNet 19 points behind `budget`; and Taylor importance for the cuts, which gained nothing.
 """
 
-from __future__ import annotations
-
 from math import log, sqrt
 from typing import Final
 

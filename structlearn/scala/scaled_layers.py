@@ -1,9 +1,8 @@
 """Layers with a fixed, untrained scaling of their inputs: linear ones, convolutions, those of transformers."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping
 from math import prod
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import torch
 from torch import Tensor, nn
@@ -14,9 +13,6 @@ from structlearn.scala.many_outputs import sequence_shift
 from structlearn.scala.scaling_sequences import scaling as factors
 from structlearn.torch_utils.attention import PrunedMultiheadAttention
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 class Scaled(nn.Module):

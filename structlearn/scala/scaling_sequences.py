@@ -1,16 +1,12 @@
 """The scaling factors of ScaLa: their sequences, and the rule for their sum."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping
+from typing import Final
 
 import torch
 from torch import Tensor
 
 from structlearn.arguments.checks import check_choice, check_count, check_positive
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 SEQUENCES: Final[Mapping[str, Callable[[Tensor], Tensor]]] = {
     "uniform": torch.ones_like,

@@ -1,18 +1,14 @@
 """The variance that a layer's pre-activations should have, given the activation that follows."""
 
-from __future__ import annotations
-
 import copy
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from torch import Tensor, fx, nn
 from torch.nn.functional import leaky_relu
 
 from structlearn.models.activations import gain_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
 
 ELEMENTWISE_ACTIVATIONS: Final = (
     nn.ReLU, nn.RReLU, nn.Hardtanh, nn.ReLU6, nn.Sigmoid, nn.Hardsigmoid, nn.Tanh, nn.SiLU, nn.Mish, nn.Hardswish,

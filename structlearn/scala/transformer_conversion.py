@@ -3,12 +3,11 @@
 A transformer has no torch.fx graph, so what ScaLa must know of it comes from one forward pass of an example.
 """
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -36,10 +35,6 @@ from structlearn.torch_utils.example_inputs import Example, call_with_arguments,
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 _PRODUCTS: Final = frozenset({"matmul", "bmm", "einsum"})
 

@@ -1,14 +1,10 @@
 """The texts in which `auto` says what it has decided for each layer."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.schedule_free.layer_facts import ParameterFacts
+from structlearn.schedule_free.layer_facts import ParameterFacts
 
 MAX_NAMES: Final = 4
 _KINDS: Final = ("trained layers", "new layers", "new embeddings")
@@ -82,4 +78,4 @@ def describe_layers(decisions: Sequence[Decision]) -> list[str]:
     for name, facts, rate, decay, step in decisions:
         rows.append((name, "trained" if facts.is_trained else "new", f"{rate:.2g}", f"{decay:.2g}", step, facts.reason))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]

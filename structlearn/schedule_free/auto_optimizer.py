@@ -1,12 +1,11 @@
 """The optimizer of `auto`: Schedule-Free with matrix steps, on gradients in units of their peak norm."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -24,9 +23,6 @@ from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.schedule_free.row_steps import ROW_STEPS, has_sparse_rows, missed_steps, step_rows
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.shards import is_sharded, local_shard, total_norm
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 FULL_SHARE: Final = 0.2
 """The first value of 1 - beta, and without an opponent the highest."""

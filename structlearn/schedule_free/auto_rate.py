@@ -3,18 +3,19 @@
 Rejected: trial runs at several rates, which repeat steps, and need several ranks or control of the user's loop.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import pkgutil
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from structlearn._compat.auto_features import OLD_RULES, PLAIN_RULE, rule_of_state, unsupported_options
+from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.rate_control import NOTICE, RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.schedule_free.auto_optimizer import AutoOptimizer
@@ -24,13 +25,6 @@ from structlearn.schedule_free.rules.base import PROBE_EVERY, SUSPICIOUS, Declar
 from structlearn.schedule_free.rules.by_inputs import InputsRule
 from structlearn.schedule_free.step_control import StepControl
 from structlearn.torch_utils.delayed_read import DelayedRead
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from torch.optim import Optimizer
-
-    from structlearn.interfaces.process_group import Collectives
 
 SNAPSHOT_EVERY: Final = 64
 """Steps between two copies of the last good state."""

@@ -5,19 +5,15 @@ matrix, so they take a product for each. Rejected: reordering them, which moves 
 What no block covers, at the end of an axis, is not rotated.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from structlearn.torch_utils.row_shards import RowShard, overlap
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class ColumnBlocks(NamedTuple):

@@ -1,23 +1,18 @@
 """The copy of the averaged weights to which `auto` returns when training diverges."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.schedule_free.optimizer import ScheduleFreeAverage
 from structlearn.schedule_free.rate_probe import MAX_RATE
+from structlearn.structure import Cut
 from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
 from structlearn.torch_utils.reductions import accumulation_dtype, has_batched_norm, sum_magnitudes
 from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-
-    from structlearn.structure import Cut
 
 MAX_GROWTH: Final = 1000.0
 """Weights that have grown by this factor since the last good state have exploded."""

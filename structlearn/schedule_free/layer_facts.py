@@ -1,12 +1,10 @@
 """What `auto` has found out about each parameter at the start of its training."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -16,9 +14,6 @@ from structlearn.schedule_free.rate_probe import RateProbe, median_width
 from structlearn.schedule_free.row_count import own_matrices
 from structlearn.torch_utils.shards import full_tensor
 from structlearn.torch_utils.transposed_linear import input_axis
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
 
 
 @dataclass

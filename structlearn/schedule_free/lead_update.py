@@ -8,8 +8,6 @@ With g = rate d + kept pull y and m = kept (1 + pull), this is l' = m l - g and 
 That is SGD with Nesterov's momentum, weight decay and dampening, for which torch has a fused kernel.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch
@@ -52,7 +50,7 @@ class LeadUpdate(NamedTuple):
         """Take the step in place, along directions that have their factor."""
         undamped, count = self._undamped(directions[0].dtype), len(directions)
         stored = weights + leads
-        operands = list(map(_like_direction, stored, directions + directions))
+        operands = list(map(_like_direction, stored, directions + directions, strict=False))
         sgd(
             operands[:count], directions, list(operands[count:]), fused=True, nesterov=True, maximize=False,
             momentum=self._momentum, dampening=1 - undamped, lr=-undamped / self._momentum,

@@ -7,16 +7,12 @@ gradients are stored in float32, because they underflow in float16.
 Rejected: a copy of the weights in float32, which would miss every change that a script, a cut or another rank makes.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import Tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 RESIDUAL: Final = "residual"
 """Key of a parameter's state: the exact training weights minus the parameter."""

@@ -1,13 +1,13 @@
 """The directions of `matrix_steps` for several stacks together, in few kernels and few passes over memory."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
 import torch
 from torch import Tensor
 
+from structlearn.interfaces.replicas import Replicas
 from structlearn.schedule_free.low_precision import has_low_precision
 from structlearn.schedule_free.matrix_steps import (
     SMOOTHING,
@@ -16,11 +16,6 @@ from structlearn.schedule_free.matrix_steps import (
 )
 from structlearn.schedule_free.stack_rotation import StackRotation
 from structlearn.torch_utils.row_shards import RowShard
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from structlearn.interfaces.replicas import Replicas
 
 CPU_BATCH_WEIGHTS: Final = 2**17
 """On a CPU, stacks join in a batch up to this many weights. Larger batches would only leave the cache."""

@@ -8,23 +8,18 @@ Rejected: Muon, which takes several times the matrix products; and Shampoo's inv
 roots, which need an eigendecomposition that waits for the device.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
 from structlearn._compat.auto_features import upgrade_stack
+from structlearn.interfaces.replicas import Replicas
 from structlearn.torch_utils.reductions import accumulation_dtype
+from structlearn.torch_utils.row_shards import RowShard
 from structlearn.torch_utils.shards import local_shard
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.torch_utils.row_shards import RowShard
 
 OUTPUTS: Final = 1
 INPUTS: Final = 2

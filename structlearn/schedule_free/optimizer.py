@@ -4,11 +4,10 @@ It stores the *lead*, a parameter minus its average, where the `schedulefree` pa
 weights. The lead follows cuts and exchanges like momentum, and evaluation needs no mode switch that rounds the weights.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -19,9 +18,6 @@ from structlearn.arguments.checks import check_positive
 from structlearn.interfaces.averaging_optimizer import LEAD, AveragingOptimizer, OptimizerAverage
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.shards import is_sharded
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 
 class ScheduleFreeAdamW(AveragingOptimizer):

@@ -12,14 +12,11 @@ Rejected: the whole factor for every exchange. On 16 simulated ranks, a small tr
 factor for trained layers, which then move half as far as under all-reduce (experiments/methods/many_ranks).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from structlearn.interfaces.replicas import Replicas
+from structlearn.interfaces.replicas import Replicas
 
 HORIZON: Final = 64
 """Ranks that take more steps than this to mix count as training alone."""

@@ -1,14 +1,11 @@
 """What `auto` knows about a model's weights. A rule turns it into a learning rate."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from torch import nn
+from torch import nn
 
 PROBE_STEPS: Final = 200
 """The first steps, in which gradients are measured more often. They are ordinary training steps."""

@@ -9,8 +9,6 @@ applies the two bounds to each matrix, without the cap, and has a warm-up of its
 Rejected: a rate for each matrix from its own weights, which is worse for MLPs and no better for CNNs.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

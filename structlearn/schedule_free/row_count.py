@@ -3,10 +3,9 @@
 For a linear probe it also measures the norm of these rows, for which the first step waits for the device.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from statistics import fmean
@@ -17,15 +16,12 @@ from torch import Tensor, nn
 from torch.autograd.function import FunctionCtx
 from torch.nn.utils import parametrize
 
+from structlearn.interfaces.process_group import Collectives
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
 from structlearn.torch_utils.shards import is_sharded
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from torch.autograd.graph import Node
-
-    from structlearn.interfaces.process_group import Collectives
 
 UNKNOWN_ROWS: Final = 1024.0
 """Assumed where no layer can be watched: for bare parameters, a scripted model, or one that the user compiles."""
@@ -59,7 +55,7 @@ def _applied_matrices(layer: nn.Module) -> list[nn.Parameter]:
     return [weight for holder in holders for weight in own_matrices(holder)]
 
 
-def _graph_nodes(result: Tensor) -> set[Node]:
+def _graph_nodes(result: Tensor) -> "set[Node]":
     """Return the nodes that a backward pass from a tensor would visit."""
     found: set[Node] = set()
     pending = [result.grad_fn]
@@ -79,7 +75,7 @@ def _refuse_backward(_dropped: None) -> Tensor:
 class _Trial:
     """The calls of layers in a forward pass that gets no backward pass."""
 
-    counts: list[tuple[Node | None, Callable[[], None]]] = field(default_factory=list)
+    counts: "list[tuple[Node | None, Callable[[], None]]]" = field(default_factory=list)
     """For each call, the node of its output, and the function that counts it."""
     has_untracked_calls: bool = False
 

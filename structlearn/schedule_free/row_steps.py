@@ -4,8 +4,6 @@ With sparse gradients, each row is a Schedule-Free training that counts only its
 of a dense gradient, in which the average of every row moves in every step.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import torch

@@ -4,14 +4,13 @@ Under FSDP each rank has all bases, so checkpoints do not depend on the shards. 
 ranks sum the covariances. Matrices that are split in another way are gathered, and every rank rotates all of them.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
+from structlearn.interfaces.replicas import Replicas
 from structlearn.schedule_free.block_products import ColumnBlocks, RowBlocks, StackBuffer, split_columns
 from structlearn.schedule_free.matrix_steps import (
     INPUTS,
@@ -22,13 +21,8 @@ from structlearn.schedule_free.matrix_steps import (
     adds_covariances,
     renew_bases,
 )
+from structlearn.torch_utils.row_shards import RowShard
 from structlearn.torch_utils.shards import local_shard
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.torch_utils.row_shards import RowShard
 
 
 def _joined(tensors: list[Tensor]) -> Tensor:

@@ -9,22 +9,18 @@ The default weight decay balances gradient noise. So it falls with 1 - beta, and
 the weights are then on their way, and the decay would keep them from ever growing large.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.inspection.weight_decay import no_decay_parameters
+from structlearn.interfaces.process_group import Collectives
 from structlearn.schedule_free.auto_optimizer import FULL_SHARE, AutoOptimizer
 from structlearn.schedule_free.row_count import UNKNOWN_ROWS, RowCounter, own_matrices
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.shards import full_tensor, is_sharded
-
-if TYPE_CHECKING:
-    from structlearn.interfaces.process_group import Collectives
 
 SAMPLE_SIZE: Final = 2**14
 TARGET_COSINE: Final = -0.3

@@ -1,7 +1,5 @@
 """A linear or logistic regression whose input columns can be pruned (ShrinkNets draft, sections 3.4 and 4.4)."""
 
-from __future__ import annotations
-
 from math import prod
 
 from torch import Tensor, nn

@@ -1,12 +1,11 @@
 """Folding switches into the nearest linear map, after training (ShrinkNets draft, section 3.6)."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, fx, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from structlearn.inspection.fx_graph import trace_graph
@@ -20,11 +19,6 @@ from structlearn.shrinknets.switch_layer import (
 )
 from structlearn.torch_utils.attention import resize_attention
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from torch import fx
 
 LINEAR_LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, TransposedLinear)
 _POOLS: Final = (nn.AvgPool1d, nn.AvgPool2d, nn.AvgPool3d, nn.AdaptiveAvgPool1d, nn.AdaptiveAvgPool2d,

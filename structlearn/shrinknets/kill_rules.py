@@ -3,26 +3,19 @@
 A rule is called after each optimizer step. It never synchronizes with the device, and has no loop over channels.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
+from torch import Tensor
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_positive, check_share
-from structlearn.shrinknets.switch_layer import ALIVE_THRESHOLD
+from structlearn.shrinknets.switch_layer import ALIVE_THRESHOLD, Switch
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import Tensor
-
-    from structlearn.shrinknets.switch_layer import Switch
-
-    Tensors = list[Tensor] | tuple[Tensor, ...]
+type Tensors = list[Tensor] | tuple[Tensor, ...]
 
 
 class Rule(ABC):

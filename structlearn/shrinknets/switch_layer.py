@@ -3,20 +3,14 @@
 Switches attached to layers, whose parameters keep their names.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, ClassVar, Final
+from collections.abc import Callable, Mapping
+from typing import ClassVar, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_count
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from torch import Tensor
 
 ALIVE_THRESHOLD: Final = 0.999
 """A channel is alive if its entry of `alive` is above this. The mean over ranks falls below it as soon as any rank with

@@ -3,11 +3,10 @@
 In a gated feed-forward layer, `down(act(gate(x)) * up(x))`, one switch can turn a unit off.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -17,7 +16,7 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice
 from structlearn.shrinknets.fold import LINEAR_LAYERS
 from structlearn.shrinknets.switch_layer import SWITCH_INITS, HeadSwitch, Switch, attach_head_switch, attach_switch
-from structlearn.structure import Structure
+from structlearn.structure import Structure, UnitKind
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.attention import resize_attention
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
@@ -25,12 +24,6 @@ from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.torch_utils.transposed_linear import TransposedLinear, output_axis
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.structure import UnitKind
-
 
 NORM_LAYERS: Final = (_NormBase, nn.GroupNorm)
 

@@ -1,27 +1,22 @@
 """ShrinkNets as a pruning method: a penalty on switches and weights (ShrinkNets draft, section 3)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import torch
+from torch import Tensor
+from torch.optim import Optimizer
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive
 from structlearn.penalties import L1, L2, Penalty
 from structlearn.pruning import Verdict
+from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.pruner import StrengthPruner
 from structlearn.shrinknets.kill_rules import Threshold
 from structlearn.shrinknets.kill_rules import rule as make_rule
 from structlearn.shrinknets.switch_layer import Switch
+from structlearn.structure import Structure
 from structlearn.torch_utils.reductions import accumulation_dtype
-
-if TYPE_CHECKING:
-    from torch import Tensor
-    from torch.optim import Optimizer
-
-    from structlearn.pruning.connection_strengths import JudgedSets
-    from structlearn.structure import Structure
 
 RuleName = Literal["threshold", "sign_change", "sign_variance"]
 

@@ -1,9 +1,8 @@
 """Find what still lies on a path from a masked model's inputs to its outputs, so that other units can be removed."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from itertools import product
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -11,20 +10,13 @@ from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from structlearn.pruning.cut_decision import Decision, absorption_shifts
-from structlearn.structure import Plan
-from structlearn.structure.label_tracker import find_tensors
+from structlearn.sparse.prunable_layers import ByLayer, PrunableLayer
+from structlearn.structure import Plan, Structure
+from structlearn.structure.label_tracker import Role, find_tensors
 from structlearn.structure.verify import describe_difference
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import call_with_arguments
 from structlearn.torch_utils.model_copy import copy_model
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any
-
-    from structlearn.sparse.prunable_layers import ByLayer, PrunableLayer
-    from structlearn.structure import Structure
-    from structlearn.structure.label_tracker import Role
 
 
 class _MaskAxis(NamedTuple):

@@ -1,26 +1,20 @@
 """Lottery tickets (Frankle and Carbin 2019): train, prune the smallest weights, rewind the rest, and repeat."""
 
-from __future__ import annotations
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
+from torch import Tensor
+from torch.optim import Optimizer
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.inspection.fx_graph import last_layer
+from structlearn.interfaces.process_group import Collectives
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, select_masks
 from structlearn.sparse.prunable_layers import PRUNABLE_TYPES
 from structlearn.sparse.sparsifier import Sparsifier
-from structlearn.sparse.weight_scores import magnitude_scores
+from structlearn.sparse.weight_scores import Batches, Criterion, magnitude_scores
+from structlearn.structure import Cut, Structure
 from structlearn.torch_utils.model_traits import model_traits
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from torch import Tensor
-    from torch.optim import Optimizer
-
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.sparse.weight_scores import Batches, Criterion
-    from structlearn.structure import Cut, Structure
 
 
 class Ticket(Sparsifier):

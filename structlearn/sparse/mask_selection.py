@@ -1,18 +1,14 @@
 """Select masks from scores: keep the top weights, and a path through all layers to prevent layer collapse."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-if TYPE_CHECKING:
-    from structlearn.sparse.connectivity import Connectivity
-    from structlearn.sparse.prunable_layers import ByLayer
-
+from structlearn.sparse.connectivity import Connectivity
+from structlearn.sparse.prunable_layers import ByLayer
 
 Scope = Literal["global", "layer"]
 

@@ -1,22 +1,15 @@
 """Masks that hold the pruned weights of a model at zero."""
 
-from __future__ import annotations
-
 import zlib
+from collections.abc import Mapping
 from functools import reduce
 from math import prod
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
-from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from structlearn.sparse.prunable_layers import ByLayer, PrunableLayer
-    from structlearn.structure import Cut
+from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, ByLayer, PrunableLayer
+from structlearn.structure import Cut
 
 
 class Masks:

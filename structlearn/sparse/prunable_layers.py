@@ -1,22 +1,17 @@
 """Find the layers whose individual weights can be pruned."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from torch import Tensor, nn
 
 from structlearn.alrao import Heads
 from structlearn.arguments.checks import check_choice
+from structlearn.structure import Cut
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from structlearn.structure import Cut
 
 PRUNABLE_TYPES: Final = (
     nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d, Heads,

@@ -3,38 +3,36 @@
 :func:`sparsify` does it in one call, for a training loop that uses no other method.
 """
 
-from __future__ import annotations
-
 import logging
 from abc import abstractmethod
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, get_args
+from typing import Any, Literal, get_args
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
+from torch.optim import Optimizer
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_count, check_share
 from structlearn.inspection.is_pretrained import looks_pretrained
 from structlearn.interfaces.process_group import Collectives
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, keep_counts, select_masks
+from structlearn.sparse.prunable_layers import ByLayer
 from structlearn.sparse.sparsifier import Sparsifier, broadcast_choice, reset_optimizer_state
-from structlearn.sparse.weight_scores import checked_samples, magnitude_scores, obd_scores, random_scores, snip_scores
-from structlearn.structure import Structure
+from structlearn.sparse.weight_scores import (
+    Batches,
+    Criterion,
+    checked_samples,
+    magnitude_scores,
+    obd_scores,
+    random_scores,
+    snip_scores,
+)
+from structlearn.structure import Example, Structure
 from structlearn.torch_utils.restore_state import preserve_values
 from structlearn.torch_utils.seeding import make_generator
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from torch import nn
-    from torch.optim import Optimizer
-
-    from structlearn.sparse.prunable_layers import ByLayer
-    from structlearn.sparse.weight_scores import Batches, Criterion
-    from structlearn.structure import Example
-
 
 Score = Literal["snip", "obd", "magnitude", "random"]
 Control = Literal["none", "shuffle", "reinitialise"]

@@ -1,37 +1,30 @@
 """`Sparsifier`: the base class of unstructured pruning, with masks, rescaling, and the removal of dead units."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterable
 from dataclasses import asdict, dataclass
 from math import sqrt
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn, optim
+from torch.optim import Optimizer
 
 from structlearn.inspection.fx_graph import last_layer
 from structlearn.inspection.is_pretrained import looks_pretrained
+from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.pruning.cut_decision import Decision
 from structlearn.sparse.connectivity import Connectivity, decide_unit_removal
-from structlearn.sparse.mask_selection import MaskChoice, count_kept
+from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept
 from structlearn.sparse.masks import Masks
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, PRUNABLE_TYPES, prunable_layers
+from structlearn.sparse.weight_scores import Batches, Criterion
+from structlearn.structure import Cut, Example, Structure
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.example_inputs import place_example
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from torch.optim import Optimizer
-
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.sparse.mask_selection import Scope
-    from structlearn.sparse.weight_scores import Batches, Criterion
-    from structlearn.structure import Cut, Example, Structure
 
 NOTABLE_LOST_OUTPUTS: Final = 0.1
 """The fraction of constant outputs that gets a warning: one class of ten."""

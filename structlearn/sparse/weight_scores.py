@@ -1,18 +1,18 @@
 """Saliency scores of individual weights (SNIP, OBD, magnitude, random). The highest-scoring weights are kept."""
 
-from __future__ import annotations
-
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from structlearn.interfaces.process_group import Collectives
+from structlearn.sparse.prunable_layers import ByLayer, PrunableLayer
 from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.example_inputs import (
     Example,
@@ -26,12 +26,6 @@ from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.seeding import make_generator
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.sparse.prunable_layers import ByLayer, PrunableLayer
 
 Batches = Iterable[tuple[Example, Any]]
 """Pairs of a model's inputs and their targets."""

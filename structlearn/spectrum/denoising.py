@@ -4,22 +4,18 @@ The idea is that of Hayou 2017a. The network, its populations and its loss are o
 populations of many shapes, and the sample eigenvalues that normal samples of them have.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 from torch.nn.functional import linear, silu
 
 from structlearn.spectrum.eigenvalue_checks import Values, check_eigenvalues
 from structlearn.torch_utils.seeding import make_generator
-
-if TYPE_CHECKING:
-    import numpy.typing as npt
 
 MAX_FEATURES: Final = 2048
 MAX_WORK: Final = 512**3

@@ -1,7 +1,5 @@
 """Validation of sample eigenvalues, shared by all estimators."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The cleaned spectrum and the cleaned covariance of samples."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

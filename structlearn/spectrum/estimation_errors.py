@@ -1,16 +1,12 @@
 """Errors of estimates where the population's covariance is known."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
+from structlearn.spectrum.eigenvalue_checks import Values
 from structlearn.spectrum.estimates import average_null_space
-
-if TYPE_CHECKING:
-    from structlearn.spectrum.eigenvalue_checks import Values
-    from structlearn.spectrum.sample_covariance import SampleCovariance
+from structlearn.spectrum.sample_covariance import SampleCovariance
 
 
 class EstimationErrors(NamedTuple):

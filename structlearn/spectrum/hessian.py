@@ -1,11 +1,10 @@
 """The largest eigenvalues of the Hessian of a loss, from Hessian-vector products."""
 
-from __future__ import annotations
-
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
@@ -17,12 +16,7 @@ from structlearn.torch_utils.restore_state import seed_generators
 from structlearn.torch_utils.seeding import make_generator
 from structlearn.torch_utils.unfused_kernels import twice_differentiable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    import numpy.typing as npt
-
-    Array = npt.NDArray[np.float64]
+type Array = npt.NDArray[np.float64]
 
 _TOLERANCE: Final = 1e-4
 """Bound on each residual, relative to the scale of the Hessian. An eigenvalue's own error is usually far smaller."""

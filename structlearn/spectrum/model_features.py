@@ -3,11 +3,10 @@
 All of it is computed on a copy in evaluation mode, so the network and torch's random state stay as they are.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,9 +18,6 @@ from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.seeding import seed_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 _UNITS_LAST: Final = (nn.Linear, nn.RNNBase, nn.Embedding, nn.MultiheadAttention)
 _BLOCK_NUMEL: Final = 2**20

@@ -1,22 +1,18 @@
 """The eigenvalues of a sample covariance, in bounded memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
 from structlearn.arguments.checks import check_positive
 from structlearn.spectrum.eigenvalue_checks import MIN_DEGREES_OF_FREEDOM, Values, check_eigenvalues
 
-if TYPE_CHECKING:
-    import numpy.typing as npt
-
-Data: TypeAlias = "Tensor | npt.NDArray[Any] | Iterable[Tensor | npt.NDArray[Any]]"
+type Data = Tensor | npt.NDArray[Any] | Iterable[Tensor | npt.NDArray[Any]]
 """A matrix (samples, features), or blocks of its rows. Blocks that do not fit into memory are read several times."""
 
 MAX_MATRIX_SIDE: Final = 8192

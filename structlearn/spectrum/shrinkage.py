@@ -8,23 +8,18 @@ above 0 and n degrees of freedom it is
 for p <= n and for p > n alike. Their arguments are those of :func:`check_eigenvalues`.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from functools import partial
 from math import pi, sqrt
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
+import numpy.typing as npt
 
 from structlearn.arguments.checks import check_positive
 from structlearn.spectrum.eigenvalue_checks import Values, check_eigenvalues
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import numpy.typing as npt
-
-    _Numbers = npt.NDArray[Any]  # real or complex
+type _Numbers = npt.NDArray[Any]  # real or complex
 
 _BLOCK: Final = 256
 """Eigenvalues that are compared with all others at once."""

@@ -1,26 +1,21 @@
 """Bias absorption: add the constant outputs of pruned units to the biases of the next layers, before the cut."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from structlearn.structure.plan import Plan
 from structlearn.structure.residual_blocks import is_inside
+from structlearn.structure.structure import Structure
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.structure.plan import Plan
-    from structlearn.structure.structure import Structure
 
 CONVOLUTIONS: Final = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 CONSTANT_TOLERANCE: Final = 1e-6

@@ -10,8 +10,6 @@ torch.export would work, but takes 2 s for ResNet-50. Torch-Pruning keeps masks 
 optimizer state or stacked recurrent layers, and cannot permute units.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final

@@ -3,26 +3,19 @@
 A :class:`Layout` has the sets that follow from a traced pass, with what is known about each.
 """
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.structure.label_tracker import FIRST_FREE_LABEL, Labels
+from structlearn.arguments.sizes import UnitKind
+from structlearn.structure.channel_tracing import TraceResult
+from structlearn.structure.label_tracker import FIRST_FREE_LABEL, Labels, Role, Trait
 from structlearn.structure.reasons import Reason
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from structlearn.arguments.sizes import UnitKind
-    from structlearn.structure.channel_tracing import TraceResult
-    from structlearn.structure.label_tracker import Role, Trait
-
 
 _KIND_OF_TRAIT: Final[dict[Trait, UnitKind]] = {
     "attention": "heads",

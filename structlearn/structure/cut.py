@@ -1,26 +1,20 @@
 """A pruning plan translated into indices for every tensor that it changes."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from structlearn.structure.coupled_sets import Axis
+from structlearn.structure.label_tracker import Labels
+from structlearn.structure.plan import Plan
+from structlearn.structure.recurrent_state.state_tracing import TracedState
+from structlearn.structure.residual_blocks import Block
+from structlearn.structure.size_attributes import SizeAttribute
 from structlearn.torch_utils.lazy_weights import LazyWeight
 from structlearn.torch_utils.shards import full_tensor, is_sharded, shard_like
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from structlearn.structure.coupled_sets import Axis
-    from structlearn.structure.label_tracker import Labels
-    from structlearn.structure.plan import Plan
-    from structlearn.structure.recurrent_state.state_tracing import TracedState
-    from structlearn.structure.residual_blocks import Block
-    from structlearn.structure.size_attributes import SizeAttribute
 
 
 class Cut:

@@ -3,8 +3,6 @@
 A seed is not enough, because a unit's noise would depend on its position. So all entries of a draw get one value.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import numpy as np

@@ -4,21 +4,15 @@ Each entry of a tensor's axis has an integer label, and a union-find merges the 
 in-place writes through a view into part of a tensor.
 """
 
-from __future__ import annotations
-
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import numpy as np
 from torch import Tensor
 
 from structlearn.structure.reasons import Reason
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 
 Labels = np.ndarray[Any, np.dtype[np.int64]]
 """One number for each entry of an axis."""

@@ -1,21 +1,15 @@
 """Update the size attributes of layers (`out_features`, `groups`, ...) after their tensors were pruned."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
+from structlearn.structure.cut import Cut
 from structlearn.structure.recurrent_state.state_hook import cut_state_argument
 from structlearn.structure.residual_blocks import Skip, is_inside, is_removed
 from structlearn.structure.size_attributes import unshare_holders
 from structlearn.torch_utils.attention import resize_attention
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from structlearn.structure.cut import Cut
 
 
 def update_layer_sizes(model: nn.Module, cut: Cut) -> None:

@@ -1,7 +1,5 @@
 """Fast output shapes for common operators on the meta device, where torch's own kernels dominate the tracing time."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import torch

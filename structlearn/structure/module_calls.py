@@ -1,20 +1,16 @@
 """What a traced forward pass shows about each call of a module, and which modules are residual blocks."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from structlearn.structure.label_tracker import Labels
+from structlearn.structure.label_tracker import Labels
 
 ShapeLabels = list[tuple[int, "Labels | None"]]
 """The length and the labels of each axis of a tensor."""

@@ -4,26 +4,21 @@ The correction is a least-squares fit at each cut, so it adds nothing to a step.
 faded channels would still count in the mean and the variance.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
+from structlearn.structure.cut import Cut
 from structlearn.structure.layer_sizes import set_sizes
+from structlearn.structure.plan import Plan
+from structlearn.structure.structure import Structure
 from structlearn.structure.unit_merging import observe_calls
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.shards import full_tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.structure.cut import Cut
-    from structlearn.structure.plan import Plan
-    from structlearn.structure.structure import Structure
 
 RIDGE: Final = 1e-6
 """Relative to the number of observations; it leaves a channel alone whose normalized input is always 0."""

@@ -1,20 +1,16 @@
 """Why units cannot be cut, and the line of the model's code that is the cause."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import traceback
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from types import FrameType
+from typing import Final, NamedTuple
 
 import torch
 
 from structlearn.torch_utils.example_inputs import call_with_arguments
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from types import FrameType
 
 _PACKAGE: Final = Path(__file__).parents[1]
 _LIBRARIES: Final = (f"{Path(torch.__file__).parent}{os.sep}", f"{_PACKAGE}{os.sep}")

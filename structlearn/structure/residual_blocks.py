@@ -3,17 +3,13 @@
 A removed block keeps its place and its parameters' names, so optimizers and checkpoints follow as after any cut.
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from torch import nn
 
 from structlearn.structure.module_calls import first_tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
 
 
 class Block(NamedTuple):

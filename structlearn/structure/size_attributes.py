@@ -1,22 +1,18 @@
 """Integer attributes of modules that may be sizes, such as `num_heads`: where they are, and how they are changed."""
 
-from __future__ import annotations
-
 import copy
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from inspect import unwrap
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 _SIZED_BY_WEIGHTS = (nn.Linear, TransposedLinear, _ConvNd, _NormBase, nn.Embedding, nn.RNNBase, nn.MultiheadAttention)
 

@@ -1,24 +1,20 @@
 """Follow the sizes of initial recurrent states: an attribute that `init_hidden` reads, or a hard-coded number."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from torch import nn
+
+from structlearn.structure.channel_tracing import TraceResult
+from structlearn.structure.coupled_sets import Layout
 from structlearn.structure.label_tracker import EXTENDED_REASON, Note, find_tensors
 from structlearn.structure.reasons import Reason
 from structlearn.structure.recurrent_state.state_tracing import layer_states, recurrent_weights
 from structlearn.structure.size_attributes import SizeAttribute, integer_attributes, names_in_code
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
-
-if TYPE_CHECKING:
-    from torch import nn
-
-    from structlearn.structure.channel_tracing import TraceResult
-    from structlearn.structure.coupled_sets import Layout
 
 _INITIAL_STATE: Final = re.compile(r"(init|zero|begin).*(hidden|state)", re.IGNORECASE)
 """The names of methods that make a state."""

@@ -1,21 +1,21 @@
 """`Structure`: the coupled sets of a model, and in-place pruning of them."""
 
-from __future__ import annotations
-
 import copy
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from structlearn.arguments.checks import check_choice
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
-from structlearn.structure.channel_tracing import OUTPUT_REASON, trace_channels
+from structlearn.structure.channel_tracing import OUTPUT_REASON, TraceResult, trace_channels
 from structlearn.structure.coupled_sets import Axis, Coupled, Layout, build_coupled_sets
 from structlearn.structure.cut import Cut
-from structlearn.structure.label_tracker import FIRST_FREE_LABEL
+from structlearn.structure.label_tracker import FIRST_FREE_LABEL, Role
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.plan import Plan
 from structlearn.structure.reasons import Reason
@@ -29,18 +29,9 @@ from structlearn.structure.uncut_sizes import record_uncut_sizes
 from structlearn.structure.unreached.other_calls import Trials
 from structlearn.structure.unreached.other_uses import find_protections, trace_all_experts
 from structlearn.structure.unreached.protection import initially_protected
-from structlearn.torch_utils.example_inputs import example_arguments
+from structlearn.torch_utils.example_inputs import Example, example_arguments
 from structlearn.torch_utils.reductions import sum_except_axis, sum_squares_except_axis, upcast
 from structlearn.torch_utils.shards import full_tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-
-    from torch.optim import Optimizer
-
-    from structlearn.structure.channel_tracing import TraceResult
-    from structlearn.structure.label_tracker import Role
-    from structlearn.torch_utils.example_inputs import Example
 
 
 class Structure:

@@ -4,14 +4,15 @@ It changes a model's parameters, gradients and buffers, the optimizer state, and
 teachers, target networks.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
+from structlearn.structure.cut import Cut
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.uncut_sizes import record_uncut_sizes
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
@@ -20,17 +21,8 @@ from structlearn.torch_utils.model_copy import DetachedCopies, copied_option_dic
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.shards import is_sharded, memo_without_shards
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from torch.optim import Optimizer
-
-    from structlearn.structure.cut import Cut
-
-
 OptimizerStates = dict[str, dict[str, Any]]
 """The optimizer's state of each parameter, by the parameter's name."""
-T = TypeVar("T")
 
 
 class _SomeState(dict[str, Any]):
@@ -156,7 +148,7 @@ def replace_data(parameter: nn.Parameter, value: Tensor) -> None:
     parameter.data = value
 
 
-def deep_copy(holder: T, model: nn.Module, memo: dict[int, Any] | None = None) -> T:
+def deep_copy[T](holder: T, model: nn.Module, memo: dict[int, Any] | None = None) -> T:
     """Return a deep copy of a model, or of an object that holds it. Non-leaf tensors are detached.
 
     The copy of a sharded model has only its shapes. `memo` has copies that exist already, as for `deepcopy`.

@@ -1,21 +1,21 @@
 """One trial: a copy of the model is cut, and its forward pass must give the shapes that the trace predicts."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from structlearn.structure.channel_tracing import output_tensors
+from structlearn.structure.channel_tracing import TraceResult, output_tensors
+from structlearn.structure.coupled_sets import Layout
 from structlearn.structure.cut import Cut
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.meta_device_shortcuts import OperatorRunner
-from structlearn.structure.module_calls import watch_modules
+from structlearn.structure.module_calls import ShapeLabels, watch_modules
 from structlearn.structure.plan import Plan
 from structlearn.structure.reasons import Reason, failure_reason
 from structlearn.structure.residual_blocks import Block, Skip
@@ -25,13 +25,6 @@ from structlearn.torch_utils.example_inputs import call_with_arguments, place_ar
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import model_device, preserve_python_rng_state, preserve_rng_state
 from structlearn.torch_utils.unfused_kernels import unfused_kernels
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from structlearn.structure.channel_tracing import TraceResult
-    from structlearn.structure.coupled_sets import Layout
-    from structlearn.structure.module_calls import ShapeLabels
 
 
 class Failure(NamedTuple):

@@ -6,15 +6,15 @@ width, the fewest first. If none helps, the set is coupled with another, or else
 module's class, and it also finds sizes that are only compared, or passed to another library.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import combinations, islice, product
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
+from torch import nn
 
 from structlearn.structure.coupled_sets import Layout
 from structlearn.structure.reasons import Reason
@@ -22,11 +22,6 @@ from structlearn.structure.residual_blocks import is_inside
 from structlearn.structure.size_attributes import AttributePlace, SizeAttribute, integer_attributes
 from structlearn.structure.state_sizes import with_layer_state
 from structlearn.structure.trial_cut import Failure, TrialCut
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from torch import nn
 
 MAX_GUESSES: Final = 200
 """The combinations of one module's attributes that are tried."""

@@ -4,17 +4,13 @@ Each module keeps its own as a JSON string. That follows it into copies and expo
 does not tie a pickled model to this package.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from torch import nn
 
-    from torch import nn
-
-    from structlearn.structure.size_attributes import AttributePlace
+from structlearn.structure.size_attributes import AttributePlace
 
 _ATTRIBUTE: Final = "_uncut_sizes"
 

@@ -1,31 +1,26 @@
 """Merge pruned units into the remaining ones: the next layers replace them by their least-squares prediction."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from structlearn.structure.bias_absorption import CONVOLUTIONS, layer_input, removed_inputs
+from structlearn.structure.plan import Plan
+from structlearn.structure.structure import Structure
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.shards import full_tensor, local_shard, shard_like
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.torch_utils.transposed_linear import TransposedLinear, input_axis
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from structlearn.structure.plan import Plan
-    from structlearn.structure.structure import Structure
 
 MERGING_SAMPLES: Final = 128
 """The training samples on which removed units are merged into the others."""

@@ -3,11 +3,10 @@
 Scalars that the forward pass multiplies or divides by, such as the root of a layer's width, are recorded and replayed.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -16,6 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from structlearn.structure.channel_tracing import output_tensors
 from structlearn.structure.fixed_noise import FixedNoise
+from structlearn.structure.label_tracker import Labels
 from structlearn.structure.plan import Plan
 from structlearn.structure.reasons import Reason, failure_reason
 from structlearn.structure.structure import Structure
@@ -24,11 +24,6 @@ from structlearn.torch_utils.example_inputs import Example, call_with_arguments,
 from structlearn.torch_utils.lazy_weights import LazyWeight, edit_weight
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state, trial_pass
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.structure.label_tracker import Labels
 
 _SCALING_OPS: Final = frozenset({"aten.mul", "aten.mul_", "aten.div", "aten.div_"})
 _NOISE_BLOCK_ENTRIES: Final = 1 << 18

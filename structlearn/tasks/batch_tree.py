@@ -1,13 +1,13 @@
 """Batches as trees: dicts, tuples and lists of tensors and plain values, at any depth."""
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import Tensor
 
 from structlearn.torch_utils.example_inputs import LABEL_KEYS
 
-Batch: TypeAlias = Any
+type Batch = Any
 """A tree of tensors. Built-in datasets yield ``(inputs, targets)``."""
 
 

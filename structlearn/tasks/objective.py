@@ -1,18 +1,15 @@
 """The objective: from a model's output and a batch's labels to the loss that a step minimizes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
 
-if TYPE_CHECKING:
-    from structlearn.tasks.model_call import ModelCall
-    from structlearn.tasks.target_kinds import TargetKind
-    from structlearn.torch_utils.model_traits import ModelTraits
+from structlearn.tasks.model_call import ModelCall
+from structlearn.tasks.target_kinds import TargetKind
+from structlearn.torch_utils.model_traits import ModelTraits
 
 Criterion = Callable[[Any, Any], Tensor]
 CLASSES_SECOND: Final = (nn.CrossEntropyLoss, nn.NLLLoss, nn.functional.cross_entropy, nn.functional.nll_loss)

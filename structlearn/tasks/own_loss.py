@@ -71,7 +71,7 @@ def is_loss_of_logits(loss: Tensor, loss_of: Callable[[Tensor], Tensor], logits:
     """Return whether a function of the logits gives the model's loss."""
     try:
         return _is_close(loss_of(upcast(logits)), loss)
-    except (ValueError, RuntimeError, IndexError):  # the shapes do not fit
+    except ValueError, RuntimeError, IndexError:  # the shapes do not fit
         return False
 
 

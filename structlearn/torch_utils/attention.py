@@ -1,17 +1,12 @@
 """`nn.MultiheadAttention` with fewer heads than its width asks for, and attention without fused kernels."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class PrunedMultiheadAttention(nn.MultiheadAttention):

@@ -7,20 +7,16 @@
 - All other buffers (integer, bool, 8-bit, sparse, non-persistent) keep the model's values.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.torch_utils.shards import local_shard, part_for
 from structlearn.torch_utils.spectral_norm import spectral_norms
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
 
 _MAX_JOINED_NUMEL: Final = 2**13
 """Tensors up to this size, such as BatchNorm's statistics, are checked together: each alone takes 16 kernels."""
@@ -124,5 +120,5 @@ def load_average(model: nn.Module, averages: Mapping[str, Tensor]) -> None:
             # The model may have been moved since its last step.
             tensor.copy_(average.where(average.isfinite(), tensor.to(average.device)))
     for norm, before in norms:
-        if not all(map(torch.equal, norm.vectors, before)):
+        if not all(map(torch.equal, norm.vectors, before, strict=False)):
             norm.refit()

@@ -3,18 +3,14 @@
 `torch.backends.cudnn.flags` is no substitute: it sets all flags, and raises once a program has used `fp32_precision`.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
 
 from structlearn.torch_utils.restore_state import override_attribute
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 def set_tf32(*, allowed: bool) -> None:

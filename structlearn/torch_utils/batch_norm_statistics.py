@@ -1,10 +1,9 @@
 """Recompute BatchNorm running statistics for weights that they were not collected with, such as averaged ones."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -13,9 +12,6 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments, place_arguments
 from structlearn.torch_utils.restore_state import override_attribute, preserve_rng_state, preserve_values
 from structlearn.torch_utils.train_eval_modes import evaluating
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
 
 
 def tracking_batch_norms(model: nn.Module) -> dict[str, Any]:

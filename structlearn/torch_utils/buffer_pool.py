@@ -1,16 +1,12 @@
 """Reuse of tensor memory: on a CPU, a new allocation costs as much as the computation on it."""
 
-from __future__ import annotations
-
 import functools
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class BufferPool:

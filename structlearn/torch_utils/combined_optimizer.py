@@ -1,16 +1,11 @@
 """`CombinedOptimizer`: several optimizers on disjoint parameters, behind the interface of one."""
 
-from __future__ import annotations
-
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
 
 
 class CombinedOptimizer(Optimizer):

@@ -1,17 +1,12 @@
 """Recognize activations that are written as formulas, such as GPT-2's GELU, by their values."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def custom_rectifier(module: nn.Module) -> Callable[[Tensor], Tensor] | None:

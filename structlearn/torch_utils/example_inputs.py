@@ -1,12 +1,10 @@
 """Turn an example input (a tensor, tuple, list or dict) into the arguments of a model call."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import combinations, count
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
@@ -17,7 +15,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 
-Example: TypeAlias = Tensor | tuple[Any, ...] | list[Any] | Mapping[str, Any]
+type Example = Tensor | tuple[Any, ...] | list[Any] | Mapping[str, Any]
 """A batch, a tuple or list of positional arguments, or a dict of keyword arguments."""
 LABEL_KEYS: Final = ("labels", "label")
 """Keys of a dict that hold its targets: the name that transformers' models take, and that of many datasets."""

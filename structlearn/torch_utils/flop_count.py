@@ -1,12 +1,11 @@
 """Count the FLOPs of a forward pass with torch's counter."""
 
-from __future__ import annotations
-
 import warnings
 from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -25,11 +24,7 @@ from structlearn.torch_utils.repeated_sample import CheckIndices, has_only_sampl
 from structlearn.torch_utils.restore_state import override_attribute, trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-
-FlopCounter: TypeAlias = "Callable[[nn.Module, Example], dict[str, float]]"
+type FlopCounter = Callable[[nn.Module, Example], dict[str, float]]
 """`flops_by_module`, or a function with its results."""
 _MAX_EXPERTS = 512
 

@@ -1,16 +1,13 @@
 """Process-wide hooks of torch that are registered only while something needs them."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import traceback
 import weakref
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from structlearn.torch_utils.model_hooks import Handle
 
 _HOOKS: Final[list[GlobalHook]] = []
@@ -26,7 +23,7 @@ class GlobalHook:
         hook: The hook.
     """
 
-    def __init__(self, register: Callable[[Any], Handle], hook: Callable[..., Any]) -> None:
+    def __init__(self, register: "Callable[[Any], Handle]", hook: Callable[..., Any]) -> None:
         self._register, self._hook = register, hook
         self._handle: Handle | None = None
         self._owners: dict[int, weakref.ref[object]] = {}

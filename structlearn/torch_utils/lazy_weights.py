@@ -7,13 +7,11 @@ Rejected: the meta device or zeros, since forward passes read values; and a copy
 CPU, and fails for a model that names its device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -21,7 +19,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from structlearn.torch_utils.shards import has_shards
 
-Change: TypeAlias = Callable[[Tensor], Tensor]
+type Change = Callable[[Tensor], Tensor]
 
 MIN_LAZY_ENTRIES: Final = 1 << 16
 PARTS: Final = 20

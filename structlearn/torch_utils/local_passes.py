@@ -1,10 +1,9 @@
 """Forward passes that one rank makes alone, and that leave no trace in the model."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, distributed, nn
@@ -13,9 +12,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from structlearn.torch_utils.restore_state import preserve_values, trial_pass
 from structlearn.torch_utils.shards import has_shards
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _MODULE_ATTRIBUTES: Final = frozenset(vars(nn.Module()))
 

@@ -1,7 +1,5 @@
 """Fast throwaway copies of a model, optionally on the meta device, so that trial passes never change the original."""
 
-from __future__ import annotations
-
 import copy
 from collections import OrderedDict
 from typing import Any, Final

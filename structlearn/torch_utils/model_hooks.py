@@ -1,20 +1,15 @@
 """Hooks that a training keeps on a user's model. They can be taken off for a while, and do nothing in a copy."""
 
-from __future__ import annotations
-
 import inspect
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import torch
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from torch import nn
+from torch import nn
 
 
 class Handle(Protocol):

@@ -1,7 +1,5 @@
 """Fast sums over many entries, accumulated in float32 or wider."""
 
-from __future__ import annotations
-
 from functools import reduce
 from typing import Final
 

@@ -11,20 +11,16 @@ Three of them cover a whole model. All three restore module attributes and torch
 The others are their building blocks.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
 MIN_OFFLOADED_ENTRIES: Final = 1 << 16
 

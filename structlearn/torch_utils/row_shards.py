@@ -1,19 +1,15 @@
 """The rows of a matrix that a rank holds under FSDP, and their exchange with the neighboring ranks."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, distributed
 
 from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for
 from structlearn.torch_utils.traffic import count_all_reduce, count_message
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 def overlap(first: range, second: range) -> range:

@@ -5,11 +5,10 @@ of unit vectors is shorter than 1 and matches no W, so it would scale the layer 
 supported: ``nn.utils.parametrizations.spectral_norm`` and the hook of ``nn.utils.spectral_norm``.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -20,9 +19,6 @@ from torch.nn.utils.spectral_norm import SpectralNorm as SpectralNormHook
 
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.train_eval_modes import evaluating
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 POWER_ITERATIONS: Final = 15
 """Power iterations after weights were mixed during training; the number that torch uses at initialization."""

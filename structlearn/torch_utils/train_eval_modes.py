@@ -4,17 +4,12 @@ Modes are set through `train()`, which a model may override to do more than set 
 because such an override often returns None.
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from torch import nn
 
 from structlearn.torch_utils.restore_state import preserve_modes, restore_modes
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
 
 
 def eval_modules(model: nn.Module) -> list[str]:

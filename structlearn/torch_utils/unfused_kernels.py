@@ -3,10 +3,9 @@
 The axes of basic operators can be followed, their FLOPs are counted, and they can be differentiated twice.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from torch import Tensor, nn
@@ -15,9 +14,6 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from structlearn.torch_utils.attention import plain_attention_kernels
 from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.restore_state import override_attribute, preserve_rng_state
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 
 @contextmanager

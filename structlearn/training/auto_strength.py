@@ -6,26 +6,20 @@ on the development tasks of ``experiments/methods/auto_strength``. :mod:`structl
 rule.
 """
 
-from __future__ import annotations
-
 import copy
 import math
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
+from torch import Tensor
 
 from structlearn._compat.method_states import upgrade_strength_history
+from structlearn.interfaces.process_group import Collectives
 from structlearn.training.loss_mean import LossMean
 from structlearn.training.strength_guard import StrengthGuard
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from torch import Tensor
-
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.training.strength_knobs import Knob
+from structlearn.training.strength_knobs import Knob
 
 GAIN: Final = 2.0
 """The pressure of all regularizers together (:mod:`structlearn.training.strength_knobs`), as a multiple of the gap."""

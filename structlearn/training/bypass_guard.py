@@ -5,29 +5,23 @@ Nothing here holds a weak reference to a parameter: torch.utils.swap_tensors, wh
 Parameters are identified by their module and their name in it instead.
 """
 
-from __future__ import annotations
-
 import gc
 import warnings
 import weakref
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
 from structlearn.torch_utils.global_hooks import GlobalHook
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from torch import Tensor
-    from torch.optim import Optimizer
-    from torch.utils.hooks import RemovableHandle
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,7 @@
 """The structure that a training prunes: only the sets whose cuts have been tried."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -10,15 +9,9 @@ from torch import Tensor, nn
 from structlearn.budget.measures import parameter_terms
 from structlearn.budget.size_report import unpruned_lines
 from structlearn.pruning.pruner import check_has_units
-from structlearn.structure import Structure
+from structlearn.structure import Structure, UnitKind
 from structlearn.structure.verify import wrong_set_reasons
-from structlearn.torch_utils.example_inputs import runs_on_copy
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
-
-    from structlearn.structure import UnitKind
-    from structlearn.torch_utils.example_inputs import Example
+from structlearn.torch_utils.example_inputs import Example, runs_on_copy
 
 
 def checked_structure(

@@ -1,13 +1,12 @@
 """Checks that methods are compatible with each other, with the model and with the optimizer."""
 
-from __future__ import annotations
-
 import warnings
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import LBFGS, SGD, Optimizer
 
 from structlearn.methods.exchange import gossip
@@ -25,11 +24,6 @@ from structlearn.torch_utils.restore_state import preserve_python_rng_state, pre
 from structlearn.torch_utils.shards import is_sharded
 from structlearn.torch_utils.spectral_norm import spectral_norms
 from structlearn.training.custom_hooks import method_hook_problem
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from torch import nn
 
 _MAX_RESET_FACTOR: Final = 100
 """Steps that are this many times longer or shorter after the state was zeroed show that it held more than averages."""

@@ -16,35 +16,40 @@ A run's engine, a user's loop and the ranks of `local_sgd` or `gossip` differ on
 All ranks make each call, with no message in flight.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from structlearn._compat.earlier_layers import convert_again, method_of_state, replace_parameters
 from structlearn._compat.old_methods import adapt_step_hook
 from structlearn.budget import BudgetPruner, StepPruner
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.interfaces.weight_average import WeightAverage
+from structlearn.methods.method import Method, Setting
 from structlearn.methods.scala import Scaled
 from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.pruning.cut_decision import Decision
+from structlearn.pruning.pruner import BasePruner
 from structlearn.rebuild.pruned_shape import restore_uncut
 from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.regularizers.self_distillation import find_self_distillation
 from structlearn.sharding.blocks import choose_sharded_blocks
+from structlearn.sharding.model_shards import ModelShards
+from structlearn.sparse import Sparsifier
 from structlearn.sparse.sparsifier import reset_optimizer_state
-from structlearn.structure import Plan, Structure
+from structlearn.structure import Cut, Plan, Structure
 from structlearn.structure.plan import plan_between
 from structlearn.structure.uncut_sizes import knows_uncut_sizes
 from structlearn.structure.unreached.protection import protection_warning
@@ -69,21 +74,9 @@ from structlearn.training.notices import log_message
 from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.state_check import check_same_sets
 from structlearn.training.strength_knobs import find_knobs
+from structlearn.training.training_inputs import TrainingInputs
 from structlearn.training.weight_knobs import find_weight_knobs
 from structlearn.training.wrappers import ModelWrappers
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from torch.optim import Optimizer
-
-    from structlearn.interfaces.step_hook import StepHook
-    from structlearn.methods.method import Method, Setting
-    from structlearn.pruning.pruner import BasePruner
-    from structlearn.sharding.model_shards import ModelShards
-    from structlearn.sparse import Sparsifier
-    from structlearn.structure import Cut
-    from structlearn.training.training_inputs import TrainingInputs
 
 
 def _with_declaration(setting: Setting, methods: Sequence[Method]) -> Setting:

@@ -1,15 +1,11 @@
 """The mean of a loop's training losses, without a device sync and with almost no work in a step."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import torch
 from torch import Tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 MAX_PENDING: Final = 256
 """Losses are added up in groups of this many."""

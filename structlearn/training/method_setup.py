@@ -1,37 +1,27 @@
 """Application of methods to a model, through the hooks of :class:`~structlearn.methods.method.Method`."""
 
-from __future__ import annotations
-
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
-from torch import distributed
+from torch import distributed, nn
 
 from structlearn._compat.old_methods import adapt_step_hook
 from structlearn.interfaces.process_group import is_distributed
+from structlearn.interfaces.replicas import Replicas
 from structlearn.interfaces.step_hook import StepHook
-from structlearn.methods.method import Method
+from structlearn.methods.method import Method, Setting
 from structlearn.regularizers import InputNoise, Regularizer, Regularizers, Shade
 from structlearn.regularizers.parameter_state import ParameterStateHook, check_parameter_state
 from structlearn.regularizers.regularizer import ForwardCheck
 from structlearn.regularizers.shadow import Shadowed
+from structlearn.sparse import Sparsifier
 from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments, runs_on_copy
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.training.compatibility import attribute_errors_to, refuse_hook_problem
 from structlearn.training.custom_hooks import add_missing_hooks, regularizer_hook_problem, step_hook_problem
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from torch import nn
-
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.methods.method import Setting
-    from structlearn.sparse import Sparsifier
 
 
 class EvidenceAllReduce(StepHook):

@@ -1,7 +1,6 @@
 """How a training makes the trial passes by which it learns about its model."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from torch import nn
 
@@ -10,8 +9,6 @@ from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.flop_count import flops_by_module
 
-T = TypeVar("T")
-
 
 class ModelAnalysis:
     """Makes every pass when it is asked for, on the inputs as they are. A sharded run has a subclass that saves."""
@@ -19,11 +16,11 @@ class ModelAnalysis:
     def begin(self, model: nn.Module, example: Batch) -> None:
         """Take note of the new model, before the first pass."""
 
-    def shortened(self, inputs: T) -> T:
+    def shortened[T](self, inputs: T) -> T:
         """Return the inputs for a pass whose result does not depend on their length."""
         return inputs
 
-    def result(self, name: str, compute: Callable[[], T]) -> T:
+    def result[T](self, name: str, compute: Callable[[], T]) -> T:
         """Return the result of passes, which consists of plain values and tensors."""
         return compute()
 

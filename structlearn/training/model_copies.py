@@ -1,18 +1,12 @@
 """The user's copies of a model, such as an AveragedModel or a teacher, which are pruned together with it."""
 
-from __future__ import annotations
+from collections.abc import Callable, Mapping
 
-from typing import TYPE_CHECKING
+from torch import Tensor, nn
 
+from structlearn.structure import Cut
 from structlearn.structure.surgery import cut_copy, find_model_copy
 from structlearn.torch_utils.model_traits import model_traits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from torch import Tensor, nn
-
-    from structlearn.structure import Cut
 
 
 class ModelCopies:

@@ -1,35 +1,28 @@
 """Copies of a model in training, without what its methods have added: to export it, or to measure its size."""
 
-from __future__ import annotations
-
 import logging
-from contextlib import suppress
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, suppress
 
+from torch import nn
+
+from structlearn.interfaces.step_hook import StepHook
+from structlearn.methods.method import Method
 from structlearn.rebuild.block_deletion import delete_removed_blocks
 from structlearn.rebuild.stock_model import stock_model
 from structlearn.rebuild.stock_saving import override_save_pretrained
 from structlearn.rebuild.transformers_models import is_transformers_model
+from structlearn.regularizers import Regularizers
 from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
+from structlearn.structure import Plan, Structure
 from structlearn.structure.surgery import deep_copy
+from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.fsdp_modules import is_under_fsdp
 from structlearn.torch_utils.lazy_weights import memo_with_lazy_weights
 from structlearn.torch_utils.model_copy import gathered_copy
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.training.plain import export_or_warn, plain
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from contextlib import AbstractContextManager
-
-    from torch import nn
-
-    from structlearn.interfaces.step_hook import StepHook
-    from structlearn.methods.method import Method
-    from structlearn.regularizers import Regularizers
-    from structlearn.structure import Plan, Structure
-    from structlearn.torch_utils.example_inputs import Example
 
 
 class ModelExporter:

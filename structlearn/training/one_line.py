@@ -1,10 +1,8 @@
 """`structlearn.optimizer`: the entry to the training core that replaces one line of a script."""
 
-from __future__ import annotations
-
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -33,9 +31,6 @@ from structlearn.training.user_loop.given_parameters import (
 )
 from structlearn.training.user_loop.handover import end_earlier_trainings, has_methods
 from structlearn.training.user_loop.optimizer_controls import ControlledOptimizer, OptimizerControls
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 _RATE_ADVICE: Final = (
     "auto chooses the learning rate and the weight decay. For values of your own, give "

@@ -1,24 +1,17 @@
 """Construction of a prepared model's optimizer: a method's own, the user's choice, or SGD by default."""
 
-from __future__ import annotations
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
+from torch import nn
 from torch.optim import SGD, Optimizer
 
 from structlearn.arguments import method_defaults as defaults
-from structlearn.inspection.weight_decay import make_param_groups, no_decay_parameters
+from structlearn.inspection.weight_decay import Decay, make_param_groups, no_decay_parameters
+from structlearn.methods.method import Method
 from structlearn.methods.optimizer_method import find_optimizer_method, mark_auto_decay
 from structlearn.methods.options import initial_decay
 from structlearn.training.compatibility import is_scaled
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from torch import nn
-
-    from structlearn.inspection.weight_decay import Decay
-    from structlearn.methods.method import Method
 
 
 def create_optimizer(

@@ -1,23 +1,17 @@
 """The optimizer hooks that call all methods before and after each step."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
+from structlearn.interfaces.step_hook import StepHook
+from structlearn.pruning.pruner import BasePruner
+from structlearn.regularizers import Regularizers
 from structlearn.torch_utils.optimizer_traits import is_other_rate, optimizer_traits
 from structlearn.training.compatibility import regularizers_needing_loss
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from torch import Tensor, nn
-    from torch.optim import Optimizer
-
-    from structlearn.interfaces.step_hook import StepHook
-    from structlearn.pruning.pruner import BasePruner
-    from structlearn.regularizers import Regularizers
 
 
 class OptimizerHooks:

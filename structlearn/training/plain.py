@@ -1,11 +1,8 @@
 """Export of a prepared model to standard torch layers, by folding in what its methods added."""
 
-from __future__ import annotations
-
 import warnings
-from typing import TYPE_CHECKING
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.initialisation import fold_residuals
@@ -16,9 +13,6 @@ from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import DetachedCopies
 from structlearn.torch_utils.model_traits import model_traits
-
-if TYPE_CHECKING:
-    from torch import nn
 
 
 def plain(model: nn.Module) -> nn.Module:

@@ -3,11 +3,9 @@
 The conventions of transformers' models and batches are recognized without importing transformers.
 """
 
-from __future__ import annotations
-
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -20,16 +18,12 @@ from structlearn.sparse.weight_scores import checked_samples
 from structlearn.structure.surgery import deep_copy
 from structlearn.tasks.batch_tree import split_batch
 from structlearn.tasks.model_call import ModelCall, forward_parameters
+from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.fsdp_modules import is_under_fsdp
 from structlearn.training.compatibility import check_methods, check_options, check_sharding
 from structlearn.training.custom_hooks import pruner_as_method
 from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTaskLoss
 from structlearn.training.training import Training
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from structlearn.torch_utils.example_inputs import Example
 
 
 def prepare(

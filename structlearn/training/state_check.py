@@ -1,13 +1,9 @@
 """Check that a saved state fits a training, before any of it is loaded."""
 
-from __future__ import annotations
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from structlearn.structure import Structure
+from structlearn.structure import Structure
 
 
 def check_state_fits(state: Mapping[str, Any], methods: list[str], head: int | None, optimizer: bool | None) -> None:

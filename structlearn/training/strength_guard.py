@@ -9,14 +9,11 @@ Rejected: holding the strength while the validation loss is above its minimum, w
 alone, which lost 3, because the score does not return when the strength falls.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from structlearn.training.strength_knobs import Knob
+from structlearn.training.strength_knobs import Knob
 
 FULL_VETO: Final = 0.02
 """The pressure fades to 0 while the validation score falls this fraction below its best."""

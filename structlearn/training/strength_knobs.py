@@ -5,19 +5,13 @@ logarithm of the scale of what it shrinks: for a sum of squares, twice the term.
 the size of the model.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 import torch
 
-from structlearn.regularizers import Dropout, Shade
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from structlearn.regularizers import Regularizer
+from structlearn.regularizers import Dropout, Regularizer, Shade
 
 MAX_DROPOUT_RATE: Final = 0.7
 SAMPLES_PER_INPUT: Final = 10

@@ -3,25 +3,32 @@
 The core (``core.py``) does the work, and ``user_loop/`` follows what the script does between these calls.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import warnings
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from structlearn.arguments.checks import check_count
+from structlearn.inspection.weight_decay import Decay
 from structlearn.interfaces.process_group import is_distributed
 from structlearn.methods import auto
 from structlearn.methods.exchange import ExchangeMethod
+from structlearn.methods.method import Method, Setting
 from structlearn.methods.rules import defaults_to_auto
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
 from structlearn.pruning.pruner_adapter import PrunerAdapter
+from structlearn.sparse.weight_scores import Batches
+from structlearn.structure import Cut
+from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.fsdp_modules import reshard
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import override_attribute
@@ -29,24 +36,12 @@ from structlearn.training.compatibility import check_methods, check_sharding
 from structlearn.training.core import TrainingCore
 from structlearn.training.model_export import finish_export
 from structlearn.training.optimizer_factory import create_optimizer, optimizer_decay
+from structlearn.training.task_losses import Criterion
 from structlearn.training.training_loss import TrainingLoss
 from structlearn.training.user_loop.handover import Handover
 from structlearn.training.user_loop.loop import UserLoop
 from structlearn.training.user_loop.saved_state import SavedState
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from torch import Tensor, nn
-    from torch.optim import Optimizer
-
-    from structlearn.inspection.weight_decay import Decay
-    from structlearn.methods.method import Method, Setting
-    from structlearn.sparse.weight_scores import Batches
-    from structlearn.structure import Cut
-    from structlearn.torch_utils.example_inputs import Example
-    from structlearn.training.task_losses import Criterion
-    from structlearn.training.wrappers import WrappedModel
+from structlearn.training.wrappers import WrappedModel
 
 
 class Epoch(NamedTuple):

@@ -1,16 +1,13 @@
 """The data that a training asks for between steps: a run reads it from its loader, a user's loop has recorded it."""
 
-from __future__ import annotations
+from typing import NamedTuple, Protocol
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from torch import nn
 
-if TYPE_CHECKING:
-    from torch import nn
-
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.interfaces.weight_average import WeightAverage
-    from structlearn.sparse.weight_scores import Batches, Criterion
-    from structlearn.torch_utils.example_inputs import Example
+from structlearn.interfaces.replicas import Replicas
+from structlearn.interfaces.weight_average import WeightAverage
+from structlearn.sparse.weight_scores import Batches, Criterion
+from structlearn.torch_utils.example_inputs import Example
 
 
 class ScoringData(NamedTuple):

@@ -1,18 +1,17 @@
 """The loss behind ``run.loss``: the task's loss plus the regularizers' terms, with checks against misuse."""
 
-from __future__ import annotations
-
 import warnings
 import weakref
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.arguments.method_defaults import IGNORE_INDEX
+from structlearn.methods.method import Task
 from structlearn.regularizers import Regularizers
 from structlearn.tasks.attribute_mover import AttributeMover
 from structlearn.tasks.model_call import ModelCall, find_ignored_label, is_causal_language_model
@@ -27,9 +26,6 @@ from structlearn.tasks.target_kinds import CUSTOM_KIND, TARGET_KINDS
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 from structlearn.torch_utils.model_traits import ModelTraits, model_traits
 from structlearn.training.task_losses import InferredTaskLoss, is_standard_loss
-
-if TYPE_CHECKING:
-    from structlearn.methods.method import Task
 
 _UNSHIFTED: Final = ModelCall()
 

@@ -1,25 +1,19 @@
 """The knobs of `auto` for weight decay and for the L1 and L2 penalties."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
+from torch import Tensor
 from torch.optim import SGD, Adagrad, Adam, Optimizer, RMSprop
 
 from structlearn.arguments.method_defaults import AUTO_DECAY_START
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.penalties import NetworkPenalty
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.training.strength_knobs import Knob
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from torch import Tensor
-
-    from structlearn.interfaces.step_hook import StepHook
 
 
 class _PenaltyKnob(Knob):

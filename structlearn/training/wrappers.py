@@ -1,28 +1,22 @@
 """Wrappers that depend on the shapes of a model's parameters: DistributedDataParallel and torch.compile."""
 
-from __future__ import annotations
-
 import gc
 import warnings
 import weakref
+from collections.abc import Callable
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import distributed, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
+from structlearn.structure import Cut
 from structlearn.torch_utils.global_hooks import GlobalHook
 from structlearn.torch_utils.model_hooks import EagerHook
 from structlearn.torch_utils.narrow_convolutions import is_narrow_convolution
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch.utils.hooks import RemovableHandle
-
-    from structlearn.structure import Cut
 
 _DATA_PARALLEL: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
 _COMPILED: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()

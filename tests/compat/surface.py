@@ -72,7 +72,7 @@ def _members(path, cls):
 def _arguments(path, function):
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):  # it is a constant, or built in
+    except TypeError, ValueError:  # it is a constant, or built in
         return
     for parameter in parameters:
         if parameter.name != "self" and parameter.kind not in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}:

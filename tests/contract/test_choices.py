@@ -52,9 +52,9 @@ def test_a_network_takes_the_options_of_its_section_with_the_same_defaults(name:
 
 def test_names_of_activations_stems_and_poolings_are_those_of_the_networks() -> None:
     assert set(get_args(model.Activation)) == set(ACTIVATIONS)
-    assert set(get_args(model.Norm)) == set(get_args(Norm))
-    assert set(get_args(model.Stem)) == set(get_args(Stem))
-    assert set(get_args(model.Pooling)) == set(get_args(Pooling))
+    assert set(get_args(model.Norm)) == set(get_args(Norm.__value__))
+    assert set(get_args(model.Stem)) == set(get_args(Stem.__value__))
+    assert set(get_args(model.Pooling)) == set(get_args(Pooling.__value__))
 
 
 def test_every_image_set_has_a_published_form() -> None:

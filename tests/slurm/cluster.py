@@ -98,7 +98,7 @@ class Cluster:
         *,
         accounting: bool = False,
         limits: bool = False,
-        beside: "Cluster | None" = None,
+        beside: Cluster | None = None,
         scheduler: str = "",
         cpus: int = 2,
         gpus: int = 0,

@@ -38,7 +38,7 @@ def find_processes(run_dir: Path, variable: str = "") -> list[psutil.Process]:
                 words.append(process.environ().get(variable, ""))
             if any(word.endswith(str(run_dir)) for word in words):  # as a word, or as --KEY=PATH
                 found.append(process)
-        except (psutil.NoSuchProcess, psutil.AccessDenied):
+        except psutil.NoSuchProcess, psutil.AccessDenied:
             continue
     return found
 

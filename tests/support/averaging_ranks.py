@@ -14,7 +14,7 @@ from tests.support.channel import PATIENCE_S
 class Under:
     """A mean in flight: the values are poisoned until somebody finds all ranks' there."""
 
-    def __init__(self, world: "World", number: int, values: torch.Tensor, patience: int) -> None:
+    def __init__(self, world: World, number: int, values: torch.Tensor, patience: int) -> None:
         self.world, self.number, self.values, self.patience = world, number, values, patience
         self.over = False
 

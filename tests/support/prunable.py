@@ -1,7 +1,5 @@
 """Small networks of every kind that pruning meets, with batches; those without a `plain` are scaled (ScaLa)."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase

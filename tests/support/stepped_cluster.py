@@ -89,7 +89,7 @@ class SteppedCluster:
         self.started.add(name)
         try:
             next(self.jobs[name])
-        except (StopIteration, KilledError):
+        except StopIteration, KilledError:
             del self.jobs[name]
 
     def finish(self) -> dict[str, int]:

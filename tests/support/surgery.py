@@ -1,9 +1,8 @@
 """Networks as after training, and what must hold when they are cut."""
 
-from __future__ import annotations
-
 import copy
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import torch
@@ -12,9 +11,6 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from structlearn.structure import Structure
 from structlearn.structure.verify import outgoing_entries, random_plan, zero_entries
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def stir(model: nn.Module, seed: int = 0) -> nn.Module:

@@ -1,23 +1,17 @@
 """The values that a table's runs have trained with, apart from those of `tune`. Each is listed once."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from structlearn.analysis import grouping
 from structlearn.analysis.paper.appendix.run_values import RunValues, Values, as_written, find_run_values, value_text
-from structlearn.analysis.paper.comparison import COLUMN, ROW
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison
 from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import USED_VALUES, VARIANT
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import name_adamw
 from structlearn.arguments.secrets import is_personal
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.setting_labels import SettingLabels
 
 _MAX_LISTED: Final = 12  # more numbers are given by their range
 

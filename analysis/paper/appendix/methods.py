@@ -1,30 +1,22 @@
 """The appendix on a study's setup, and on each method's fixed values, search and winners."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 from structlearn.analysis import grouping
 from structlearn.analysis.mixed_runs import name_rule
-from structlearn.analysis.paper.appendix.fixed_values import key_as_written
-from structlearn.analysis.paper.appendix.run_values import is_script
+from structlearn.analysis.paper.appendix.fixed_values import Choice, FixedValues, key_as_written
+from structlearn.analysis.paper.appendix.run_values import Values, is_script
 from structlearn.analysis.paper.appendix.splits import describe_splits
-from structlearn.analysis.paper.comparison import COLUMN, ROW, group_by_cell
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison, group_by_cell
 from structlearn.analysis.paper.latex_floats import capitalize_first
+from structlearn.analysis.paper.tuned_methods import TunedMethods
 from structlearn.analysis.paper.tuning_table import EDGE_LEGEND, describe_choice
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import USED_VALUES
+from structlearn.analysis.records.sweep_files import TunedCell
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from structlearn.analysis.paper.appendix.fixed_values import Choice, FixedValues
-    from structlearn.analysis.paper.appendix.run_values import Values
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.paper.tuned_methods import TunedMethods
-    from structlearn.analysis.records.sweep_files import TunedCell
-    from structlearn.analysis.setting_labels import SettingLabels
 
 Entry = tuple[str, list[str]]
 """A heading, which may be empty, and its paragraphs."""

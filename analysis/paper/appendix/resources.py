@@ -1,25 +1,21 @@
 """The appendix on the hardware, the software and the time that a study has used."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pandas as pd
 
 from structlearn.analysis.compare.device_kinds import UNKNOWN_DEVICE, devices_by_run
 from structlearn.analysis.formatting import format_duration, format_of
 from structlearn.analysis.grouping import distinct_trainings, is_trial
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import find_column
+from structlearn.analysis.paper.comparison import Comparison
 from structlearn.analysis.paper.tuning_table import format_hours, hours_by_run
 from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
 from structlearn.analysis.records.record_schema import DEVICES, LOGGED, RECORD_FILE, SHARED_BEGINNING
-
-if TYPE_CHECKING:
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.paper.comparison import Comparison
 
 _PACKAGES: Final = {"structlearn": "structlearn", "python": "Python", "torch": "PyTorch", "numpy": "NumPy"}
 
@@ -27,7 +23,7 @@ _PACKAGES: Final = {"structlearn": "structlearn", "python": "Python", "torch": "
 def describe_hardware(comparison: Comparison) -> list[str]:
     """Return the kinds of device on which the results and their trials have trained."""
     sources = _sources_of_runs(comparison)
-    kinds = Counter(map(_name_hardware, devices_by_run(sources), sources["versions"]))
+    kinds = Counter(map(_name_hardware, devices_by_run(sources), sources["versions"], strict=True))
     sentences = [f"{_count_runs(count)} on {kind}." for kind, count in kinds.most_common()]
     runs = comparison.loaded.runs
     in_results, in_all = _list_ranks(comparison.runs), _list_ranks(runs[runs["run"].isin(sources["run"])])

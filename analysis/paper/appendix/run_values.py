@@ -3,10 +3,9 @@
 A record's `used_values` say what the run chose where its file did not, and which keys were off or had no effect.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from structlearn._compat.record_settings import NEWER
 from structlearn._compat.unrecorded_values import estimate_used_values
@@ -18,9 +17,6 @@ from structlearn.analysis.records.record_schema import CUSTOM_METHODS, LOGGED
 from structlearn.arguments.exchange_labels import respell_exchanges
 from structlearn.arguments.secrets import hide_in_command, hide_in_text, is_personal
 from structlearn.arguments.used_values import OFF, UsedValue
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 Values = dict[str, str]
 """Values as text, by their column of the runs."""

@@ -3,33 +3,26 @@
 It is running text. A table of unknown length cannot break across the columns of a page, not even with longtable.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.paper.appendix.fixed_values import find_fixed_values
 from structlearn.analysis.paper.appendix.methods import describe_methods, describe_setup
 from structlearn.analysis.paper.appendix.resources import describe_compute, describe_hardware, describe_versions
-from structlearn.analysis.paper.comparison import group_by_cell
+from structlearn.analysis.paper.comparison import Comparison, group_by_cell
 from structlearn.analysis.paper.latex_floats import label_name
-from structlearn.analysis.paper.notes import Place, texts_for
+from structlearn.analysis.paper.notes import Note, Place, texts_for
 from structlearn.analysis.paper.private_paths import hide_all_folders, hide_folders, without_folders
+from structlearn.analysis.paper.tuned_methods import TunedMethods
 from structlearn.analysis.records.record_schema import NOTES, VARIANT, WARNINGS
 from structlearn.analysis.table_writers import escape_tex
 from structlearn.analysis.what_ran import count_with_names, list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    import pandas as pd
-
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.paper.notes import Note
-    from structlearn.analysis.paper.tuned_methods import TunedMethods
 
 _ADVICE: Final = re.compile(r"; (?:give|set|add|use|list|name|remove|put|write|pass|if|to|for|or) [^;]*")
 """A clause of a run's note that tells its author what to do."""

@@ -1,18 +1,12 @@
 """The sizes of the data's splits, as the runs have recorded them."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
-from structlearn.analysis.paper.comparison import COLUMN, ROW
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison
 from structlearn.analysis.records.record_schema import SPLIT_SIZES
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from structlearn.analysis.paper.comparison import Comparison
 
 _PURPOSES: Final = {"train": "training", "valid": "validation", "test": "the test"}
 

@@ -1,26 +1,19 @@
 """Pair the curves of one column with the baseline's, seed by seed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import numpy as np
+import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.counted_evaluations import could_be_result
 from structlearn.analysis.compare.speedups import CostCurve, SeedSpeedup, compare_curves
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS, has_first_training
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import higher_is_better
-from structlearn.analysis.run_costs import spent
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.paper.baseline.columns import BaselineColumn
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.run_costs import Table
+from structlearn.analysis.paper.baseline.columns import BaselineColumn
+from structlearn.analysis.paper.comparison import Comparison
+from structlearn.analysis.run_costs import Table, spent
 
 
 @dataclass(frozen=True)

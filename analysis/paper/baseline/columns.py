@@ -1,15 +1,14 @@
 """Find the baseline of `--baseline` in each column of a table, and what cannot be compared with it."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.paired_differences import baseline_candidates
-from structlearn.analysis.paper.comparison import COLUMN, ROW
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.planned_names import cell_name
 from structlearn.analysis.paper.wording import join_names, note_left_out
@@ -17,11 +16,6 @@ from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.run_selection import match_conditions
 from structlearn.analysis.what_ran import count_with_names, list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from structlearn.analysis.paper.comparison import Comparison
 
 _IS_PAIRED: Final = "config:is_paired"
 
@@ -147,7 +141,7 @@ def describe_left_out(
 
 
 def _count_by_cell(runs: pd.DataFrame) -> str:
-    names = list(map(cell_name, runs[ROW], runs[COLUMN]))
+    names = list(map(cell_name, runs[ROW], runs[COLUMN], strict=True))
     return count_with_names(names, len(names))
 
 

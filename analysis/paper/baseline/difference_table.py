@@ -1,11 +1,9 @@
 """A paper's table of differences from a baseline, with marks that hold for the whole table."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 import numpy as np
 import pandas as pd
@@ -15,6 +13,7 @@ from structlearn.analysis.compare.paired_differences import PairedScores, pair_s
 from structlearn.analysis.grouping import is_averaged
 from structlearn.analysis.metric_columns import higher_is_better
 from structlearn.analysis.paper.baseline.columns import (
+    BaselineColumn,
     NothingToCompareError,
     describe_left_out,
     name_baseline,
@@ -27,6 +26,7 @@ from structlearn.analysis.paper.baseline.interval_table import (
     IntervalTable,
 )
 from structlearn.analysis.paper.claims import Claim, describe_doubts
+from structlearn.analysis.paper.comparison import Comparison
 from structlearn.analysis.paper.latex_floats import capitalize_first
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.number_cells import format_differences, least_decimals_of
@@ -34,12 +34,6 @@ from structlearn.analysis.paper.score_table import heading_and_factor
 from structlearn.analysis.paper.scored_samples import describe_fixed_samples
 from structlearn.analysis.paper.wording import count_seeds, name_scores
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from structlearn.analysis.paper.baseline.columns import BaselineColumn
-    from structlearn.analysis.paper.comparison import Comparison
 
 
 @dataclass(frozen=True)

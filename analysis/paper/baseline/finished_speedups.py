@@ -3,11 +3,10 @@
 A speed-up is the length that the baseline needs for a run's final score, over that run's own length.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
@@ -29,16 +28,11 @@ from structlearn.analysis.paper.baseline.columns import (
 from structlearn.analysis.paper.baseline.interval_table import IntervalColumn, IntervalTable
 from structlearn.analysis.paper.baseline.speedup_table import format_ratio, note_ratios
 from structlearn.analysis.paper.claims import Claim, describe_doubts
-from structlearn.analysis.paper.comparison import COLUMN, ROW
+from structlearn.analysis.paper.comparison import COLUMN, ROW, Comparison
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.run_lengths import read_lengths
 from structlearn.analysis.paper.wording import name_scores
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from structlearn.analysis.paper.comparison import Comparison
 
 _METHOD: Final = (
     "Speed-ups between finished runs (Wen et al. 2025) are paired by seed. The baseline's final score is interpolated "

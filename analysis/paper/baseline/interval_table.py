@@ -1,17 +1,13 @@
 """Lay out estimates with their intervals, as the tables against a baseline show them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import pandas as pd
 
 from structlearn.analysis.formatting import MISSING
+from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from structlearn.analysis.paper.notes import Note
 
 AGGREGATE: Final = "Geometric mean"
 AGGREGATE_SOURCE: Final = "Fleming and Wallace 1986"

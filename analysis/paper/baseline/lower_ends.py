@@ -1,26 +1,19 @@
 """What the table of speed-ups says of the rows that are sooner than the baseline, but end worse."""
 
-from __future__ import annotations
-
 import shlex
+from collections.abc import Sequence
 from decimal import ROUND_FLOOR, Context
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from structlearn.analysis.compare.speedups import SeedSpeedup, log_speedups
-from structlearn.analysis.paper.comparison import COLUMN
+from structlearn.analysis.paper.baseline.column_speedups import ColumnSpeedups
+from structlearn.analysis.paper.comparison import COLUMN, Comparison
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.planned_names import cell_name
 from structlearn.analysis.paper.wording import name_scores
 from structlearn.analysis.report_options import split_words
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.analysis.paper.baseline.column_speedups import ColumnSpeedups
-    from structlearn.analysis.paper.comparison import Comparison
 
 
 def describe_lower_ends(compared: Sequence[ColumnSpeedups]) -> list[Note]:

@@ -1,9 +1,8 @@
 """A paper's table of speed-ups: the baseline's cost to its own final score, over each row's cost to that score."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
@@ -15,6 +14,7 @@ from structlearn.analysis.first_training import has_first_training
 from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.paper.baseline.column_speedups import ColumnSpeedups, compare_column
 from structlearn.analysis.paper.baseline.columns import (
+    BaselineColumn,
     NothingToCompareError,
     describe_left_out,
     name_baseline,
@@ -27,15 +27,10 @@ from structlearn.analysis.paper.baseline.interval_table import (
 )
 from structlearn.analysis.paper.baseline.lower_ends import advise_on_cheaper_rows, describe_lower_ends
 from structlearn.analysis.paper.claims import Claim, describe_doubts
+from structlearn.analysis.paper.comparison import Comparison
 from structlearn.analysis.paper.notes import Note
 from structlearn.analysis.paper.wording import count_seeds, name_scores
 from structlearn.analysis.records.column_table import COLUMNS
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from structlearn.analysis.paper.baseline.columns import BaselineColumn
-    from structlearn.analysis.paper.comparison import Comparison
 
 _METHOD: Final = (
     "Speed-ups are paired by seed. Each curve is replaced by its isotonic regression, on which costs are interpolated. "

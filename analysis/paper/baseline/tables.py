@@ -1,27 +1,19 @@
 """The tables that `--baseline` adds to a table of scores."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING
 
-from structlearn.analysis.paper.baseline.columns import NothingToCompareError, find_baselines
+from structlearn.analysis.paper.baseline.columns import BaselineColumn, NothingToCompareError, find_baselines
 from structlearn.analysis.paper.baseline.difference_table import build_differences
 from structlearn.analysis.paper.baseline.finished_speedups import build_finished_speedups
 from structlearn.analysis.paper.baseline.speedup_table import build_speedups
-from structlearn.analysis.paper.comparison import describe_unaveraged
+from structlearn.analysis.paper.comparison import Comparison, describe_unaveraged
 from structlearn.analysis.paper.notes import Note, essential
 from structlearn.analysis.paper.score_table import compared_scores
 from structlearn.analysis.paper.stacked_sizes import stack_sizes
+from structlearn.analysis.paper.text_table import ScoreTable
 from structlearn.analysis.paper.wording import join_names
-from structlearn.analysis.report_options import read_options
-
-if TYPE_CHECKING:
-    from structlearn.analysis.paper.baseline.columns import BaselineColumn
-    from structlearn.analysis.paper.comparison import Comparison
-    from structlearn.analysis.paper.text_table import ScoreTable
-    from structlearn.analysis.report_options import OptionValues
+from structlearn.analysis.report_options import OptionValues, read_options
 
 
 @dataclass(frozen=True)

@@ -1,17 +1,13 @@
 """A reason to doubt a comparison, as data."""
 
-from __future__ import annotations
-
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import pandas as pd
 
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    import pandas as pd
 
 FINAL_SCORE: Final = "any final score"
 SCORE_WITHOUT_SIZE: Final = "any final score that is shown without the model's size"

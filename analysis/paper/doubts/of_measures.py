@@ -1,27 +1,20 @@
 """Doubts on one score or cost: it is estimated, or was not measured alike for all runs. They may favor any row."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+
+import pandas as pd
 
 from structlearn.analysis.compare.device_kinds import UNKNOWN_DEVICE, device_kinds
 from structlearn.analysis.compare.training_costs import describe_estimate, describe_unequal_counts, name_cost
 from structlearn.analysis.compare.unlike_scores import describe_unlike_scores
 from structlearn.analysis.evaluated_scores import find_evaluation_doubts
+from structlearn.analysis.load import Records
 from structlearn.analysis.metric_columns import logged_modes
 from structlearn.analysis.paper.doubts.doubt import Doubt, Kind
 from structlearn.analysis.records.record_schema import MONITOR_ANSWER
-from structlearn.analysis.run_costs import find_estimates
+from structlearn.analysis.run_costs import Estimate, Table, find_estimates
 from structlearn.analysis.what_ran import list_names
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.run_costs import Estimate, Table
 
 
 def find_score_doubts(records: Records, column: str, runs: pd.DataFrame, score: str) -> list[Doubt]:

@@ -1,25 +1,21 @@
 """Doubts from how the rows of one column have trained: on which task, and with which help."""
 
-from __future__ import annotations
-
 import json
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.comparable_runs import SCRIPT_TASK_COLUMNS
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
+from structlearn.analysis.load import Records
 from structlearn.analysis.paper.doubts.doubt import FINAL_SCORE, PACE, Doubt, Kind, doubt_for
 from structlearn.analysis.paper.doubts.of_work import find_work_doubts
 from structlearn.analysis.records.record_schema import USED_VALUES, VARIANT
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import is_script, list_names
 from structlearn.arguments.ladder_file import is_method_key
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.setting_labels import SettingLabels
 
 _TEACHER_KEY: Final = re.compile(r"config\.(.*[._-])?(teacher([_-](model|path|name|checkpoint))?|distill(ation)?)")
 _FIRST_TRAINING_KEY: Final = re.compile(r"config\.(.*[._-])?(pretrained([_-].*)?|init[_-](from|checkpoint|ckpt))")

@@ -1,9 +1,8 @@
 """Doubts from how the rows of one column were tuned: by `tune`, or as the best of several settings under `--rows`."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final
 
 import pandas as pd
 
@@ -11,13 +10,9 @@ from structlearn.analysis import grouping
 from structlearn.analysis.paper.doubts.doubt import FINAL_SCORE, PACE, Doubt, Kind, doubt_for, favor_larger
 from structlearn.analysis.records.config_columns import column_of_key
 from structlearn.analysis.records.record_schema import CUSTOM_METHODS
+from structlearn.analysis.records.sweep_files import Study, TunedCell
 from structlearn.analysis.what_ran import is_script, list_names
 from structlearn.arguments.ladder_file import is_method_key
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from structlearn.analysis.records.sweep_files import Study, TunedCell
 
 _UNEQUAL_TRIALS: Final = 3
 """From this ratio of their trials on, two tuned rows are unequal."""

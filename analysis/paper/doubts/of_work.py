@@ -1,16 +1,16 @@
 """Doubts from what the rows of one column have counted: their data in all, their work in a step, and their ranks."""
 
-from __future__ import annotations
-
 import re
+from collections.abc import Collection
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.first_training import FIRST_TRAINING_COLUMNS
+from structlearn.analysis.load import Records
 from structlearn.analysis.logged_values import logged_column
 from structlearn.analysis.metric_columns import higher_is_better
 from structlearn.analysis.paper.doubts.doubt import (
@@ -24,14 +24,8 @@ from structlearn.analysis.paper.doubts.doubt import (
 )
 from structlearn.analysis.records.column_table import COLUMNS
 from structlearn.analysis.records.record_schema import MONITOR
-from structlearn.analysis.run_costs import samples_per_step, spent, total_spent
+from structlearn.analysis.run_costs import Table, samples_per_step, spent, total_spent
 from structlearn.analysis.what_ran import is_script
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from structlearn.analysis.load import Records
-    from structlearn.analysis.run_costs import Table
 
 _UNEQUAL: Final = 1.1
 """From this ratio on, work is unequal. Padding and an epoch's last batch make smaller differences."""

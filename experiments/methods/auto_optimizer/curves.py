@@ -1,22 +1,17 @@
 """A run's curve of evaluations: how it is recorded, stored in one row, and turned into scores."""
 
-from __future__ import annotations
-
 import json
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
 import torch
+from tasks import Task, Workload
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from tasks import Task, Workload
-
-    from structlearn.hpc.callbacks.callback import CallbackContext
+from structlearn.hpc.callbacks.callback import CallbackContext
 
 SCORES: Final = ("train_loss", "valid_loss", "valid_accuracy", "test_loss", "test_accuracy")
 COLUMNS: Final = ("step", "train_seconds", "gflops", *SCORES)

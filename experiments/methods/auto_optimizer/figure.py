@@ -3,16 +3,15 @@
 python experiments/methods/auto_optimizer/figure.py [--results DIR] [--out DIR]
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pandas as pd
 from curves import final_score, merit, read_curve, sign
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from tasks import CHANGED_BY_RULE_3, SEEDS, STILL_UNSEEN, TASKS, Task, Workload
@@ -20,9 +19,6 @@ from timing import seconds_after
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 HERE: Final = Path(__file__).parent
 TITLES: Final = {"recipe": "tuned recipe", "muon": "tuned Muon", "auto": "auto"}

@@ -5,26 +5,21 @@ python experiments/methods/auto_optimizer/figure_starts.py [--results DIR] [--ou
 The runs are read from the folder ``starts`` in that of the results.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pandas as pd
 from curves import final_merit
-from figure import Result, format_difference, format_score, line_width, summarize_seeds, unit
+from figure import Result, Results, format_difference, format_score, line_width, summarize_seeds, unit
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from start_tasks import DEVELOPMENT, HEAD_SIZES
+from tasks import Workload
 from unseen_tasks import STILL_UNSEEN, UNSEEN
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
-
-if TYPE_CHECKING:
-    from figure import Results
-    from matplotlib.axes import Axes
-    from tasks import Workload
 
 HERE: Final = Path(__file__).parent
 TASKS: Final = DEVELOPMENT | UNSEEN

@@ -1,16 +1,12 @@
 """Muon (Jordan et al. 2024) in float32. torch's takes no convolutions, and its bfloat16 is very slow on most CPUs."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 import torch
 from torch import Tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 MOMENTUM: Final = 0.95
 ITERATIONS: Final = 5

@@ -1,7 +1,5 @@
 """The models and losses of the tasks."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tune and train the sides on the tasks, in this process. Each side has its own file, whose runs are skipped."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json
@@ -9,9 +7,11 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
+
+from collections.abc import Callable
 
 import torch
 from curves import COLUMNS, CURVE_FILE, merit
@@ -24,9 +24,6 @@ from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.run import train_run
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.startup.process_setup import keep_freed_memory
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class Run(NamedTuple):

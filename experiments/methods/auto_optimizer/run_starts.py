@@ -1,7 +1,5 @@
 """Tune AdamW and train `auto` from different starting weights. Each side has its own file, whose runs are skipped."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

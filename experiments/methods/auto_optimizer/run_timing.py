@@ -4,8 +4,6 @@ Each task has its own file in RESULTS/timing, so processes with different tasks 
 has is skipped. Delete the files to measure on another machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from dataclasses import replace

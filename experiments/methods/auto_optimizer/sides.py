@@ -1,14 +1,11 @@
 """The keys of a configuration in which the sides differ: optimizer, schedule and constraints."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from tasks import LINEAR_DECAY, Setting, Task
 
-if TYPE_CHECKING:
-    from structlearn.hpc.callbacks.callback import CallbackContext
+from structlearn.hpc.callbacks.callback import CallbackContext
 
 UNTUNED: Final[dict[str, dict[str, Any]]] = {
     "rule2": {"name": "auto", "rule": 2},

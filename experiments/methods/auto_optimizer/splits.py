@@ -1,7 +1,5 @@
 """The data of each task, as `data.name` takes it. The splits are the same for every seed."""
 
-from __future__ import annotations
-
 import csv
 import re
 from functools import cache

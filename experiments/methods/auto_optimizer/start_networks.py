@@ -1,7 +1,5 @@
 """The models of the tasks in `start_tasks.py`. New layers on top of trained ones are in the module `head`."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The data of the tasks in `start_tasks.py`. All held-out samples are in the test split, to make it large."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import Any, Final

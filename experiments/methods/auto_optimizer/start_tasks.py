@@ -1,7 +1,5 @@
 """Tasks with different kinds of starting weights: trained, frozen, new, or in 16 bits."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tasks import DATA_FOLDER, Workload

@@ -1,7 +1,5 @@
 """The tasks: what all sides share, each task's recipe, and the settings that are tried."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple

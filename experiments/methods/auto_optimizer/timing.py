@@ -1,21 +1,16 @@
 """Which steps of each task are timed, and how their times are applied to a stored curve."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
+import pandas as pd
 from curves import CURVE_FILE, RecordCurve
+from numpy.typing import NDArray
 from tasks import SEEDS, TASKS
 
+from structlearn.hpc.callbacks.callback import CallbackContext
 from structlearn.hpc.runtime.stop_signals import StopRequest
-
-if TYPE_CHECKING:
-    import pandas as pd
-    from numpy.typing import NDArray
-
-    from structlearn.hpc.callbacks.callback import CallbackContext
 
 COLUMNS: Final = ("side", "seed", "step", "train_seconds", "score")
 POINTS: Final = 8

@@ -1,7 +1,5 @@
 """The models of the tasks in `unseen_tasks.py`."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The data of the tasks in `unseen_tasks.py`."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from functools import cache

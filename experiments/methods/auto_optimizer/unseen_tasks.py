@@ -1,7 +1,5 @@
 """Tasks like those of `start_tasks.py`, held out from the first design of `auto`'s rule 3."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from start_tasks import TEST_ONLY

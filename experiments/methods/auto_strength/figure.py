@@ -3,8 +3,6 @@
 python experiments/methods/auto_strength/figure.py [--results DIR] [--out DIR]
 """
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 from typing import Final

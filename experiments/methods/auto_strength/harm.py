@@ -1,7 +1,5 @@
 """Check that no automatic strength loses more than a point under the default optimizer `auto`. It stores nothing."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measure what `auto` adds to a run with a fixed strength. The two runs take turns, epoch by epoch."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from itertools import product

@@ -1,13 +1,9 @@
 """The package's rule, applied to REVE. It loses on the held-out tasks, so the package does not offer it."""
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from structlearn.regularizers import Reve
 from structlearn.training.strength_knobs import Knob
-
-if TYPE_CHECKING:
-    from structlearn.regularizers import Reve
 
 MAX_PRESSURE: Final = 0.45
 """REVE's pressure does not ease as features shrink. Above about 1 the loss cannot resist it, and they all become 0."""

@@ -1,15 +1,14 @@
 """Train every task without a regularizer, with fixed strengths and with `auto`, for three seeds. It resumes."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import statistics
 import time
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import torch
 from reve_knob import ReveKnob
@@ -19,12 +18,8 @@ from torch import nn
 import structlearn
 from structlearn import methods
 from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.regularizers import Reve
 from structlearn.training.auto_strength import AutoStrength
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from structlearn.regularizers import Reve
 
 AUTO: Final = partial(methods.auto, weight_decay=0.0, decay="weights", rule=2)
 """The optimizer of the tasks without a learning rate."""

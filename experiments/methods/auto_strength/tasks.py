@@ -1,12 +1,10 @@
 """The tasks. Those with 40,000 samples or more do not overfit."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
+from typing import Final, Literal, NamedTuple, cast
 
 import pandas as pd
 import torch
@@ -16,10 +14,9 @@ from torch.nn.functional import avg_pool2d, interpolate
 from structlearn.models import build
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
-from experiments._shared import shared_data as data
+from collections.abc import Callable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from experiments._shared import shared_data as data
 
 CONTEXT: Final = 16
 """Characters in one sample of text."""

@@ -1,7 +1,5 @@
 """A small GPT and a vision transformer, with a factor on their widths. The number of heads does not depend on it."""
 
-from __future__ import annotations
-
 from typing import Final, cast
 
 import torch

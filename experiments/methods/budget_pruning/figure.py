@@ -3,8 +3,6 @@
 python experiments/methods/budget_pruning/figure.py [--results DIR] [--out DIR]
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

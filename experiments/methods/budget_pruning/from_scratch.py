@@ -1,8 +1,7 @@
 """The six tasks of this experiment. Three are those of `image_tasks.py`, which other experiments use too."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import torch
 from torch import nn
@@ -10,9 +9,6 @@ from torch import nn
 from experiments._shared import image_tasks, shared_data
 from experiments._shared.image_tasks import Samples, Task
 from experiments.methods.budget_pruning.attention_models import Gpt, Vit
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 VALID_IMAGES: Final = 3000
 VALID_WINDOWS: Final = 200

@@ -1,7 +1,5 @@
 """Train the MLP on two gossiping ranks at several budgets, and count the bytes that they send."""
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Torch-Pruning's recipes."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """Train every task on every side, at two budgets and with three seeds. It skips the runs that a task's file has."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from itertools import product

@@ -1,11 +1,11 @@
 """The ways to get a small model. All train with `auto`, on the same batches."""
 
-from __future__ import annotations
-
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from torch import nn
 from torch.nn.functional import cross_entropy
 
 import structlearn
@@ -13,14 +13,8 @@ from experiments._shared.image_tasks import Samples, Task, accuracy, batches, ex
 from experiments.methods.budget_pruning.from_scratch import new_model
 from experiments.methods.budget_pruning.peer import TIMINGS, torch_pruner
 from structlearn import methods
+from structlearn.methods.method import Method
 from structlearn.torch_utils.flop_count import count_flops
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from torch import nn
-
-    from structlearn.methods.method import Method
 
 EVALUATIONS: Final = 10
 TURN_STEPS: Final = 25

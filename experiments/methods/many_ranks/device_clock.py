@@ -3,23 +3,18 @@
 Values are computed at once. The queue decides only when the host may continue, and when a message may leave.
 """
 
-from __future__ import annotations
-
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest.mock import patch
 
+from experiments.methods.many_ranks.virtual_clock import VirtualClock
 from structlearn.hpc.exchange.compressed import mean_transport
 from structlearn.hpc.exchange.compressed.slice_owner import HostCopy
 from structlearn.hpc.exchange.messages import host_lead
 from structlearn.hpc.exchange.messages.message_format import Message
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from experiments.methods.many_ranks.virtual_clock import VirtualClock
 
 _this_rank = threading.local()
 

@@ -3,8 +3,6 @@
 python experiments/methods/many_ranks/figure.py [--results DIR] [--out DIR]
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Should trained layers get `auto`'s factor for the ranks? Fine-tune MiniLM's first layer on TREC, with local SGD."""
 
-from __future__ import annotations
-
 import argparse
 import copy
 import csv

@@ -1,7 +1,5 @@
 """Train the CNN on simulated ranks whose hosts run ahead of their devices. It skips the runs that are done."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

@@ -1,27 +1,20 @@
 """A model with its optimizer and its batches: what all sides have in common."""
 
-from __future__ import annotations
-
 import json
 import math
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from experiments.methods.many_ranks.plan import Run
 from experiments.methods.many_ranks.tasks import TASKS, RankBatchNorm, Splits
 from structlearn import methods
 from structlearn.methods.method import Setting
 from structlearn.training.core import TrainingCore
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import nn
-
-    from experiments.methods.many_ranks.plan import Run
 
 WARMUP: Final = 0.1
 EVALUATION_BATCH: Final = 256

@@ -1,17 +1,13 @@
 """The settings of this experiment, and its file of finished runs."""
 
-from __future__ import annotations
-
 import fcntl
 import os
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 from structlearn.analysis.resumable_csv import ResumableCsv
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
 
 STEPS: Final = 300
 LONG_STEPS: Final = 3000

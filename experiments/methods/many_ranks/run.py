@@ -1,7 +1,5 @@
 """Train with the exchanges, on paced MPI ranks or on simulated ones. It skips the runs that are done."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import itertools

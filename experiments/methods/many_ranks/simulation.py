@@ -3,16 +3,16 @@
 Every message, and every collective once its last rank has joined, takes the same delay. Bandwidth has no limit.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, deque
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from unittest.mock import patch
 
+import numpy as np
 import torch
 
 from experiments.methods.many_ranks.virtual_clock import VirtualClock
@@ -20,11 +20,6 @@ from structlearn.hpc.comm.communicator import PendingMax
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.exchange.compressed import mean_transport
 from structlearn.hpc.exchange.compressed.fused_rounds import load_kernels
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import numpy as np
 
 PACE_S: Final = 0.1
 """The virtual length of a step."""

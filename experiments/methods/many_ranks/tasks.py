@@ -3,11 +3,11 @@
 Each model fills 64 of the codecs' blocks of 256 weights, so that padding hardly counts among the bytes sent.
 """
 
-from __future__ import annotations
-
 import os
+from collections.abc import Callable
 from functools import cache
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
@@ -15,10 +15,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from experiments._shared.image_tasks import read_split
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 CONTEXT, CHARACTERS, WIDTH, HEADS = 16, 65, 32, 2
 VALIDATION_IMAGES: Final = 5000

@@ -1,26 +1,22 @@
 """The two training loops: all-reduce in one model, and one rank of an exchange, real or simulated."""
 
-from __future__ import annotations
-
 import random
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 import yaml
 
+from experiments.methods.many_ranks.device_clock import DeviceClock
 from experiments.methods.many_ranks.learner import Learner
 from experiments.methods.many_ranks.plan import EXCHANGES, SLOWDOWN, Run
 from experiments.methods.many_ranks.simulation import SimulatedRank
+from experiments.methods.many_ranks.tasks import Splits
+from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import Exchange, PauseSchedule, build_exchange
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
-
-if TYPE_CHECKING:
-    from experiments.methods.many_ranks.device_clock import DeviceClock
-    from experiments.methods.many_ranks.tasks import Splits
-    from structlearn.hpc.comm.communicator import Communicator
 
 JITTER: Final = 0.1
 """A step's length is drawn evenly from within this fraction of its pace."""

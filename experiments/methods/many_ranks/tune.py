@@ -1,7 +1,5 @@
 """Tune and train the baselines: one rank, and all-reduce computed in one model. It skips the runs that are done."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import logging

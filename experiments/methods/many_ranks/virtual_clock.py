@@ -1,16 +1,12 @@
 """Threads that take turns on a virtual clock. Only sleeping takes time, so their order is the same on any machine."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import threading
+from collections.abc import Callable, Sequence
 from functools import partial
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 TURN_DEADLINE_S: Final = 600
 

@@ -3,19 +3,15 @@
 python experiments/methods/slow_link/figure.py [--results DIR] [--out DIR]
 """
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 TASKS: Final = {"gpt": "GPT, Shakespeare", "cnn": "CNN, CIFAR-10"}
 OURS: Final = "exchange: auto"

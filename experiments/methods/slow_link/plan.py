@@ -1,13 +1,9 @@
 """Which runs are made: those that fix the target, those that tune each side, and the timed ones."""
 
-from __future__ import annotations
-
 import math
 import statistics
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
 
 class Task(NamedTuple):

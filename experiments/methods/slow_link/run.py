@@ -1,25 +1,22 @@
 """Tune all sides (--tune), or time them over the links. It resumes, and skips what is done."""
 
-from __future__ import annotations
-
 import argparse
 import csv
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
+
+from collections.abc import Iterator
 
 from plan import AUTO, COLUMNS, SEEDS, SIDES, TASKS, Run, Tuning, UntunedError, next_tuning_run, timed_runs
 
 from experiments._shared.limited_link import on_two_ranks, over_link
 from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc.comm.connect import connect_ranks
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 DEADLINE_S: Final = 3600
 WARM_STEPS: Final = 4

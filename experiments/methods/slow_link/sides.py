@@ -1,39 +1,32 @@
 """How each side trains. All have the same initial weights, batches, optimizer and warm-up."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import tasks
 import torch
 import torch.distributed as dist
 import yaml
-from plan import TASKS
+from plan import TASKS, Run
 from stopwatch import Stopwatch
+from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook, powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.nn.parallel import DistributedDataParallel
 
 import structlearn
+from structlearn.hpc.callbacks.callback import CallbackContext
+from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data.loading.batch_loader import rank_batches
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import EXCHANGE_FILE
 from structlearn.hpc.runtime.stop_signals import StopRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from plan import Run
-    from torch import Tensor, nn
-
-    from structlearn.hpc.callbacks.callback import CallbackContext
-    from structlearn.hpc.comm.communicator import Communicator
 
 WARMUP_STEPS: Final = 20
 WEIGHT_DECAY: Final = 0.01

@@ -1,23 +1,18 @@
 """What every side is measured with: the time and the traffic until its averaged weights reach the target."""
 
-from __future__ import annotations
-
 import copy
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 import torch.distributed as dist
-from plan import TASKS
+from plan import TASKS, Run
 from tasks import loss_of
+from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from experiments._shared.limited_link import loopback_bytes
-
-if TYPE_CHECKING:
-    from plan import Run
-    from torch import Tensor, nn
 
 EMA_DECAY: Final = 0.95
 EVALUATE_EVERY: Final = 24

@@ -1,19 +1,15 @@
 """The two tasks. structlearn's runs name `samples` and `model` in their configuration; the other sides call them."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 from plan import TASKS
+from torch import Tensor, nn
 
 from experiments._shared import image_tasks
 from structlearn.models import build
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
 
 CONTEXT: Final = 32
 CHARACTERS: Final = 65

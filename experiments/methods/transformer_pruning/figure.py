@@ -3,19 +3,15 @@
 python experiments/methods/transformer_pruning/figure.py [--results DIR] [--out DIR]
 """
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 TASKS: Final = {"minilm": "MiniLM, WordNet", "distilgpt2": "distilgpt2, Shakespeare"}
 QUALITIES: Final = {"minilm": "Test accuracy, %", "distilgpt2": "Test perplexity (lower is better)"}

@@ -1,7 +1,5 @@
 """The side of Torch-Pruning, with the glue that it needs for these two models."""
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -64,7 +62,7 @@ def _convert_gpt2(model: Any) -> Layers:
     blocks = model.transformer.h
     for block in blocks:
         fused = block.attn.c_attn
-        block.attn.c_attn = Projections(map(_linear, fused.weight.chunk(3, 1), fused.bias.chunk(3)))
+        block.attn.c_attn = Projections(map(_linear, fused.weight.chunk(3, 1), fused.bias.chunk(3), strict=True))
         for name in ("attn.c_proj", "mlp.c_fc", "mlp.c_proj"):
             block.set_submodule(name, _linear(block.get_submodule(name).weight, block.get_submodule(name).bias))
     return Layers([each for block in blocks for each in block.attn.c_attn], model.lm_head, blocks[0].mlp.c_proj)

@@ -1,26 +1,21 @@
 """Prune two pretrained transformers on every side, with three seeds. It resumes, and skips what is done."""
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time
+from collections.abc import Generator, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import sides
 import torch
 from peer import train_with_torch_pruning
 from tasks import TASKS, Task, arguments, full_model, full_quality, load, quality, save
+from torch import Tensor, nn
 
 from structlearn import methods
 from structlearn.analysis.resumable_csv import ResumableCsv
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
-
-    from torch import Tensor, nn
 
 SEEDS: Final = (0, 1, 2)
 RATES: Final = (3e-5, 1e-4, 3e-4, 1e-3, 3e-3)

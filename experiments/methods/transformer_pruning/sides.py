@@ -1,22 +1,17 @@
 """The ways to get a small model that are compared. Each trains with the same batches, optimizer and schedule."""
 
-from __future__ import annotations
-
 import copy
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import torch
 from tasks import Samples, Task, arguments, batches, set_rate, task_loss
 from torch import Tensor, nn
 
 import structlearn
+from structlearn.methods.method import Method
 from structlearn.regularizers import Distillation
 from structlearn.torch_utils.flop_count import count_flops
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from structlearn.methods.method import Method
 
 
 class Training(NamedTuple):

@@ -1,13 +1,11 @@
 """The two tasks: their tokens, their full models, and the parts of the loop that all sides share."""
 
-from __future__ import annotations
-
 import json
 import math
 import sys
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from safetensors.torch import load_model, save_model
@@ -18,11 +16,10 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 from structlearn import save_pruned
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
+from collections.abc import Iterator
+
 from experiments._shared.image_tasks import set_rate
 from experiments._shared.shared_data import MINILM, wordnet
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 DISTILGPT2: Final = "distilbert/distilgpt2"
 CONTEXT: Final = 64

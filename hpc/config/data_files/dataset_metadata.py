@@ -67,7 +67,7 @@ def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> Data
                 return _image_metadata(config.name, files)
             case _:  # the sizes are checked when the data are loaded
                 return DatasetMetadata()
-    except (_UnknownSize, OSError, EOFError, ValueError, LookupError, struct.error, zlib.error, zipfile.BadZipFile):
+    except _UnknownSize, OSError, EOFError, ValueError, LookupError, struct.error, zlib.error, zipfile.BadZipFile:
         return DatasetMetadata()
 
 

@@ -1,9 +1,8 @@
 """Find the ids in a file, by its content: an .npy file, numbers after llm.c's header, or bare numbers."""
 
-from __future__ import annotations
-
 import re
 import struct
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from structlearn.hpc.config.data_files.foreign_formats import HEAD_BYTES, check_not_foreign
@@ -12,8 +11,6 @@ from structlearn.hpc.config.data_files.token_side_files import read_stated_type
 from structlearn.hpc.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     import numpy as np
     import numpy.typing as npt
 
@@ -30,7 +27,7 @@ class TokenLayout(NamedTuple):
     """Where a file has its token ids."""
 
     path: Path
-    dtype: np.dtype[Any]
+    dtype: "np.dtype[Any]"
     offset: int
     """Bytes before the first id."""
     tokens: int
@@ -72,7 +69,7 @@ def _bin_layout(path: Path, head: bytes, dtype: str | None) -> TokenLayout:
     return TokenLayout(path, kind, _HEADER_BYTES, count)
 
 
-def _agreed_type(dtype: str | None, stated: str, path: Path, source: str) -> np.dtype[Any]:
+def _agreed_type(dtype: str | None, stated: str, path: Path, source: str) -> "np.dtype[Any]":
     """Return the type of a file that states one. ``data.dtype`` may differ from that in its sign."""
     import numpy as np
 
@@ -156,7 +153,7 @@ def _is_text(head: bytes, *, is_certain: bool) -> bool:
     return b" " in head and not (is_certain and (is_ascii or "\ufffd" in head.decode(errors="replace")[:-1]))
 
 
-def _check_width(path: Path, head: bytes, size: int, kind: np.dtype[Any], *, is_guessed: bool) -> None:
+def _check_width(path: Path, head: bytes, size: int, kind: "np.dtype[Any]", *, is_guessed: bool) -> None:
     """Raise ConfigError if the ids of a bare file are parts of wider numbers. Three pieces of it vote."""
     import numpy as np
 
@@ -182,7 +179,7 @@ def _check_width(path: Path, head: bytes, size: int, kind: np.dtype[Any], *, is_
     )
 
 
-def _vote_on_halves(pairs: npt.NDArray[Any], *, is_guessed: bool) -> int:
+def _vote_on_halves(pairs: "npt.NDArray[Any]", *, is_guessed: bool) -> int:
     """Return 1 if pairs of ids look like the halves of wider ids, -1 if they do not, and 0 if they are padding."""
     pairs = pairs[pairs[:, 1] != 256**pairs.itemsize - 1]  # these would be negative marks, such as -100
     largest_halves = [0]

@@ -89,9 +89,9 @@ class Link:
     latency_s: float
     bandwidth: float
     allreduce_s: float | None = None
-    detours: Mapping[str, "Link"] = field(default_factory=dict)
+    detours: Mapping[str, Link] = field(default_factory=dict)
 
-    def for_strategy(self, name: str) -> "Link":
+    def for_strategy(self, name: str) -> Link:
         """Return the link that a strategy's messages take."""
         return self.detours.get(name, self)
 
@@ -142,7 +142,7 @@ class Workload:
     payload: str = Sync.payload
     delay: int | None = None
 
-    def with_exchange(self, section: ExchangeConfig) -> "Workload":
+    def with_exchange(self, section: ExchangeConfig) -> Workload:
         """Return a copy with the options of a run's section ``exchange``."""
         if isinstance(section, Sync):
             return replace(self, compress=section.compress, payload=section.payload, balance=bool(section.balance))

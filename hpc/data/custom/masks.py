@@ -48,7 +48,7 @@ class MaskCounts(NamedTuple):
         return cls(np.zeros(len(present), np.int64), present + IGNORE_INDEX, counts[present])
 
     @classmethod
-    def join(cls, tables: Sequence["MaskCounts"]) -> Self:
+    def join(cls, tables: Sequence[MaskCounts]) -> Self:
         """Concatenate the counts of single masks, and number these in their order."""
         _, values, pixels = map(np.concatenate, zip(*tables, strict=True))
         return cls(np.repeat(np.arange(len(tables)), [len(table.values) for table in tables]), values, pixels)

@@ -155,7 +155,7 @@ class TargetScan:
     samples: int | None = None
 
     @classmethod
-    def join(cls, scans: Sequence["TargetScan"]) -> Self:
+    def join(cls, scans: Sequence[TargetScan]) -> Self:
         """Concatenate the scans of consecutive samples."""
         return cls(
             np.unique(np.concatenate([scan.values for scan in scans])),

@@ -235,7 +235,7 @@ class InMemoryLoader(BatchLoader):
     def _start_reader(self) -> ReaderThreads:
         return ReaderThreads(f"data: {self._config.name}", 1, self._deadline_s, runs_user_code=False)
 
-    def _read_ahead(self, samples: TensorSamples, index: Iterable[Tensor]) -> Generator[Batch, None, None]:
+    def _read_ahead(self, samples: TensorSamples, index: Iterable[Tensor]) -> Generator[Batch]:
         """Yield batches that a thread selects on the host. For samples in memory, it ends with the generator."""
         size, prefetch = group_size(samples), self._config.prefetch
         ahead = min(prefetch, math.ceil(prefetch * self._batch_size / size))

@@ -135,9 +135,7 @@ class PrefetchingLoader(BatchLoader):
             for batch in on_device:
                 yield samples.finish_batch(batch, self._format, training=epoch is not None)
 
-    def _read_ahead(
-        self, samples: LazySamples, batches: Iterable[Indices], epoch: int | None
-    ) -> Generator[Batch, None, None]:
+    def _read_ahead(self, samples: LazySamples, batches: Iterable[Indices], epoch: int | None) -> Generator[Batch]:
         ahead = samples.batches_for_workers(self.workers, training=epoch is not None) if self.workers else 0
         if ahead:
             started = (samples.start_in_workers(index, epoch, self._pool, self._format) for index in batches)
@@ -151,7 +149,7 @@ class _Feed:
 
     def __init__(self, samples: StreamSamples, rank: int | None) -> None:
         self.cursor = StreamCursor(samples, print_notice if rank == 0 else lambda _: None)
-        self.batches: Generator[_Read, None, None] | None = None
+        self.batches: Generator[_Read] | None = None
         self.next_batch: tuple[int, int] | None = None
         """The step of the batch that `batches` yields next, and its number in it; None: they cannot be continued."""
 
@@ -246,9 +244,7 @@ class StreamLoader(PrefetchingLoader):
             for number in share_at(step):
                 yield first + number * self._batch_size
 
-    def _read_stream(
-        self, cursor: StreamCursor, positions: Iterable[int], known: PassStart
-    ) -> Generator[_Read, None, None]:
+    def _read_stream(self, cursor: StreamCursor, positions: Iterable[int], known: PassStart) -> Generator[_Read]:
         """Yield the batches at these positions on the device, each with the pass of its last sample."""
         tasks = (partial(self._read, cursor, position, known) for position in positions)
         started = (start_reading(task, self._threads, self._format.device) for task in tasks)

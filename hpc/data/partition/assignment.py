@@ -63,7 +63,7 @@ def _checked_ranks(result: Any, name: str, samples: int, ranks: int) -> Indices:
     advice = f"return one integer from 0 to {ranks - 1} for each of the {samples:,} indices"
     try:
         values = np.asarray(result.detach().cpu() if isinstance(result, torch.Tensor) else result)
-    except (TypeError, ValueError):  # such as a list of each rank's samples, of unequal lengths
+    except TypeError, ValueError:  # such as a list of each rank's samples, of unequal lengths
         values = np.empty((), object)
     if values.shape != (samples,) or values.dtype.kind not in "iub":
         got = f"{values.dtype} values of shape {values.shape}" if values.ndim else f"a {type(result).__name__}"

@@ -37,7 +37,7 @@ class Spans(NamedTuple):
     places: Indices
 
     @classmethod
-    def of_windows(cls, length: int, starts: Indices) -> "Spans":
+    def of_windows(cls, length: int, starts: Indices) -> Spans:
         """Return the stretches of the windows that begin at these positions."""
         begins_span = np.ones(len(starts), np.bool_)
         begins_span[1:] = np.diff(starts) != length
@@ -65,7 +65,7 @@ class TokenWindows(TensorSamples):
         ids = self.windows.index_select(0, index).numpy()
         return _as_int64(ids[:, :-1]), _as_int64(ids[:, 1:])
 
-    def select(self, index: Tensor) -> "TokenWindows":
+    def select(self, index: Tensor) -> TokenWindows:
         """Return the samples with these indices."""
         inputs, targets, windows = (select_rows(rows, index) for rows in (self.inputs, self.targets, self.windows))
         return replace(self, inputs=inputs, targets=targets, windows=windows)

@@ -16,12 +16,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Final, TypeVar
+from typing import Final
 
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 HELPER_THREADS: Final = 32
 """Threads of a process that help with slow reads, whatever the number of data sets and loaders."""
@@ -64,7 +61,7 @@ def _seconds_blocked(read: Callable[[slice], None], some: slice) -> float:
     return idle_s if resource.getrusage(resource.RUSAGE_THREAD).ru_nivcsw == preemptions else 0.0
 
 
-def map_overlapped(read: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+def map_overlapped[Item, Result](read: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
     """Return what `read` gives for each item, in order. It is called as in :func:`read_overlapped`."""
     results: dict[int, Result] = {}
     read_overlapped(lambda some: results.update(enumerate(map(read, items[some]), some.start)), len(items))

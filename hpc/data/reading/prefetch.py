@@ -42,7 +42,7 @@ def pin_batch(batch: Batch, device: torch.device) -> Batch:
         return map_tensors(lambda tensor: tensor if tensor.is_sparse else tensor.pin_memory(), batch)
 
 
-def read_ahead(batches: Iterable[PendingBatch], threads: ReaderThreads, ahead: int) -> Generator[Batch, None, None]:
+def read_ahead(batches: Iterable[PendingBatch], threads: ReaderThreads, ahead: int) -> Generator[Batch]:
     """Yield batches on the host, while threads read the next ones.
 
     An error in a thread is raised when its batch is due. Closing the generator cancels the tasks that have not begun.
@@ -80,7 +80,7 @@ class DeviceCopier:
         self._device = device
         self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
 
-    def to_device(self, batches: Generator[Batch, None, None]) -> Generator[Batch, None, None]:
+    def to_device(self, batches: Generator[Batch]) -> Generator[Batch]:
         """Yield the batches on the device. Closing this generator closes `batches`."""
         if self._stream is None:
             yield from batches

@@ -12,7 +12,7 @@ from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 
@@ -26,7 +26,6 @@ from structlearn.torch_utils.restore_state import (
     seed_generators,
 )
 
-T = TypeVar("T")
 _Tasks = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]
 _EXIT_WAIT_S: Final = 5.0
 
@@ -66,7 +65,7 @@ class ReaderThreads:
         """End the threads now. Otherwise they end with this object."""
         self._finalizer()
 
-    def submit(self, task: Callable[[], T]) -> Future[T]:
+    def submit[T](self, task: Callable[[], T]) -> Future[T]:
         """Queue a task."""
         future: Future[T] = Future()
         self._tasks.put((future, task))
@@ -94,12 +93,12 @@ class ReaderThreads:
             ended, running = wait(running, interval_s)
             silent_s = 0.0 if ended or self._has_progressed else silent_s + interval_s
 
-    def result(self, future: Future[T]) -> T:
+    def result[T](self, future: Future[T]) -> T:
         """Wait for a task, and return its result or raise its error. Raises ReadTimeoutError at the deadline."""
         self.wait([future])
         return future.result()
 
-    def call(self, task: Callable[[], T]) -> T:
+    def call[T](self, task: Callable[[], T]) -> T:
         """Run a task and wait for it. torch's global generators are left as they are."""
         with preserve_rng_state(current_device()):
             return self.result(self.submit(task))
@@ -146,7 +145,7 @@ def _work(tasks: _Tasks, context: Callable[[], AbstractContextManager[None]], in
         del item  # it refers to the owner of this thread, which could then never be collected
 
 
-def _run(future: Future[T], task: Callable[[], T], context: AbstractContextManager[None]) -> None:
+def _run[T](future: Future[T], task: Callable[[], T], context: AbstractContextManager[None]) -> None:
     if not future.set_running_or_notify_cancel():
         return
     try:

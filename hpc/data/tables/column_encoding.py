@@ -49,7 +49,7 @@ class Column:
     flag: bool = False
 
     @classmethod
-    def from_dict(cls, stored: Mapping[str, Any]) -> "Column":
+    def from_dict(cls, stored: Mapping[str, Any]) -> Column:
         """Rebuild a column from the result of :meth:`to_dict`."""
         return cls(**{**stored, "values": tuple(stored.get("values", ()))})
 
@@ -63,7 +63,7 @@ class Column:
         names = [f"{self.name}={value}" for value in self.values] if self.kind == "category" else [self.name]
         return [*names, f"{self.name} is missing"] if self.flag else names
 
-    def with_offset(self, values: Floats) -> "Column":
+    def with_offset(self, values: Floats) -> Column:
         """Return the column with the offset (`minus`) that suits these values."""
         minus = float(np.nanmin(values)) if self.kind == "date" else _float32_offset(values)
         return replace(self, minus=minus) if minus else self

@@ -27,7 +27,7 @@ class TableSchema(NamedTuple):
     """Whether the file has a row of units below the names; None: not known."""
 
     @classmethod
-    def from_metadata(cls, metadata: Mapping[str, Any]) -> "TableSchema | None":
+    def from_metadata(cls, metadata: Mapping[str, Any]) -> TableSchema | None:
         """Return the schema in a dataset's metadata; None if the metadata name no columns."""
         if "encoding" in metadata:
             return cls(tuple(map(Column.from_dict, metadata["encoding"])), **metadata.get("table", {}))

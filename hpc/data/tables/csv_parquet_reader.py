@@ -42,7 +42,7 @@ class Frame(NamedTuple):
     may_differ: bool = False
     """Whether ``TableOptions.is_literal`` may matter for this file."""
 
-    def select_rows(self, rows: npt.NDArray[np.intp]) -> "Frame":
+    def select_rows(self, rows: npt.NDArray[np.intp]) -> Frame:
         """Return the frame with only these rows."""
         return self._replace(
             cells=self.cells.iloc[rows], locate=lambda row, column: self.locate(int(rows[row]), column)
@@ -53,7 +53,7 @@ class Frame(NamedTuple):
         blank = np.flatnonzero(self.cells.iloc[:, 0].isna())
         return blank[self.cells.iloc[blank].isna().all(axis=1)] if len(blank) else blank
 
-    def without_empty_rows(self) -> "Frame":
+    def without_empty_rows(self) -> Frame:
         """Return the rows that have a value."""
         empty = self.empty_rows()
         return self.select_rows(np.delete(np.arange(len(self.cells)), empty)) if len(empty) else self
@@ -197,7 +197,7 @@ def _cleaned_rows(path: Path, dialect: Dialect) -> Iterator[list[str]]:
         yield [*cells[:width], *[""] * (width - len(cells))]
 
 
-def _iter_chunks(file: IO[AnyStr]) -> Iterator[AnyStr]:
+def _iter_chunks[AnyStr: (bytes, str)](file: IO[AnyStr]) -> Iterator[AnyStr]:
     while part := file.read(1 << 16):
         yield part
 

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, Literal, NamedTuple, NoReturn
 
 import numpy as np
 import numpy.typing as npt
@@ -16,7 +16,6 @@ from structlearn.hpc.data.tables.csv_parquet_reader import Frame
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import RunError
 
-T = TypeVar("T")
 UNLABELLED: Final = "without a target"
 """The end of the note about rows that `data.unlabelled: drop` skips."""
 _TOTAL: Final = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal):?", re.IGNORECASE)
@@ -50,7 +49,7 @@ class TableOptions(NamedTuple):
         return sorted(cells.missing_cells(self.missing) - self.na_classes) if self.na_classes else self.missing
 
     @classmethod
-    def from_config(cls, config: DataConfig) -> "TableOptions":
+    def from_config(cls, config: DataConfig) -> TableOptions:
         """Return the options that a ``data`` section sets."""
         if not isinstance(config, Tabular):
             return cls()
@@ -173,7 +172,7 @@ class FrameConverter:
             number, lambda content: column_encoding.column_values(column, content, self._frame.decimal)
         )
 
-    def _convert_or_raise(self, number: int, make: Callable[[ColumnCells], T]) -> T:
+    def _convert_or_raise[T](self, number: int, make: Callable[[ColumnCells], T]) -> T:
         """Apply `make` to a column's cells. Raises RunError with the location of a cell that it rejects."""
         try:
             return make(self._cells[number])

@@ -26,7 +26,7 @@ def is_json(path: Path) -> bool:
         return True
     try:
         first = json.loads(start.lstrip().partition("\n")[0])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return isinstance(first, list) and len(first) > 1
 

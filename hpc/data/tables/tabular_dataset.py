@@ -191,7 +191,7 @@ def _read_tables_like(
     """Read the tables with an earlier run's schema; None if the configuration asks for different inputs."""
     try:
         tables = _read_tables(config, files, earlier, options)
-    except (ConfigError, RunError):  # a column is missing, or holds something else
+    except ConfigError, RunError:  # a column is missing, or holds something else
         return None
     layout = next(iter(tables.values())).layout
     inputs = {fold_spelling(column.name) for column in earlier.columns}

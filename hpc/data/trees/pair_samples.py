@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import numpy as np
 import torch
@@ -30,7 +30,6 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, describe_tree
 
-T = TypeVar("T")
 MAX_HASHED_VALUES: Final = 1 << 26
 """Limit on a dataset that is read once to hash its inputs."""
 _SAMPLES_PER_TASK: Final = 64
@@ -151,7 +150,7 @@ class PairSamples(TreeSamples):
             inputs = to_channels_first(inputs)
         return inputs if self.convert is None else self.convert(inputs), sample[1]
 
-    def map_pairs(self, function: Callable[[int, Tensor, Any], T], join: Callable[[list[T]], T]) -> list[T]:
+    def map_pairs[T](self, function: Callable[[int, Tensor, Any], T], join: Callable[[list[T]], T]) -> list[T]:
         """Read the whole dataset in all threads, and apply a function to each sample's index, input and target.
 
         The results are joined for a few samples at a time. One for each sample would keep the memory around it in use.
@@ -178,7 +177,7 @@ class PairSamples(TreeSamples):
     def read_samples(self, index: Indices, epoch: int | None = None) -> list[tuple[Tensor, Any]]:
         """Read samples as :meth:`read_pair` does. Each has its own seed, even if the dataset has ``__getitems__``."""
         chosen = self.indices[index]
-        return list(map(self.read_pair, chosen.tolist(), [draw for draw, _ in self._draws(chosen, epoch)]))
+        return list(map(self.read_pair, chosen.tolist(), [draw for draw, _ in self._draws(chosen, epoch)], strict=True))
 
     def read_batch(self, index: Indices, epoch: int | None = None) -> tuple[Tensor, Tensor]:
         """Read and stack samples, in a reader thread. Raises RunError if they differ in shape or dtype."""
@@ -187,7 +186,7 @@ class PairSamples(TreeSamples):
         inputs = self._stack([inputs for inputs, _ in samples], "inputs", chosen)
         if self.classes is not None:
             return inputs, torch.from_numpy(self.classes[chosen])
-        targets = list(map(self._encode_target, chosen.tolist(), [target for _, target in samples]))
+        targets = list(map(self._encode_target, chosen.tolist(), [target for _, target in samples], strict=True))
         return inputs, self._stack(targets, "targets", chosen)
 
     def _read_in_worker(self, workers: WorkerPool, job: WorkerJob, index: Indices, epoch: int | None) -> Batch:

@@ -154,7 +154,7 @@ def _copies(samples: list[Any]) -> list[Any]:
     """Return copies of samples, which a function may change in place."""
     try:
         return copy.deepcopy(samples)
-    except (TypeError, RuntimeError):  # an open file, or a tensor with a gradient function
+    except TypeError, RuntimeError:  # an open file, or a tensor with a gradient function
         return samples
 
 
@@ -223,7 +223,7 @@ def _is_like_stacking(batcher: Batcher, samples: list[Any]) -> bool:
     for draw in range(_REPEATS):
         inputs = split_batch(_make_batch(batcher, samples, draw))[0]
         has_form = describe_tree(inputs) == describe_tree(stacked)
-        if has_form and all(map(_has_scale_of, iter_tensors(inputs), iter_tensors(stacked))):
+        if has_form and all(map(_has_scale_of, iter_tensors(inputs), iter_tensors(stacked), strict=False)):
             return True
     return False
 

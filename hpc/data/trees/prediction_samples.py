@@ -221,5 +221,5 @@ def _conform(tree: Any, like: Any) -> Any:
     if isinstance(like, list) and isinstance(tree, list):  # perhaps an entry for each sample
         return tree
     if isinstance(like, tuple) and isinstance(tree, tuple | list) and len(tree) == len(like):
-        return tuple(map(_conform, tree, like))
+        return tuple(map(_conform, tree, like, strict=False))
     raise ValueError("its structure differs")

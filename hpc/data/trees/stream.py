@@ -82,7 +82,7 @@ class UserStream:
         """Return the stream's ``__len__``, if it has one."""
         try:
             return len(self.dataset)
-        except (TypeError, NotImplementedError):
+        except TypeError, NotImplementedError:
             return None
 
     def chunks(self, limit: int, number: int = 0, size: int = CHUNK) -> Iterator[list[Any]]:

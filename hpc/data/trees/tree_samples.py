@@ -71,7 +71,7 @@ class TreeSamples(LazySamples):
     checksum: str = ""
     stream: UserStream | None = None
     is_truncated: bool = False
-    make_job: Callable[["TreeSamples"], WorkerJob] | None = None
+    make_job: Callable[[TreeSamples], WorkerJob] | None = None
     generators: SampleGenerators | None = None
 
     is_tree = True
@@ -252,7 +252,7 @@ class TreeSamples(LazySamples):
         draws = [draw for draw, _ in self._draws(chosen, epoch)]
         if callable(getattr(base, "__getitems__", None)):
             return list(self._fetch(base.__getitems__, rows.tolist(), draws[0], chosen[0]))
-        return list(map(partial(self._fetch, base.__getitem__), rows.tolist(), draws, chosen.tolist()))
+        return list(map(partial(self._fetch, base.__getitem__), rows.tolist(), draws, chosen.tolist(), strict=True))
 
     def describe(self, number: int) -> str:
         """Return the name of a sample of the dataset, for errors."""

@@ -46,7 +46,7 @@ class Decoded:
         """Return the numbers. Without scales, that is `values` itself."""
         return self.values if self.scales is None else self.values * self.scales
 
-    def divided(self, divisor: int, dtype: torch.dtype) -> "Decoded":
+    def divided(self, divisor: int, dtype: torch.dtype) -> Decoded:
         """Return the numbers over a divisor, for sums in `dtype`."""
         if self.scales is None:
             return Decoded((self.values / divisor).to(dtype))
@@ -219,7 +219,7 @@ class ScaleTable(NamedTuple):
     """For each other code, the largest norm of a block that gets it."""
 
     @classmethod
-    def build(cls, scales: list[float], limits: list[float], device: torch.device) -> "ScaleTable":
+    def build(cls, scales: list[float], limits: list[float], device: torch.device) -> ScaleTable:
         """Return the table of 255 finite scales, given the limits between them."""
         columns = [*scales, math.nan], [*limits, torch.finfo(torch.float32).max]
         return cls(*(_codec_table(column, torch.float32, device) for column in columns))

@@ -124,7 +124,7 @@ class FlatWeights:
         self.device, self.dtype = next(model.parameters()).device, message_dtype(model, [])
         self._reader = PartReader(self.zeros(blocks=0), _min_viewed_numel(self.device, blocks * CODEC_BLOCK))
 
-    def after_cut(self) -> "FlatWeights":
+    def after_cut(self) -> FlatWeights:
         """Return the same weights in the shapes that the model has now."""
         return FlatWeights(self._model, self._multiple, self._frozen.keys())
 
@@ -164,7 +164,7 @@ class FlatWeights:
             del blocks  # before the next are allocated
         return result
 
-    def carry(self, blocks: Tensor, before: "FlatWeights", cut: CutTransform, *, is_change: bool = False) -> Tensor:
+    def carry(self, blocks: Tensor, before: FlatWeights, cut: CutTransform, *, is_change: bool = False) -> Tensor:
         """Return blocks of the model ``before`` a cut, pruned to this one.
 
         Args:

@@ -18,7 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import torch
 
@@ -42,10 +42,7 @@ DUTY_TRANSFERRING: Final = 0.4
 """The same during a transfer, or when the rank has nothing else to do."""
 
 
-_Buffer = TypeVar("_Buffer")
-
-
-def pop_completed_receives(posted: list[tuple[ReceiveRequest, _Buffer]]) -> tuple[list[_Buffer], float]:
+def pop_completed_receives[BufferT](posted: list[tuple[ReceiveRequest, BufferT]]) -> tuple[list[BufferT], float]:
     """Remove completed receives from ``posted``, and return (their buffers, the duty cycle for polling).
 
     An incoming message needs many short calls. MPI matches one sender's messages in order, but may complete them out of

@@ -49,7 +49,7 @@ class Part:
             torch._foreach_zero_([blocks.view(-1)[gap] for gap in self.gaps])
         return blocks
 
-    def chunk(self, rows: slice) -> "Part":
+    def chunk(self, rows: slice) -> Part:
         """Return a view of some blocks, counted from this part's first. Only the whole part loads and stores."""
         blocks, first = self.blocks[rows], self.rows.start + rows.start
         start = rows.start * CODEC_BLOCK

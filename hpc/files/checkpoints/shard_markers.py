@@ -30,7 +30,7 @@ def collect_markers(folder: Path, size: int, stop_waiting: threading.Event, time
         if names and not poll_until(lambda: names <= {path.name for path in folder.iterdir()}, stop_waiting, timeout_s):
             return None
         return {file: entry for name in names for file, entry in json.loads((folder / name).read_bytes()).items()}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -58,7 +58,7 @@ def construct_optimizer(part: OptimizerPart, groups: list[dict[str, Any]], model
 def _arguments_of(factory: Callable[..., Any]) -> dict[str, inspect.Parameter]:
     try:
         arguments = inspect.signature(factory).parameters
-    except (TypeError, ValueError):  # the call reports what is not callable
+    except TypeError, ValueError:  # the call reports what is not callable
         return {}
     return {name: argument for name, argument in arguments.items() if argument.kind not in _VARIADIC}
 

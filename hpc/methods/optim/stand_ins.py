@@ -64,7 +64,7 @@ class Candidate:
     forward: Callable[[nn.Module], Tensor] | None = None
     rounding: float = 0.0
 
-    def having(self, **findings: Any) -> "Candidate":
+    def having(self, **findings: Any) -> Candidate:
         """Return the candidate with further findings."""
         return replace(self, findings=replace(self.findings, **findings))
 
@@ -74,7 +74,7 @@ class Candidate:
         *,
         oblong: bool = False,
         watch: Callable[[Any], Any] = dict,
-    ) -> "Trial":
+    ) -> Trial:
         """Return a new optimizer for new stand-ins, which have the names and the first values of their parameters.
 
         Args:
@@ -135,7 +135,7 @@ class Trial:
         """The custom optimizer."""
         return self.optimizer.custom_parts[0]
 
-    def run(self, steps: int, first: int | None = None) -> "Trial":
+    def run(self, steps: int, first: int | None = None) -> Trial:
         """Take steps, with the gradients of those from `first` on; by default, of the optimizer's next steps."""
         first = self.optimizer.steps if first is None else first
         for step in range(first, first + steps):
@@ -168,11 +168,11 @@ class Trial:
             return list(self.optimizer.evaluation_weights().values())
         return [parameter.detach().clone() for parameter in self.optimizer.parameters]
 
-    def copy_weights_of(self, other: "Trial") -> None:
+    def copy_weights_of(self, other: Trial) -> None:
         """Take the weights and buffers of another trial."""
         self.weights.load_state_dict(other.weights.state_dict())
 
-    def load_checkpoint_of(self, other: "Trial") -> None:
+    def load_checkpoint_of(self, other: Trial) -> None:
         """Take the weights of another trial, and its optimizer's state by way of a checkpoint's format."""
         skeleton, tensors = flatten_state(other.optimizer.state_dict())
         copies = {name: tensor.to("cpu", copy=True).contiguous() for name, tensor in tensors.items()}
@@ -180,7 +180,7 @@ class Trial:
         load_optimizer_state(self.optimizer, unflatten_state(json.loads(json.dumps(skeleton)), copies))
 
     @torch.no_grad()
-    def distance_to(self, other: "Trial") -> float:
+    def distance_to(self, other: Trial) -> float:
         """Return the sum of the absolute differences from the weights of another trial."""
         pairs = zip(self.optimizer.parameters, other.optimizer.parameters, strict=True)
         return sum(float((own - others).abs().float().sum()) for own, others in pairs)

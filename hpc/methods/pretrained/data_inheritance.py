@@ -78,7 +78,7 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
         unwhitened = replace(candidate, zca=False) if isinstance(candidate, InMemoryImages) else candidate  # faster
         try:
             dataset = data.load_dataset(unwhitened, split["seed"], prior, check_files=False)
-        except (ConfigError, RunError):  # the files have been moved or changed
+        except ConfigError, RunError:  # the files have been moved or changed
             continue
         if fingerprints_match(split["checksum"], dataset.fingerprint()):
             return None if dataset.train.is_large else SampleHistory.from_dataset(dataset)

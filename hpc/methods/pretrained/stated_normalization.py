@@ -137,7 +137,7 @@ def _to_numbers(stated: Mapping[str, Any]) -> MeanStd | None:
     try:
         mean, std = (torch.as_tensor(stated[key], dtype=torch.float64).flatten().tolist() for key in ("mean", "std"))
         return MeanStd(mean=_shortest(mean), std=_shortest(std))
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return None
 
 

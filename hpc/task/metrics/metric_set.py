@@ -171,7 +171,7 @@ class MetricSet:
             self._error = f"{entry.title} {error}"
         except RunError as error:
             self._error = str(error)
-        except (MemoryError, torch.OutOfMemoryError):
+        except MemoryError, torch.OutOfMemoryError:
             raise
         except Exception as error:  # noqa: BLE001 - a user's code may raise anything
             given = f"; {batch.describe()}" if batch is not None else ""

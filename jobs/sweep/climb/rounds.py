@@ -124,7 +124,7 @@ class Rounds:
 
     def _numbers(self, point: Point) -> tuple[float, ...]:
         if point not in self._numbers_at:
-            self._numbers_at[point] = tuple(map(Axis.value_at, self.axes, point))
+            self._numbers_at[point] = tuple(map(Axis.value_at, self.axes, point, strict=True))
         return self._numbers_at[point]
 
 

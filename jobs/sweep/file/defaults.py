@@ -33,7 +33,7 @@ def load_defaults_version(folder: Path) -> int | None:
     """
     try:
         version = int(json.loads((folder / DEFAULTS_FILE).read_text(encoding="utf-8"))[VERSION_KEY])
-    except (OSError, ValueError, LookupError, TypeError):  # the number is then inferred from the runs' folders
+    except OSError, ValueError, LookupError, TypeError:  # the number is then inferred from the runs' folders
         return None
     try:
         return check_defaults_version(version)
@@ -46,7 +46,7 @@ def load_default_samples(folder: Path) -> dict[str, int]:
     try:
         stored = json.loads((folder / DEFAULTS_FILE).read_text(encoding="utf-8"))
         return {key: int(number) for key, number in stored.items() if key.endswith(SAMPLES_KEY)}
-    except (OSError, ValueError, AttributeError, TypeError):
+    except OSError, ValueError, AttributeError, TypeError:
         return {}
 
 

@@ -62,7 +62,7 @@ class Halving:
     Put it after any warm-up.
     """
 
-    def for_runs(self, configs: Sequence[Config]) -> "Halving":
+    def for_runs(self, configs: Sequence[Config]) -> Halving:
         """Return the rule with the metric that it has for these runs."""
         monitors = (config.monitor.name for config in configs if config.monitor)
         return replace(self, metric=self.metric or next(monitors, "valid_accuracy"))

@@ -2,7 +2,7 @@
 
 from collections.abc import Hashable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol
 
 from structlearn.arguments.selected_epoch import Rule
 from structlearn.arguments.stored_json import to_json
@@ -114,10 +114,10 @@ class Run(Protocol):
     def code_names(self) -> tuple[str, ...]:
         """Return the names by which it refers to the user's modules, scripts and settings files."""
 
-    def with_resources(self, resources: Resources) -> "Run":
+    def with_resources(self, resources: Resources) -> Run:
         """Return a copy with other resources, but as many ranks."""
 
-    def in_folder(self, identifier: str, training: Training) -> "Run":
+    def in_folder(self, identifier: str, training: Training) -> Run:
         """Return a copy in another folder of the sweep, which records and selects as `training` says."""
 
     def describe(self) -> str:
@@ -159,10 +159,7 @@ def typed_key(values: Any) -> Hashable:
     return type(values), repr(values)
 
 
-RunT = TypeVar("RunT", bound=Run)
-
-
-class RunKind(Protocol[RunT]):
+class RunKind[RunT: Run](Protocol):
     """How the keys of a sweep file, other than `sweep` and `resources`, become runs. Methods raise ConfigError."""
 
     def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:

@@ -549,5 +549,5 @@ def _stored_launches(folder: Path) -> Iterator[ScriptLaunch]:
     for file in folder.glob(f"*/{LAUNCH_FILE}"):
         try:
             yield ScriptLaunch.read(file.parent)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue

@@ -28,7 +28,7 @@ def save_ladder(folder: SweepFolder, source: SweepSource, earlier_files: Collect
             with stored.in_directory():
                 sources.append(stored.parse(run_dir))
         ladder = find_ladder(sources)
-    except (OSError, ValueError, TypeError, ConfigError):
+    except OSError, ValueError, TypeError, ConfigError:
         path.unlink(missing_ok=True)
         return
     write_atomically(path, json.dumps(to_json(ladder)) + "\n", durable=False)

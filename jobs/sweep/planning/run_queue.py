@@ -74,7 +74,7 @@ class RunQueue:
     owns_run: Callable[[Path], bool] = lambda _: True
     env: Mapping[str, str] | None = None
     places: Places = field(default_factory=Places)
-    _submitting: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
+    _submitting: subprocess.Popen[bytes] | None = field(default=None, init=False)
 
     def __call__(self, stopping: Callable[[], bool] = lambda: False) -> Iterator[Assignment]:
         """Yield the assignments. Raises RunError if waiting for the sweep's lock times out or `stopping` ends it."""

@@ -122,7 +122,7 @@ class Objective:
                 score = status[self.name]  # that of the selected model, without opening the record
             else:
                 score = self._read_epoch(run, 0 if state == "done" else epoch)
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             return Result("unread", epoch)
         return Result(state, epoch, self.signed(score)) if math.isfinite(score) else Result("diverged", epoch)
 
@@ -274,7 +274,7 @@ def read_epoch_scores(run: Progress, loss_column: str, rule: Halving) -> EpochSc
     column = dataset_name(rule.column) if rule.mode else rule.column
     try:
         table, attributes = _read_table(run, "epochs", ["epoch", column, "valid_loss", loss_column])
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return EpochScores({}, minimized=rule.mode == "min")
     epochs, selected_epoch = list(map(int, table["epoch"])), _selected_epoch(table, attributes)
     rows = zip(epochs, table[column], table["valid_loss"], table[loss_column], strict=True)

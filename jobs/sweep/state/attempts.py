@@ -84,7 +84,7 @@ def read_attempts(run_dir: Path) -> list[Attempt]:
     for line in lines:
         try:
             found.append(from_json(Attempt, json.loads(line)))
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             continue
     return found
 

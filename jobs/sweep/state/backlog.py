@@ -37,7 +37,7 @@ class Backlog:
     _is_stored: bool = False
 
     @classmethod
-    def read(cls, folder: SweepFolder) -> "Backlog":
+    def read(cls, folder: SweepFolder) -> Backlog:
         """Load a sweep's backlog. A damaged one is empty: its runs then count as new, and `retry` submits them."""
         backlog = cls(folder, _is_stored=folder.waiting_file.exists())
         try:
@@ -47,7 +47,7 @@ class Backlog:
             backlog.after = {
                 run: shorter for run, shorter in dict(values.get("after", {})).items() if run in backlog.since
             }
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             backlog.since = {}
         return backlog
 

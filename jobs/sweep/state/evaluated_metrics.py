@@ -31,7 +31,7 @@ def read_evaluated(folder: SweepFolder) -> list[Any]:
     """Return the metrics that `evaluate` has added; none if their file is damaged."""
     try:
         return list(json.loads((folder.metadata / _EVALUATED_FILE).read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return []
 
 

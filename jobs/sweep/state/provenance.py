@@ -43,7 +43,7 @@ def code_version() -> str:
     line = ("git", "-C", str(folder), "describe", "--always", "--dirty", "--exclude=*", "--abbrev=12")
     try:
         done = subprocess.run(line, capture_output=True, text=True, timeout=30, check=False)
-    except (OSError, subprocess.TimeoutExpired):  # no git here, or a disk that hangs
+    except OSError, subprocess.TimeoutExpired:  # no git here, or a disk that hangs
         return version
     return f"{version}+{done.stdout.strip()}" if done.returncode == 0 else version
 
@@ -58,5 +58,5 @@ def installed_packages() -> dict[str, str]:
 def _user_name() -> str:
     try:
         return getpass.getuser()
-    except (OSError, KeyError):  # a user without a name
+    except OSError, KeyError:  # a user without a name
         return ""

@@ -1,9 +1,9 @@
 """The record and the status that a run would have written under another selection rule. It needs no torch."""
 
-from __future__ import annotations
-
 import json
 import math
+from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -22,9 +22,6 @@ from structlearn.hpc.run_folder import RECORD_FILE, complete_checkpoints, last_s
 from structlearn.jobs.sweep.file.run_kind import DEFAULT_MONITOR
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
     from structlearn.hpc.files.record_file import RecordContents
 
 _COUNTS: Final = ("parameters", "flops")
@@ -35,7 +32,7 @@ class MissingScoreError(ValueError):
     """A record lacks the evaluations that a rule selects among, or the direction of its monitor."""
 
 
-def select_again(run_dir: Path, status: Status, rule: Rule) -> tuple[RecordContents, RecordContents, Status]:
+def select_again(run_dir: Path, status: Status, rule: Rule) -> "tuple[RecordContents, RecordContents, Status]":
     """Return a run's record as it is, and its record and status under a rule. Raises what a damaged folder raises."""
     record = read_record(run_dir / RECORD_FILE)
     if "logged" in record.attributes:
@@ -90,7 +87,7 @@ def _with_monitor(
     return attributes, status
 
 
-def read_record(path: Path) -> RecordContents:
+def read_record(path: Path) -> "RecordContents":
     """Read all of a record, so that it can be written again. Raises what h5py raises for a damaged file."""
     from structlearn.hpc.files.record_file import RecordContents  # loads h5py
 
@@ -118,18 +115,18 @@ def has_other_evaluations(run_dir: Path, *, judges_old_records: bool = False) ->
     return bool(beginning.get(OTHER_EVALUATIONS))
 
 
-def have_same_selection(first: RecordContents, second: RecordContents) -> bool:
+def have_same_selection(first: "RecordContents", second: "RecordContents") -> bool:
     """Return whether two versions of a record agree in all that a selection rule decides."""
     return first.attributes == second.attributes and _size_epochs(first) == _size_epochs(second)
 
 
-def _size_epochs(record: RecordContents) -> list[int]:
+def _size_epochs(record: "RecordContents") -> list[int]:
     return list(record.groups["sizes"]["answer_epoch"].tolist()) if "sizes" in record.groups else []
 
 
 def _select_for_training(
-    record: RecordContents, status: Status, config: Mapping[str, Any], run_dir: Path
-) -> tuple[RecordContents, Status]:
+    record: "RecordContents", status: Status, config: Mapping[str, Any], run_dir: Path
+) -> "tuple[RecordContents, Status]":
     """Return the record and the status of a configured run with the epochs that its `answer` selects."""
     attributes, groups = dict(record.attributes), dict(record.groups)
     rule = training_rule(config["answer"], attributes.get("monitor", ""), json.loads(attributes.get("metrics", "{}")))
@@ -194,7 +191,7 @@ def _read_constant_scores(run_dir: Path) -> dict[str, Any] | None:
             with open_unlocked(checkpoint / "shared.h5") as file:
                 shared = json.loads(file["skeleton"][()].tobytes(), object_hook=_plain_value)
             return dict(shared["data"].get("constant", {}))
-        except (OSError, ValueError, LookupError, TypeError, RuntimeError):
+        except OSError, ValueError, LookupError, TypeError, RuntimeError:
             continue
     return None
 
@@ -204,7 +201,7 @@ def read_stored_epoch(run_dir: Path) -> int:
     try:
         with open_unlocked(max(complete_checkpoints(run_dir)) / "shared.h5") as file:
             return int(file["tensors/record/answer/epoch"][()]) or last_saved_epoch(run_dir)
-    except (OSError, ValueError, LookupError, TypeError, RuntimeError):
+    except OSError, ValueError, LookupError, TypeError, RuntimeError:
         return 0
 
 
@@ -213,7 +210,7 @@ def _plain_value(node: Mapping[str, Any]) -> Any:
     return dict(node["dict"]) if "dict" in node else node.get("value")
 
 
-def _select_for_script(record: RecordContents, status: Status, rule: Rule) -> tuple[RecordContents, Status]:
+def _select_for_script(record: "RecordContents", status: Status, rule: Rule) -> "tuple[RecordContents, Status]":
     """Return the record and the status of a script run under another monitor, as `ScriptRecord` writes them."""
     from structlearn.hpc.script.script_record import dataset_name, selection_attributes  # loads h5py
 

@@ -69,7 +69,7 @@ def lacks_files(checkpoint: Path) -> bool:
     try:
         files = json.loads((checkpoint / MANIFEST_FILE).read_bytes())["manifest"]["files"]
         return not {path.name for path in checkpoint.iterdir()}.issuperset(files)
-    except (OSError, ValueError, LookupError, TypeError):  # a failing file system is no evidence of a purge
+    except OSError, ValueError, LookupError, TypeError:  # a failing file system is no evidence of a purge
         return False
 
 
@@ -95,6 +95,6 @@ def can_start(run_dir: Path) -> bool:
     """Return whether a folder has its configuration, and if that is a script's, also the file that launches it."""
     try:
         lines = (run_dir / CONFIG_FILE).read_bytes().splitlines()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return is_script_run(run_dir) or not any(line.startswith(b"command:") for line in lines)

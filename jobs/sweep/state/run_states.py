@@ -170,7 +170,7 @@ class RunStatus:
         """Whether the sweep is incomplete until this run has trained."""
         return not (self.obsolete or self.given_up or self.purged or self.refused)
 
-    def as_purged(self, kind: StateKind = "done") -> "RunStatus":
+    def as_purged(self, kind: StateKind = "done") -> RunStatus:
         """Return the state of a trial that has lost its record, and need not train again."""
         notes = (*self.notes, "the record is gone, but the search remembers the score, so nothing trains again")
         return replace(self, kind=kind, error="", cancelled=False, given_up=False, purged=True, notes=notes)

@@ -90,7 +90,7 @@ def read_request(run_dir: Path) -> Rule | None:
     """Return the rule that was last requested for a run; None if it has never had another."""
     try:
         return from_json(Rule, json.loads((run_dir / RULE_FILE).read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

@@ -52,7 +52,7 @@ def _strip_stored_files(name: str, text: bytes) -> bytes:
         tuning = TuningFile.parse(text)
         tuning.files = list(map(_strip_stored_file, tuning.files))
         return json.dumps(tuning.to_json()).encode()
-    except (ValueError, LookupError, TypeError):  # nothing tells where a damaged file has its paths
+    except ValueError, LookupError, TypeError:  # nothing tells where a damaged file has its paths
         return b""
 
 
@@ -69,7 +69,7 @@ def _strip_stored_file(stored: dict[str, Any]) -> dict[str, Any]:
 def _shorten_run_dir(entry: re.Match[bytes]) -> bytes:
     try:
         name = Path(yaml.safe_load(entry[0])["run_dir"]).name
-    except (yaml.YAMLError, TypeError):  # damaged files are collected too
+    except yaml.YAMLError, TypeError:  # damaged files are collected too
         name = ""
     return f"run_dir: {json.dumps(name)}".encode()
 

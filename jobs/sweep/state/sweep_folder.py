@@ -102,7 +102,7 @@ class PlannedRun:
     training: Training | None = field(default=None, hash=False)
 
     @classmethod
-    def of(cls, run: Run, file: str = "") -> "PlannedRun":
+    def of(cls, run: Run, file: str = "") -> PlannedRun:
         """Return the entry of a run of the sweep's file."""
         return cls(run.id, run.label, run.resources, run.variant, values=run.shown, file=file, training=run.training)
 
@@ -176,7 +176,7 @@ class SweepFolder:
         self.waiting_file = self.metadata / "waiting.json"
 
     @classmethod
-    def existing(cls, path: Path) -> "SweepFolder":
+    def existing(cls, path: Path) -> SweepFolder:
         """Return the folder of a submitted sweep. Raises ConfigError if there is none."""
         folder = cls(path)
         if (folder.metadata / RUNS_FILE).exists():

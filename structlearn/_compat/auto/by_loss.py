@@ -1,23 +1,18 @@
 """Rule 1: Adam's direction, at a rate from the first losses and gradients. `probe.py` has the formula."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from structlearn._compat.auto.probe import rate_from_loss
 from structlearn._compat.auto.whole_model import WholeModelRule
+from structlearn.interfaces.process_group import Collectives
+from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.schedule_free.rate_probe import MAX_RATE, NEW_LAYER_FACTOR
 from structlearn.schedule_free.rules.base import PROBE_EVERY, Declarations, is_measured
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
-    from structlearn.schedule_free.step_control import StepControl
+from structlearn.schedule_free.step_control import StepControl
 
 
 class LossRule(WholeModelRule):

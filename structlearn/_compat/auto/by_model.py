@@ -1,16 +1,11 @@
 """Rule 2: the majority of the weights decides whether the whole model is pretrained."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from torch import Tensor
 
 from structlearn._compat.auto.beta_factor import rate_factor
 from structlearn._compat.auto.whole_model import WholeModelRule
 from structlearn.schedule_free.rate_rule import choose_rates, choose_warmup
 from structlearn.schedule_free.rules.controlled import ControlledRule
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 
 class ModelRule(WholeModelRule, ControlledRule):

@@ -1,17 +1,13 @@
 """The update of SHADE's running averages (Blot 2018, algorithm 5), for all layers at once."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.regularizers.shade.variance import Moments
+from structlearn.regularizers.shade.variance import Moments
 
 EMA_DECAY: Final = 0.8
 """lambda of Blot 2018, algorithm 5: the fraction of a running average that is kept at each batch."""

@@ -5,19 +5,15 @@ While the values are in the cache, these two loops take 0.5 and 0.8 ns a value. 
 The C file is compiled just in time with the system compiler, and called in threads.
 """
 
-from __future__ import annotations
-
 import ctypes
 import math
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
+from torch import Tensor
 
 from structlearn.torch_utils.c_kernels import as_c_argument, call_in_threads, compile_library
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 SOURCE: Final = Path(__file__).with_name("variance.c")
 

@@ -1,12 +1,11 @@
 """Discovery of a model's rectifiers (ReLU and its relatives, as modules or functions), and of their inputs."""
 
-from __future__ import annotations
-
 import contextlib
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -19,9 +18,6 @@ from structlearn.torch_utils.example_inputs import Example, call_with_arguments,
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.transposed_linear import TransposedLinear, output_axis
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 RECTIFIERS: Final = (
     nn.ReLU, nn.ReLU6, nn.LeakyReLU, nn.RReLU, nn.PReLU, nn.ELU, nn.CELU, nn.SELU, nn.SiLU, nn.GELU, nn.Mish,

@@ -3,31 +3,24 @@
 See Blot 2018, chapter 4.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable, Mapping
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_positive
-from structlearn.regularizers.output_layer import find_output_layer
+from structlearn.regularizers.output_layer import OutputLayer, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 from structlearn.regularizers.shade.average_updates import AverageUpdate, UpdateQueue, apply_update
-from structlearn.regularizers.shade.rectifiers import RectifierFunctionMode, find_rectifier_calls
+from structlearn.regularizers.shade.rectifiers import RectifierCalls, RectifierFunctionMode, find_rectifier_calls
 from structlearn.regularizers.shade.variance import is_traced, latent_variance
 from structlearn.torch_utils.buffer_pool import BufferPool
+from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.reductions import upcast
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from structlearn.regularizers.output_layer import OutputLayer
-    from structlearn.regularizers.shade.rectifiers import RectifierCalls
-    from structlearn.torch_utils.example_inputs import Example
 
 NAME: Final = "shade"
 """Name of a rectifier's running averages: `features.1` has `features.1.shade.0.mean1`."""

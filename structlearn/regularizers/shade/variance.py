@@ -3,13 +3,13 @@
 See Blot 2018, section 4.3.3 and appendix B.2.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, library
@@ -20,15 +20,10 @@ from structlearn.structure.label_tracker import LabelTracker, OperatorCall, Tens
 from structlearn.structure.operator_rules.rule_registry import register_rule
 from structlearn.torch_utils.buffer_pool import BufferPool, is_held_only_by_autograd
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from contextlib import AbstractContextManager
-
 CPU_CHUNK_SIZE: Final = 1 << 16
 """Number of values in a part for torch on a CPU, so that a dozen passes over a part stay in the cache. On one core,
 with 128 x 64 x 32 x 32 values, parts are 2.5 times as fast as all values at once."""
 
-_Result = TypeVar("_Result")
 _log = logging.getLogger(__name__)
 
 
@@ -226,11 +221,11 @@ def _split_chunks(y: Tensor) -> Sequence[Tensor]:
 
 
 @functools.cache
-def _compile_or_eager(function: Callable[..., _Result]) -> Callable[..., _Result]:
+def _compile_or_eager[ResultT](function: Callable[..., ResultT]) -> Callable[..., ResultT]:
     """Return the function with fused kernels; if torch cannot compile it, log this once and run it uncompiled."""
-    made: Callable[..., _Result] | None = None
+    made: Callable[..., ResultT] | None = None
 
-    def call(*arguments: Any) -> _Result:
+    def call(*arguments: Any) -> ResultT:
         nonlocal made
         try:
             made = made or torch.compile(function, dynamic=True)

@@ -1,25 +1,20 @@
 """What :class:`AutoRate` asks of a rule."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import torch
 from torch import Tensor, nn
 
-from structlearn.arguments.auto_declarations import Declarations as Declarations  # noqa: PLC0414, TC001  pickles name it here
+from structlearn.arguments.auto_declarations import Declarations as Declarations  # noqa: PLC0414  pickles name it here
+from structlearn.interfaces.process_group import Collectives
+from structlearn.interfaces.replicas import Replicas
+from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.schedule_free.rate_probe import PROBE_STEPS, RateProbe
+from structlearn.schedule_free.step_control import StepControl
 from structlearn.torch_utils.shards import full_tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
-    from structlearn.schedule_free.step_control import StepControl
 
 PROBE_EVERY: Final = 4
 """Steps between two measurements of the gradient, at the start."""

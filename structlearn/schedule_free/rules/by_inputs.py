@@ -14,15 +14,16 @@ fits; the cosine of successive directions in place of gradients; a transformer's
 harms an LSTM; and momentum within the matrix step with higher rates for vectors, which together harm precise fits.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Sequence
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
+from structlearn.interfaces.process_group import Collectives
+from structlearn.interfaces.replicas import Replicas
 from structlearn.schedule_free.account import Decision, describe_layers, summarize
 from structlearn.schedule_free.layer_facts import (
     ParameterFacts,
@@ -46,17 +47,11 @@ from structlearn.schedule_free.rate_rule import (
 )
 from structlearn.schedule_free.row_count import linear_probe
 from structlearn.schedule_free.row_steps import has_sparse_rows
+from structlearn.schedule_free.rules.base import Declarations
 from structlearn.schedule_free.rules.controlled import ControlledRule
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.reductions import has_batched_norm, sum_magnitudes
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.schedule_free.rules.base import Declarations
 
 TRANSFORMER_ROWS_PER_WIDTH: Final = 12
 """For its full rate, a model needs a row in a step for each unit of its width, and a transformer so many."""

@@ -1,21 +1,16 @@
 """What the rules with matrix steps share: a :class:`StepControl` that follows the gradients, and opponents."""
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
+from torch import Tensor
+
+from structlearn.interfaces.process_group import Collectives
+from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.schedule_free.rules.base import SUSPICIOUS, Rule, is_measured, measurement_interval
 from structlearn.schedule_free.step_control import OPPONENT_SHARE, StepControl
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from torch import Tensor
-
-    from structlearn.interfaces.process_group import Collectives
-    from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 
 
 class ControlledRule(Rule):

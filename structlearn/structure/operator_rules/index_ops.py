@@ -1,18 +1,11 @@
 """Rules for operators that select entries by their numbers."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import torch
 from torch import nn
 
-from structlearn.structure.label_tracker import RIGID_REASON, LabelTracker, Note, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import RIGID_REASON, Labels, LabelTracker, Note, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.pointwise_ops import unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import register_rule
-
-if TYPE_CHECKING:
-    from structlearn.structure.label_tracker import Labels
 
 
 @register_rule("select", "unbind", "slice", "select_copy", "slice_copy", "index_select")

@@ -1,18 +1,11 @@
 """Rules for the operators of layers: matrix products, convolutions, embeddings and attention."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import numpy as np
 from torch import nn
 
-from structlearn.structure.label_tracker import RIGID_REASON, LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import RIGID_REASON, Labels, LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import register_rule
-
-if TYPE_CHECKING:
-    from structlearn.structure.label_tracker import Labels
 
 
 def contract_axes(tracker: LabelTracker, one: tuple[TensorAxes, int], other: tuple[TensorAxes, int], what: str) -> None:

@@ -1,7 +1,5 @@
 """Rules for normalizations, and for the reductions of which custom ones such as RMSNorm are made."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

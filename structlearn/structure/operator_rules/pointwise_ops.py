@@ -1,14 +1,7 @@
 """Rules for operators that leave channels in place (pointwise, pooling, padding, softmax), and for unknown ones."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from structlearn.structure.label_tracker import RIGID_REASON, LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import RIGID_REASON, Labels, LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.rule_registry import register_rule
-
-if TYPE_CHECKING:
-    from structlearn.structure.label_tracker import Labels
 
 
 def unknown_op_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:

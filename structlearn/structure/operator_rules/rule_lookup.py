@@ -4,18 +4,13 @@ Rules are written for ATen operators, which all of torch's layers and functions 
 arguments of an operator without a rule are never pruned.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from structlearn.structure.operator_rules import index_ops, layer_ops, norm_ops, shape_ops  # they register rules
 from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, unknown_op_rule
-from structlearn.structure.operator_rules.rule_registry import OPERATOR_RULES
-
-if TYPE_CHECKING:
-    from structlearn.structure.operator_rules.rule_registry import Rule
+from structlearn.structure.operator_rules.rule_registry import OPERATOR_RULES, Rule
 
 __all__ = ["index_ops", "layer_ops", "norm_ops", "rule_of", "shape_ops"]
 

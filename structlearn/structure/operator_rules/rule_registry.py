@@ -1,16 +1,12 @@
 """The registry that maps operator names to their channel rules."""
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
+from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
-
-    Rule = Callable[[LabelTracker, OperatorCall], list[TensorAxes]]
-    """Returns the axes of a call's results; the tracker knows those of its arguments."""
+type Rule = Callable[[LabelTracker, OperatorCall], list[TensorAxes]]
+"""Returns the axes of a call's results; the tracker knows those of its arguments."""
 
 OPERATOR_RULES: Final[dict[str, Rule]] = {}
 INDIRECT_OPERATORS: Final[set[str]] = set()

@@ -5,11 +5,9 @@ That is known only after the whole forward pass, which fixes most factors. Atten
 with each other, and the three parts of a fused projection are selected by their numbers.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from math import prod
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 
@@ -17,16 +15,13 @@ from structlearn.structure.label_tracker import (
     FIRST_FREE_LABEL,
     RIGID_REASON,
     AxisProduct,
+    Labels,
     LabelTracker,
     OperatorCall,
     TensorAxes,
 )
 from structlearn.structure.operator_rules.rule_registry import register_rule
 from structlearn.structure.reasons import Reason
-
-if TYPE_CHECKING:
-    from structlearn.structure.label_tracker import Labels
-
 
 _SPLIT_REASON: Final = "they are split into several axes"
 

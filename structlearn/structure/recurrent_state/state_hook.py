@@ -1,21 +1,17 @@
 """Let a pruned model take a state from before a cut: one that a loop has carried over, or has made at full size."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
+from collections.abc import Iterable
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.torch_utils.example_inputs import map_arguments
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _ATTRIBUTE: Final = "_state_hook"
 Call = tuple[tuple[Any, ...], dict[str, Any]]

@@ -4,15 +4,15 @@ A state is an argument whose last axis meets the cells of one of torch's recurre
 `hidden` and comes back among the outputs. The first argument and the first output always keep their sizes.
 """
 
-from __future__ import annotations
-
 import inspect
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from torch import Tensor, nn
 
+from structlearn.structure.label_tracker import Labels, LabelTracker
 from structlearn.structure.recurrent_state.state_hook import StateArgument
 from structlearn.torch_utils.example_inputs import (
     KeywordArguments,
@@ -21,11 +21,6 @@ from structlearn.torch_utils.example_inputs import (
     call_with_arguments,
     runs_on_copy,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from structlearn.structure.label_tracker import Labels, LabelTracker
 
 _CUSTOM_STATE: Final = "hidden"
 

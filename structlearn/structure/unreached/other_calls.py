@@ -1,13 +1,12 @@
 """Call copies of a model with other arguments and through other methods, and find the cuts that break these calls."""
 
-from __future__ import annotations
-
 import inspect
 import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain, product
 from operator import attrgetter
 from types import CodeType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -15,9 +14,12 @@ from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from structlearn.structure.channel_tracing import output_tensors
+from structlearn.structure.coupled_sets import Layout
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.meta_device_shortcuts import OperatorRunner
+from structlearn.structure.module_calls import ModuleCall
 from structlearn.structure.plan import Plan
+from structlearn.structure.residual_blocks import Block
 from structlearn.structure.trial_cut import trial_context
 from structlearn.structure.trial_search import trial_widths
 from structlearn.structure.unreached.protection import Evidence, Protection
@@ -32,13 +34,6 @@ from structlearn.torch_utils.example_inputs import (
 )
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import model_device
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from structlearn.structure.coupled_sets import Layout
-    from structlearn.structure.module_calls import ModuleCall
-    from structlearn.structure.residual_blocks import Block
 
 MAX_VALUES: Final = 12
 """The numbers or keys that are tried for one argument."""

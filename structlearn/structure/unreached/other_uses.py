@@ -7,28 +7,21 @@ training find the same. The sets themselves stay those of the example, so a stor
 All experts of a mixture are traced, although the example is routed to only some of them.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.structure.channel_tracing import TraceResult, trace_channels
+from structlearn.structure.coupled_sets import Layout
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.size_attributes import names_in_code
 from structlearn.structure.unreached.other_calls import Trials, try_declared_calls, try_other_calls
 from structlearn.structure.unreached.protection import Evidence, Protection
 from structlearn.structure.unreached.unreached_layers import guess_protections, numbered_blocks
 from structlearn.torch_utils.example_inputs import KeywordArguments
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from torch import nn
-
-    from structlearn.structure.coupled_sets import Layout
 
 _DECODING_METHODS: Final = ("decode", "sample", "generate")
 BATCH_SIZES: Final = (32, 256, 2048)

@@ -1,12 +1,8 @@
 """Sets and blocks that could be cut for the example, but that other uses of the model depend on."""
 
-from __future__ import annotations
-
+from collections.abc import Collection, Iterable, Sequence
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
+from typing import Final, NamedTuple
 
 MAX_LISTED: Final = 4
 """The names that a message lists."""

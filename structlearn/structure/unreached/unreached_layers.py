@@ -8,25 +8,20 @@ A guess only leaves units whole. Rejected: cutting the layer along with the set 
 the wrong set gives the right shapes and wrong values.
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from math import prod
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from torch import nn
 from torch.nn.modules.conv import _ConvNd
 
+from structlearn.structure.coupled_sets import Layout
+from structlearn.structure.module_calls import ShapeLabels
 from structlearn.structure.residual_blocks import is_inside
 from structlearn.structure.size_attributes import names_in_code
 from structlearn.structure.unreached.protection import Evidence, Protection
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from structlearn.structure.coupled_sets import Layout
-    from structlearn.structure.module_calls import ShapeLabels
 
 _CONCATENATIONS: Final = frozenset({"cat", "concat", "concatenate", "hstack"})
 _NUMBERED_LOOPS: Final = frozenset({"enumerate", "zip", "range"})

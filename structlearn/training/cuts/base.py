@@ -1,15 +1,11 @@
 """The interface of the three ways to schedule cuts."""
 
-from __future__ import annotations
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.pruning.cut_decision import Decision
-    from structlearn.training.training_inputs import TrainingInputs
+from structlearn.interfaces.replicas import Replicas
+from structlearn.pruning.cut_decision import Decision
+from structlearn.training.training_inputs import TrainingInputs
 
 
 class CutPosition(NamedTuple):

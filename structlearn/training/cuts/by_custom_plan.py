@@ -1,24 +1,18 @@
 """Cuts at the ends of epochs, as a user's pruner plans them."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from structlearn.interfaces.replicas import Replicas
 from structlearn.pruning.criterion import CustomPruningError
 from structlearn.pruning.cut_decision import Decision
+from structlearn.pruning.phased_adapter import PhasedAdapter
+from structlearn.pruning.pruner_adapter import PrunerAdapter
 from structlearn.structure.norm_correction import normalization_shifts
-from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.training.cuts.base import Cuts
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.pruning.phased_adapter import PhasedAdapter
-    from structlearn.pruning.pruner_adapter import PrunerAdapter
-    from structlearn.torch_utils.example_inputs import Example
-    from structlearn.training.training_inputs import TrainingInputs
+from structlearn.training.training_inputs import TrainingInputs
 
 
 class CustomCuts(Cuts):

@@ -1,27 +1,21 @@
 """Cuts at the ends of epochs, by a method that has no size to reach."""
 
-from __future__ import annotations
+from collections.abc import Callable, Mapping
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
+from torch.optim import Optimizer
 
+from structlearn.interfaces.replicas import Replicas
+from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision, decide_cut
 from structlearn.pruning.cut_forecast import CutForecast
 from structlearn.pruning.pruner import StrengthPruner
 from structlearn.pruning.scalp import ScaLP
 from structlearn.pruning.width_forecast import WidthForecast
-from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.training.cuts.base import Cuts
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from torch.optim import Optimizer
-
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.methods.unit_pruning import UnitPruning
-    from structlearn.pruning import Pruner
-    from structlearn.torch_utils.example_inputs import Example
-    from structlearn.training.training_inputs import TrainingInputs
+from structlearn.training.training_inputs import TrainingInputs
 
 
 class EpochCuts(Cuts):

@@ -1,20 +1,14 @@
 """Masks on single weights, chosen before the first step and before each further level of a lottery ticket."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from structlearn.sparse import Ticket
+from structlearn.interfaces.replicas import Replicas
+from structlearn.pruning.cut_decision import Decision
+from structlearn.sparse import Sparsifier, Ticket
 from structlearn.training.cuts.base import Cuts
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.pruning.cut_decision import Decision
-    from structlearn.sparse import Sparsifier
-    from structlearn.training.training_inputs import TrainingInputs
+from structlearn.training.training_inputs import TrainingInputs
 
 
 class LevelCuts(Cuts):

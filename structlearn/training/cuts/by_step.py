@@ -1,32 +1,27 @@
 """Cuts between steps, which prune a model to one or more sizes."""
 
-from __future__ import annotations
-
 import logging
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 from fractions import Fraction
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from structlearn.budget import StepPruner
 from structlearn.budget.cost_model import widths_of
 from structlearn.budget.cut_schedule import PRUNING_SHARE
 from structlearn.budget.size_report import width_lines
+from structlearn.interfaces.replicas import Replicas
+from structlearn.methods.size_target import SizeTarget
 from structlearn.pruning.criterion import CustomPruningError
+from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.unreached.protection import search_note
 from structlearn.training.cuts.base import CutPosition, Cuts
 from structlearn.training.notices import NOTICE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from structlearn.budget import StepPruner
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.methods.size_target import SizeTarget
-    from structlearn.pruning.cut_decision import Decision
-    from structlearn.training.training_inputs import TrainingInputs
+from structlearn.training.training_inputs import TrainingInputs
 
 MIN_COMPILED_STEPS: Final = 500
 """The shortest stretch between two cuts that is compiled: half a minute of compiling pays if it saves 60 ms a step.

@@ -15,14 +15,17 @@ In any other state an event does nothing, and so does each before the first step
 two events, ``weight_swap.py`` moves the tensors, and ``averaged_statistics.py`` fits the BatchNorms.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+from torch import nn
 
 from structlearn.interfaces.averaging_optimizer import BATCH_NORM_SAMPLES
 from structlearn.interfaces.step_hook import StepHook
+from structlearn.interfaces.weight_average import WeightAverage
+from structlearn.structure import Cut
 from structlearn.torch_utils.fsdp_modules import reshard
 from structlearn.torch_utils.model_hooks import EagerHook, Handle
 from structlearn.torch_utils.shards import full_tensor, is_sharded
@@ -31,14 +34,6 @@ from structlearn.training.user_loop.model_uses import ModelUses, replaying
 from structlearn.training.user_loop.overwritten_weights import OverwrittenWeights
 from structlearn.training.user_loop.recent_inputs import BatchNormInputs
 from structlearn.training.user_loop.weight_swap import WeightSwap
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from torch import nn
-
-    from structlearn.interfaces.weight_average import WeightAverage
-    from structlearn.structure import Cut
 
 
 class _State(Enum):

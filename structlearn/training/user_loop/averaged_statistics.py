@@ -1,25 +1,19 @@
 """BatchNorm statistics for averaged weights: how they are fitted, and which reads of the model go without them."""
 
-from __future__ import annotations
-
 import warnings
+from collections.abc import Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
+from torch import nn
 
 from structlearn.interfaces.replicas import Replicas
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.local_passes import call_until_collective, local_passes
 from structlearn.torch_utils.shards import has_shards
 from structlearn.training.notices import NOTICE, log_message
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from torch import nn
-
-    from structlearn.training.user_loop.recent_inputs import InputRecorder
+from structlearn.training.user_loop.recent_inputs import InputRecorder
 
 ROUTINE_STEPS: Final = 8
 _UNFITTED: Final = "the BatchNorm statistics are those of the training weights, not of their average, because"

@@ -1,22 +1,16 @@
 """Hooks on a script's own torch.compile wrappers. Unlike those on the model, they run outside the compiled graph."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from torch import nn
 
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
+from structlearn.training.core import TrainingCore
+from structlearn.training.user_loop.recent_inputs import InputRecorder
 from structlearn.training.wrappers import compiled_wrappers, unwrap_model, watch_compiling
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch import nn
-
-    from structlearn.training.core import TrainingCore
-    from structlearn.training.user_loop.recent_inputs import InputRecorder
 
 
 class CompiledCalls(ModelHooks):

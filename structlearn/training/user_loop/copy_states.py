@@ -1,18 +1,14 @@
 """Hooks with which a script's copy of a model saves and loads pruned weights, whatever shape it has at the time."""
 
-from __future__ import annotations
-
 import weakref
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
 
 from structlearn.rebuild.pruned_shape import PrunedShape
 from structlearn.rebuild.pruned_state import METADATA_KEY, describe_state, resize_model
 from structlearn.torch_utils.model_hooks import EagerHook
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch import nn
 
 
 def attach_state_hooks(

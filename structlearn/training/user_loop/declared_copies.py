@@ -4,23 +4,18 @@ A script may load their saved values before or after the optimizer's state, whic
 a copy that has other shapes than the model had. Shapes are checked in the first step, and before each new cut.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
 from inspect import isfunction
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor, nn
 
 from structlearn.rebuild.pruned_shape import all_tensors, tied_names
+from structlearn.structure import Cut
 from structlearn.structure.surgery import cut_copy, find_model_copy
 from structlearn.training.user_loop.copy_states import attach_state_hooks
 from structlearn.training.user_loop.given_model import ModuleGroup
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from structlearn.structure import Cut
 
 
 class DeclaredCopy(ABC):

@@ -1,28 +1,22 @@
 """The example of a training that was given none: the calls that the script has made for its first step."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from torch import nn
 
 from structlearn.budget import StepPruner
 from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, placeholder_tensors
 from structlearn.rebuild.pruned_state import resize_model
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.example_inputs import KeywordArguments
+from structlearn.training.core import TrainingCore
+from structlearn.training.user_loop.pruned_weights import PrunedWeights
 from structlearn.training.user_loop.recent_inputs import InputRecorder, RecordedCall
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from torch import nn
-
-    from structlearn.training.core import TrainingCore
-    from structlearn.training.user_loop.pruned_weights import PrunedWeights
 
 Calls = dict[str, list[Any]]
 """The positional and the keyword arguments of one call of each part, by name; that of the model itself is empty."""

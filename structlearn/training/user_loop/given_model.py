@@ -1,19 +1,15 @@
 """What a script gives as its model: it may be wrapped, be several modules, or have lazy ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
 
 from structlearn.torch_utils.model_hooks import EagerHook, Handle
 from structlearn.training.wrappers import unwrap_model
-
-if TYPE_CHECKING:
-    from torch.optim import Optimizer
 
 
 class ModuleGroup(nn.ModuleList):

@@ -1,8 +1,7 @@
 """The arguments of a torch optimizer in place of a model: parameters or their groups, and options such as `lr`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
 
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
@@ -11,9 +10,6 @@ from structlearn.arguments.auto_declarations import DECLARED_OPTIONS
 from structlearn.arguments.checks import check_positive
 from structlearn.inspection.is_pretrained import is_constant
 from structlearn.torch_utils.shards import is_sharded
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
 
 Group = dict[str, Any]
 

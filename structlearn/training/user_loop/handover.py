@@ -5,30 +5,24 @@ two take turns, as in InfoGAN. It then gets its hooks back, and never hands over
 in every step.
 """
 
-from __future__ import annotations
-
 import weakref
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.global_hooks import GlobalHook, release_global_hooks
+from structlearn.torch_utils.model_hooks import ModelHooks
 from structlearn.training.bypass_guard import forget_steps
 from structlearn.training.user_loop.late_parameters import held_parameters
+from structlearn.training.user_loop.loop import UserLoop
 from structlearn.training.user_loop.opponents import stop_watching
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from torch import Tensor, nn
-    from torch.optim import Optimizer
-
-    from structlearn.torch_utils.model_hooks import ModelHooks
-    from structlearn.training.user_loop.loop import UserLoop
 
 _HANDOVERS: Final[weakref.WeakKeyDictionary[Handover, None]] = weakref.WeakKeyDictionary()
 """All that exist, in the order of their creation, which is the same on all ranks."""

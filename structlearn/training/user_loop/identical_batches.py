@@ -5,22 +5,18 @@ can hide that. Only then do the inputs decide, with the class labels that the ou
 are not visible, and nor are the inputs of a compiled model.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import Any, Final, TypedDict
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 PROJECTIONS: Final = 4
 MAX_SKETCHED: Final = 2**20

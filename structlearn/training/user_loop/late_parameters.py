@@ -1,23 +1,15 @@
 """Parameters that join the training after its optimizer was created, because they are unfrozen or added."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
-from structlearn.inspection.weight_decay import no_decay_parameters
+from structlearn.inspection.weight_decay import Decay, no_decay_parameters
 from structlearn.interfaces.process_group import Collectives, is_distributed
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.training.bypass_guard import other_optimizers
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import Tensor, nn
-    from torch.optim import Optimizer
-
-    from structlearn.inspection.weight_decay import Decay
 
 GroupNames = list[list[str | None]]
 """The name in the model of each parameter of each group; None for a parameter outside the model."""

@@ -1,15 +1,11 @@
 """Learning rates that a script still sets for an optimizer that has rates of its own: `auto`'s, or Alrao's."""
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
+from torch.optim import Optimizer
 
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch.optim import Optimizer
 
 ORDINARY_RATE: Final = 0.01
 """As a factor, a number up to this would all but stop the training. So it was meant as a learning rate."""

@@ -1,26 +1,31 @@
 """A user's loop as a user of the training core: hooks follow what the script does, and make the calls that are due."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 
+from structlearn.interfaces.replicas import Replicas
+from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.rebuild.stock_saving import override_save_pretrained
 from structlearn.regularizers import Regularizers
+from structlearn.sparse.weight_scores import Criterion
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.fsdp_modules import fsdp_modules, is_under_fsdp, reshard
+from structlearn.torch_utils.model_hooks import ModelHooks
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.shards import total_norm
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_until_optimizer
 from structlearn.training.compatibility import methods_needing_optimizer
+from structlearn.training.core import TrainingCore
 from structlearn.training.training_inputs import ScoringData
 from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
 from structlearn.training.user_loop.compiled_calls import CompiledCalls
@@ -36,17 +41,6 @@ from structlearn.training.user_loop.recent_inputs import InputRecorder
 from structlearn.training.user_loop.size_models import SizeModels
 from structlearn.training.user_loop.twin_models import TwinModels
 from structlearn.training.user_loop.weight_loads import Fingerprint, WeightLoads, are_different, take_fingerprint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from torch.optim import Optimizer
-
-    from structlearn.interfaces.replicas import Replicas
-    from structlearn.interfaces.weight_average import WeightAverage
-    from structlearn.sparse.weight_scores import Criterion
-    from structlearn.torch_utils.model_hooks import ModelHooks
-    from structlearn.training.core import TrainingCore
 
 METHODS_KEY: Final = "structlearn"
 """The entry of an optimizer's state dict that holds the methods' state."""

@@ -4,15 +4,14 @@ Some loops train in evaluation mode, and some put only a part of the model into 
 call is for, and only a call without gradients is an evaluation.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from abc import abstractmethod
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import nn
@@ -22,9 +21,6 @@ from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, TrainOverride, hookable_modules
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.shards import has_shards
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _IS_REPLAYING: Final = ContextVar("is_replaying", default=False)
 

@@ -9,25 +9,20 @@ while a peer never gets the other's outputs, and a decoder gets nothing else. Th
 trains and that is not compiled. `auto(adversarial=...)` replaces the whole guess.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.hooks import RemovableHandle
 
+from structlearn.interfaces.rate_control import RateControl
 from structlearn.torch_utils.global_hooks import GlobalHook
 from structlearn.training.user_loop.late_parameters import held_parameters
 from structlearn.training.user_loop.upstream_weights import UpstreamWatch
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
-    from torch.optim import Optimizer
-    from torch.utils.hooks import RemovableHandle
-
-    from structlearn.interfaces.rate_control import RateControl
 
 MIN_ROUNDS: Final = 4
 MAX_ROUND_STEPS: Final = 12

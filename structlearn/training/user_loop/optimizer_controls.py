@@ -1,21 +1,16 @@
 """The calls that `structlearn.optimizer` adds to the optimizer that it returns, which may be of any class."""
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
+from torch import nn
 from torch.optim import Optimizer
 
+from structlearn.torch_utils.model_hooks import Handle
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 from structlearn.training.user_loop.given_parameters import BareParameters
+from structlearn.training.user_loop.handover import Handover
 from structlearn.training.user_loop.late_parameters import held_parameters
-
-if TYPE_CHECKING:
-    from torch import nn
-
-    from structlearn.torch_utils.model_hooks import Handle
-    from structlearn.training.user_loop.handover import Handover
-    from structlearn.training.user_loop.loop import UserLoop
+from structlearn.training.user_loop.loop import UserLoop
 
 
 class OptimizerControls:

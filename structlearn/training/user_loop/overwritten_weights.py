@@ -4,8 +4,6 @@ Such values count as training weights, so a read returns them minus the lead. Re
 Scripts that decay or perturb their weights by hand would then lose the average.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

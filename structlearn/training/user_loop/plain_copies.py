@@ -3,21 +3,17 @@
 So a pickle names only the model's own classes, which is what ``torch.load(weights_only=True)`` is told to allow.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import OrderedDict
+from collections.abc import Callable
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from torch import nn
 
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, MethodOverride, ModelHooks, hookable_modules
 from structlearn.training.user_loop.averaged_evaluation import end_copying
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch import nn
 
 
 class PlainCopies(ModelHooks):

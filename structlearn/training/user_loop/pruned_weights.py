@@ -1,10 +1,9 @@
 """Loading the ``state_dict`` of a pruned model into one that is still whole."""
 
-from __future__ import annotations
-
 import warnings
 import weakref
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -14,9 +13,6 @@ from structlearn.rebuild.pruned_state import METADATA_KEY, describe_state
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
 from structlearn.training.user_loop.given_model import ModuleGroup
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _NOT_YET_CUT: Final = (
     "cannot {} this model yet: it takes the pruned weights that were loaded when its optimizer's state is loaded, or "

@@ -1,10 +1,9 @@
 """Copies of a model's latest training inputs, for methods that run it again in a loop that they do not control."""
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Iterator
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -12,10 +11,6 @@ from torch import Tensor, nn
 from structlearn.structure.residual_blocks import is_inside
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.training.user_loop.training_calls import TrainingCalls, map_tensors
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 MAX_KEPT_BYTES: Final = 2**27
 """Limit on the memory of the inputs that are kept; the latest batch is always kept."""

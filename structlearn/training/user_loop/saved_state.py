@@ -3,9 +3,9 @@
 The optimizer's also holds the state of all methods: see ``packed_state.py``. The model's keeps its usual keys.
 """
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
+from torch.optim import Optimizer
 
 from structlearn._compat.earlier_layers import (
     methods_with_attention,
@@ -20,9 +20,6 @@ from structlearn.training.state_check import check_state_fits
 from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
 from structlearn.training.user_loop.packed_state import pack_methods_state, unpack_methods_state
 from structlearn.training.user_loop.weight_loads import take_fingerprint
-
-if TYPE_CHECKING:
-    from torch.optim import Optimizer
 
 
 class SavedState:

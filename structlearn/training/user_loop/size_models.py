@@ -1,31 +1,26 @@
 """The exported model of each size, in a user's loop that prunes to one or more sizes."""
 
-from __future__ import annotations
-
 import warnings
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+
+from torch import nn
+from torch.optim import Optimizer
 
 from structlearn.arguments.sizes import find_size
+from structlearn.budget import StepPruner
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
 from structlearn.structure.surgery import collect_optimizer_state, deep_copy
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.train_eval_modes import eval_modules
+from structlearn.training.core import TrainingCore
 from structlearn.training.cuts.by_step import StepCuts
 from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from torch import nn
-    from torch.optim import Optimizer
-
-    from structlearn.budget import StepPruner
-    from structlearn.training.core import TrainingCore
 
 STATISTICS_BATCHES: Final = 32
 """The batches on which BatchNorm statistics are recomputed after a cut that no training follows."""

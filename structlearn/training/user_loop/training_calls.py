@@ -1,23 +1,18 @@
 """The calls by which a script enters its model in training: of the model itself, or else of its outermost parts."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 from abc import abstractmethod
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
+from torch import nn
 
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, MethodOverride, ModelHooks, hookable_modules
 from structlearn.torch_utils.restore_state import override_attribute
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from torch import nn
 
 _LOCK: Final = threading.Lock()
 """DataParallel calls the hooks from a thread for each device."""

@@ -6,25 +6,20 @@ Only a copy that the script updates in place is cut. One that loads the model's 
 so it changes only in a load. Rejected: cutting every copy, since it may be a teacher or a baseline.
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
+from structlearn.torch_utils.model_hooks import Handle
+from structlearn.training.core import TrainingCore
 from structlearn.training.user_loop.copy_states import attach_state_hooks
 from structlearn.training.user_loop.given_model import ModuleGroup
 from structlearn.training.user_loop.pruned_weights import weak_hook
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from structlearn.torch_utils.model_hooks import Handle
-    from structlearn.training.core import TrainingCore
 
 RESUMED_DISTANCE: Final = 0.5
 """In a resumed average, at most this share of the weights differs from the model's by more than this fraction."""

@@ -1,18 +1,14 @@
 """Notes which other weights a model's outputs were computed from, in a few of its calls."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import nn
 
 from structlearn.torch_utils.example_inputs import argument_tensors
 from structlearn.torch_utils.model_hooks import EagerHook
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MAX_CALLS: Final = 200
 """The hooks come off when a module has been called so often, in case nobody asks for the result."""

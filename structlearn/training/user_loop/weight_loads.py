@@ -1,25 +1,19 @@
 """Weights that the user gives a model after its optimizer was created."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
 from structlearn.torch_utils.shards import copy_if_sharded, full_tensor, has_shards, is_sharded, shard_like
 from structlearn.training.user_loop.given_parameters import BareParameters
 from structlearn.training.user_loop.weight_swap import fitted_buffers, training_weight
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from structlearn.interfaces.step_hook import StepHook
-
 
 Fingerprint = dict[str, list[float]]
 """The sum and the norm of each parameter, by name."""

@@ -1,24 +1,19 @@
 """Swap the training weights of a model for the average that its optimizer holds, and back."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import nullcontext
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.fsdp_modules import reshard
 from structlearn.torch_utils.restore_state import use_buffer_copies
 from structlearn.torch_utils.shards import copy_if_sharded, is_sharded, local_shard
 from structlearn.torch_utils.spectral_norm import spectral_norms
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.interfaces.weight_average import WeightAverage
 
 
 def fitted_buffers(average: WeightAverage) -> dict[str, Tensor]:

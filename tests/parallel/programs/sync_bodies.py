@@ -113,7 +113,7 @@ def large_tensors_are_averaged_in_place_with_the_bits_of_packed_ones(comm: Commu
     for flat in flats:
         comm.start_mean(flat, "test").wait()
     parcels.unpack(values)
-    assert all(map(torch.equal, values, expected))
+    assert all(map(torch.equal, values, expected, strict=True))
 
 
 def sums_go_the_way_of_means_where_they_must(comm: Communicator) -> None:

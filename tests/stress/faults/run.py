@@ -64,7 +64,7 @@ def write_digits(path: Path) -> None:
     np.savetxt(path, table, "%d", ",", header=names, comments="")
 
 
-def start(run_dir: Path, ranks: int, fault: dict[str, Any]) -> "subprocess.Popen[bytes]":
+def start(run_dir: Path, ranks: int, fault: dict[str, Any]) -> subprocess.Popen[bytes]:
     line = [sys.executable, "-m", "structlearn.jobs", "train", str(HERE / "small.yaml"), "--ranks", str(ranks)]
     line += ["--data.root", str(run_dir.parent.parent / "digits.csv")]
     env = os.environ | {

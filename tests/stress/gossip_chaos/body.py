@@ -285,7 +285,7 @@ class Life:
             inside = torch.cat([part for part, _ in self.parts()])
         error = float((inside - whole).abs().max() / whole.abs().max())
         assert error <= EXACT, f"the consensus is {error:.2e} away from the weighted mean"
-        assert all(map(torch.equal, values, own)), "the weights did not come back after the consensus"
+        assert all(map(torch.equal, values, own, strict=True)), "the weights did not come back after the consensus"
         self.raise_to(consensus_error=error)
 
     def row(self, seconds: float) -> dict[str, Any]:

@@ -166,7 +166,7 @@ def resumes_exactly(trial: str, section: dict[str, Any], folder: Path) -> bool:
 
     def differs() -> int:
         whole, resumed = (load_finished_run(folder / name, plain=False).model for name in ("whole", "resumed"))
-        return not all(map(torch.equal, whole.state_dict().values(), resumed.state_dict().values()))
+        return not all(map(torch.equal, whole.state_dict().values(), resumed.state_dict().values(), strict=True))
 
     return not train(trial, section, folder / "whole") and not in_forks(folder, differs)
 

@@ -44,7 +44,7 @@ identical = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(identical)
 
 
-def start(file: Path, run_dir: Path, exchange: str) -> "subprocess.Popen[bytes]":
+def start(file: Path, run_dir: Path, exchange: str) -> subprocess.Popen[bytes]:
     overrides = ["--exchange.name", exchange] if exchange != "persyn" else []
     command = [
         sys.executable,

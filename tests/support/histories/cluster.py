@@ -129,7 +129,7 @@ class Cluster:
         try:
             if call := job.load():
                 call()
-        except (KilledError, SystemExit):
+        except KilledError, SystemExit:
             pass
         except Exception as error:  # noqa: BLE001 - it is reported
             self._fail("crash of a job", f"job {job.name}", error)

@@ -145,7 +145,11 @@ def simulating(world):
         (time, "time", lambda: now() + clock.skipped_s),
         (time, "monotonic", lambda: monotonic() + clock.skipped_s),
         (time, "strftime", lambda form, at=None: strftime(form, at or time.localtime(time.time()))),
-        (ThreadPoolExecutor, "map", lambda _, call, *items: map(call, *items)),  # quicker, and in one order
+        (
+            ThreadPoolExecutor,
+            "map",
+            lambda _, call, *items: map(call, *items, strict=False),
+        ),  # quicker, and in one order
         (lease, "_start_without_signals", lambda _: None),  # a lock's heartbeat is only for other machines
         (os, "fsync", lambda _: None),
         (typer.main, "get_command", _get_command),

@@ -66,7 +66,7 @@ def record_lines_of_forked_process():
     try:
         with open(os.environ[LOG_VARIABLE] + RUNNING_SUFFIX) as file:
             case = file.read()
-    except (KeyError, FileNotFoundError):
+    except KeyError, FileNotFoundError:
         return
     recorder = line_recorder()
     if recorder is None:

@@ -1,18 +1,14 @@
 """Record files as a run would write them, made with h5py alone."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import h5py
 import numpy as np
 import pytest
 import yaml
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 PHASES = ("data", "forward", "backward", "optimizer", "exchange", "evaluate", "checkpoint")
 

@@ -1,7 +1,5 @@
 """What the scripts of an experiment share."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

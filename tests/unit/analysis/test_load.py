@@ -1,9 +1,9 @@
 """Reading: what comes out of good files, and what is said about bad ones."""
 
-from __future__ import annotations
-
 import json
 import shutil
+from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import h5py
@@ -17,13 +17,10 @@ from structlearn.analysis.records.discovery import find_runs, iter_prefetched, n
 from structlearn.analysis.records.record_schema import OPTIONAL_GROUPS, REQUIRED_GROUPS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
     Make = Callable[..., Any]
 
 
-def test_one_run_can_be_given_as_folder_file_or_parent(tmp_path: Path, write_run: Make) -> None:
+def test_one_run_can_be_given_as_folder_file_or_parent(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "sweep" / "a")
     assert load(file).runs["run"].tolist() == ["a"]
     assert load(file.parent).runs["run"].tolist() == ["a"]
@@ -31,7 +28,7 @@ def test_one_run_can_be_given_as_folder_file_or_parent(tmp_path: Path, write_run
     assert load(tmp_path).runs["path"].tolist() == ["sweep/a"]
 
 
-def test_runs_behind_links_are_found_once(tmp_path: Path, write_run: Make) -> None:
+def test_runs_behind_links_are_found_once(tmp_path: Path, write_run: "Make") -> None:
     for number in range(3):
         write_run(tmp_path / "scratch" / f"run{number}")
     write_run(tmp_path / "runs" / "z")
@@ -53,8 +50,8 @@ def test_runs_behind_links_are_found_once(tmp_path: Path, write_run: Make) -> No
 
 def test_a_run_is_one_row_with_its_last_and_best_values(
     tmp_path: Path,
-    write_run: Make,
-    columns_of: Make,
+    write_run: "Make",
+    columns_of: "Make",
 ) -> None:
     columns = columns_of(5, 0, 0.4, 2)
     columns["epochs"]["valid_accuracy"] = np.array([0.5, 0.9, 0.7, 0.8, 0.6])
@@ -71,8 +68,8 @@ def test_a_run_is_one_row_with_its_last_and_best_values(
 
 def test_the_best_epoch_of_a_regression_is_that_of_the_lowest_loss(
     tmp_path: Path,
-    write_run: Make,
-    columns_of: Make,
+    write_run: "Make",
+    columns_of: "Make",
 ) -> None:
     columns = columns_of(4, 0, 0.4, 1)
     columns["epochs"]["valid_accuracy"][:] = np.nan
@@ -81,7 +78,9 @@ def test_the_best_epoch_of_a_regression_is_that_of_the_lowest_loss(
     assert load(tmp_path / "a").runs["best_epoch"].tolist() == [3]
 
 
-def test_config_is_flattened_and_keeps_null_apart_from_absent(tmp_path: Path, write_run: Make, config_of: Make) -> None:
+def test_config_is_flattened_and_keeps_null_apart_from_absent(
+    tmp_path: Path, write_run: "Make", config_of: "Make"
+) -> None:
     write_run(tmp_path / "a", config=config_of())
     write_run(tmp_path / "b", config=config_of(optimizer={"name": "adam", "lr": 1}))
     runs = load(tmp_path).runs.set_index("run")
@@ -103,7 +102,7 @@ def test_lists_of_mappings_are_flattened_by_place() -> None:
 
 
 def test_a_section_that_lacks_a_newer_key_equals_one_that_means_the_same(
-    tmp_path: Path, write_run: Make, config_of: Make
+    tmp_path: Path, write_run: "Make", config_of: "Make"
 ) -> None:
     for name, newer in {"a": {}, "b": {"logits": False}, "c": {"logits": True}}.items():
         write_run(tmp_path / name, config=config_of(regularizers=[{"name": "shade", **newer}]))
@@ -118,7 +117,7 @@ def test_fetching_ahead_keeps_all_runs_in_their_order(sweep: Path, ahead: int) -
     assert list(iter_prefetched(places, ahead)) == places
 
 
-def test_frames_are_tidy_typed_and_in_natural_order(tmp_path: Path, write_run: Make) -> None:
+def test_frames_are_tidy_typed_and_in_natural_order(tmp_path: Path, write_run: "Make") -> None:
     for number in (10, 2, 1):
         write_run(tmp_path / f"run{number}", epochs=number)
     records = load(tmp_path)
@@ -132,7 +131,7 @@ def test_frames_are_tidy_typed_and_in_natural_order(tmp_path: Path, write_run: M
     assert natural_sort_key("run10") > natural_sort_key("run2")
 
 
-def test_optional_groups_are_read_where_they_are(tmp_path: Path, write_run: Make) -> None:
+def test_optional_groups_are_read_where_they_are(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a", epochs=2)
     write_run(tmp_path / "b", epochs=2)
     with h5py.File(file, "a") as handle:
@@ -154,7 +153,7 @@ def test_optional_groups_are_read_where_they_are(tmp_path: Path, write_run: Make
     assert records.kept_rates.empty
 
 
-def test_groups_and_columns_of_a_later_writer_are_left_alone(tmp_path: Path, write_run: Make) -> None:
+def test_groups_and_columns_of_a_later_writer_are_left_alone(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a")
     with h5py.File(file, "a") as handle:
         handle["novelty/x"] = np.arange(3)
@@ -162,7 +161,7 @@ def test_groups_and_columns_of_a_later_writer_are_left_alone(tmp_path: Path, wri
     assert "novelty" not in load(file).epochs
 
 
-def test_a_run_without_an_epoch_is_a_row(tmp_path: Path, write_run: Make) -> None:
+def test_a_run_without_an_epoch_is_a_row(tmp_path: Path, write_run: "Make") -> None:
     write_run(tmp_path / "a", epochs=0, state="running", ended_by="")
     run = load(tmp_path / "a").runs.iloc[0]
     assert (run["epochs"], run["steps"]) == (0, 0)
@@ -202,7 +201,7 @@ def _put(key: str, value: Any) -> Callable[[h5py.File], Any]:
     ],
 )
 def test_a_bad_record_is_named_with_what_is_wrong_and_what_to_do(
-    tmp_path: Path, write_run: Make, change: Callable[[h5py.File], Any], expected: str
+    tmp_path: Path, write_run: "Make", change: Callable[[h5py.File], Any], expected: str
 ) -> None:
     file = write_run(tmp_path / "a")
     with h5py.File(file, "a") as handle:
@@ -219,8 +218,8 @@ def test_a_bad_record_is_named_with_what_is_wrong_and_what_to_do(
 
 def test_more_profile_rows_than_epochs_are_refused_and_fewer_are_not(
     tmp_path: Path,
-    write_run: Make,
-    columns_of: Make,
+    write_run: "Make",
+    columns_of: "Make",
 ) -> None:
     long, short = columns_of(3, 0, 0.4, 1), columns_of(3, 0, 0.4, 1)
     long["profile"] = columns_of(4, 0, 0.4, 1)["profile"]
@@ -232,7 +231,7 @@ def test_more_profile_rows_than_epochs_are_refused_and_fewer_are_not(
         load(tmp_path / "long")
 
 
-def test_widths_that_fit_no_layer_are_refused(tmp_path: Path, write_run: Make) -> None:
+def test_widths_that_fit_no_layer_are_refused(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a")
     with h5py.File(file, "a") as handle:
         handle["structure/widths"], handle["structure/layers"] = np.ones((3, 2), int), ["one"]
@@ -240,7 +239,7 @@ def test_widths_that_fit_no_layer_are_refused(tmp_path: Path, write_run: Make) -
         load(file)
 
 
-def test_a_posterior_without_its_steps_is_refused(tmp_path: Path, write_run: Make) -> None:
+def test_a_posterior_without_its_steps_is_refused(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a")
     with h5py.File(file, "a") as handle:
         handle["alrao/posterior"], handle["alrao/step"] = np.ones((3, 2)), np.arange(2)
@@ -249,14 +248,14 @@ def test_a_posterior_without_its_steps_is_refused(tmp_path: Path, write_run: Mak
         load(file)
 
 
-def test_a_foreign_file_is_an_error_of_ours(tmp_path: Path, write_run: Make) -> None:
+def test_a_foreign_file_is_an_error_of_ours(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a")
     file.write_text("no HDF5 at all")
     with pytest.raises(RecordError, match="not readable"):
         load(file)
 
 
-def test_a_file_cut_anywhere_is_an_error_of_ours(tmp_path: Path, write_run: Make) -> None:
+def test_a_file_cut_anywhere_is_an_error_of_ours(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a")
     good = file.read_bytes()
     for length in range(0, len(good), 97):
@@ -265,7 +264,7 @@ def test_a_file_cut_anywhere_is_an_error_of_ours(tmp_path: Path, write_run: Make
             load(file)
 
 
-def test_one_bad_run_does_not_hide_the_others_unless_asked(tmp_path: Path, write_run: Make) -> None:
+def test_one_bad_run_does_not_hide_the_others_unless_asked(tmp_path: Path, write_run: "Make") -> None:
     write_run(tmp_path / "good")
     bad = write_run(tmp_path / "bad")
     bad.write_bytes(b"")
@@ -280,7 +279,7 @@ def test_one_bad_run_does_not_hide_the_others_unless_asked(tmp_path: Path, write
         load(tmp_path)
 
 
-def test_a_copy_of_a_record_is_not_counted_twice(tmp_path: Path, write_run: Make) -> None:
+def test_a_copy_of_a_record_is_not_counted_twice(tmp_path: Path, write_run: "Make") -> None:
     write_run(tmp_path / "a")
     shutil.copytree(tmp_path / "a", tmp_path / "b")
     records = load(tmp_path)
@@ -288,7 +287,7 @@ def test_a_copy_of_a_record_is_not_counted_twice(tmp_path: Path, write_run: Make
     assert "a copy of" in str(records.problems[0])
 
 
-def test_a_run_that_left_no_record_is_a_problem_that_says_its_state(tmp_path: Path, write_run: Make) -> None:
+def test_a_run_that_left_no_record_is_a_problem_that_says_its_state(tmp_path: Path, write_run: "Make") -> None:
     write_run(tmp_path / "a")
     write_run(tmp_path / "b").unlink()
     (tmp_path / "b" / "status.json").write_text(json.dumps({"state": "failed"}))
@@ -316,7 +315,7 @@ def test_nothing_to_read_is_said_clearly(tmp_path: Path, name: str, expected: st
     ],
 )
 def test_what_ended_a_run_after_its_last_epoch_is_in_its_status(
-    tmp_path: Path, write_run: Make, recorded: str, status: Any, expected: tuple[str, str]
+    tmp_path: Path, write_run: "Make", recorded: str, status: Any, expected: tuple[str, str]
 ) -> None:
     write_run(tmp_path / "a", state=recorded)
     (tmp_path / "a" / "status.json").write_text(json.dumps(status))
@@ -324,14 +323,14 @@ def test_what_ended_a_run_after_its_last_epoch_is_in_its_status(
     assert (run["state"], run["error"]) == expected
 
 
-def test_a_run_that_has_left_its_rung_is_not_paused(tmp_path: Path, write_run: Make) -> None:
+def test_a_run_that_has_left_its_rung_is_not_paused(tmp_path: Path, write_run: "Make") -> None:
     for name, status in enumerate([{"state": "stopped"}, {"state": "running"}, {"state": "stopped", "error": "lost"}]):
         file = write_run(tmp_path / str(name), state="stopped", ended_by="rung")
         file.with_name("status.json").write_text(json.dumps(status))
     assert load(tmp_path).runs["ended_by"].tolist() == ["rung", "", ""]
 
 
-def test_sources_name_file_hash_and_versions(tmp_path: Path, write_run: Make) -> None:
+def test_sources_name_file_hash_and_versions(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a")
     source = load(tmp_path).sources.iloc[0]
     assert source["file"] == "a/record.h5"
@@ -340,13 +339,13 @@ def test_sources_name_file_hash_and_versions(tmp_path: Path, write_run: Make) ->
     assert json.loads(source["versions"])["torch"] == "2.4.0"
 
 
-def test_a_record_that_is_being_written_can_be_read(tmp_path: Path, write_run: Make) -> None:
+def test_a_record_that_is_being_written_can_be_read(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a")
     with h5py.File(file, "a"):
         assert isinstance(load(file).epochs, pd.DataFrame)
 
 
-def test_a_link_to_a_folder_of_runs_is_followed(tmp_path: Path, write_run: Make) -> None:
+def test_a_link_to_a_folder_of_runs_is_followed(tmp_path: Path, write_run: "Make") -> None:
     write_run(tmp_path / "scratch" / "a")
     (tmp_path / "runs").mkdir()
     (tmp_path / "runs" / "more").symlink_to("../scratch")

@@ -1,12 +1,11 @@
 """The page: complete, self-contained, and safe to open."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
 import subprocess
 import sys
+from collections.abc import Callable
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,8 +17,6 @@ from structlearn.analysis.report import report
 from tests.support.versions import skip_before
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     Make = Callable[..., Any]
 
 
@@ -81,7 +78,7 @@ def test_the_page_says_what_the_runs_are_and_what_they_reached(sweep_page: Path)
 
 
 @pytest.mark.usefixtures("unrendered")
-def test_problems_and_failed_runs_are_seen(sweep: Path, tmp_path: Path, write_run: Make, config_of: Make) -> None:
+def test_problems_and_failed_runs_are_seen(sweep: Path, tmp_path: Path, write_run: "Make", config_of: "Make") -> None:
     (sweep / "sync-w2-s1" / "record.h5").write_bytes(b"cut")
     write_run(sweep / "bad", config=config_of(seed=9), state="failed", ended_by="diverged")
     file = report(sweep, tmp_path / "out")
@@ -94,7 +91,7 @@ def test_problems_and_failed_runs_are_seen(sweep: Path, tmp_path: Path, write_ru
 
 @pytest.mark.usefixtures("unrendered")
 def test_a_run_that_diverged_or_broke_off_is_not_shown_as_done(
-    tmp_path: Path, write_run: Make, config_of: Make
+    tmp_path: Path, write_run: "Make", config_of: "Make"
 ) -> None:
     write_run(tmp_path / "in" / "good")
     write_run(tmp_path / "in" / "wild", config=config_of(seed=1), ended_by="diverged")
@@ -110,7 +107,7 @@ def test_a_run_that_diverged_or_broke_off_is_not_shown_as_done(
 
 @pytest.mark.usefixtures("unrendered")
 def test_runs_at_chance_are_told_and_averaged_only_if_asked(
-    tmp_path: Path, write_run: Make, config_of: Make, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, write_run: "Make", config_of: "Make", capsys: pytest.CaptureFixture[str]
 ) -> None:
     for seed in range(3):
         write_run(tmp_path / "in" / str(seed), config=config_of(seed=seed), failed="chance" if seed else "")
@@ -126,7 +123,7 @@ def test_runs_at_chance_are_told_and_averaged_only_if_asked(
 
 
 @pytest.mark.usefixtures("unrendered")
-def test_a_choice_by_the_test_says_so(tmp_path: Path, write_run: Make, config_of: Make, columns_of: Make) -> None:
+def test_a_choice_by_the_test_says_so(tmp_path: Path, write_run: "Make", config_of: "Make", columns_of: "Make") -> None:
     for rate, quality in ((0.1, 0.3), (0.2, 0.6)):
         columns = columns_of(3, 0, quality, 1)
         for name in ("valid_loss", "valid_accuracy"):
@@ -145,7 +142,7 @@ def test_the_same_records_give_the_same_bytes(shared_sweep: Path, sweep_page: Pa
 
 
 @pytest.mark.usefixtures("one_layout")
-def test_what_others_wrote_is_text_and_never_markup(tmp_path: Path, write_run: Make, config_of: Make) -> None:
+def test_what_others_wrote_is_text_and_never_markup(tmp_path: Path, write_run: "Make", config_of: "Make") -> None:
     evil = "<script>alert(1)</script>"
     config = config_of(model__name=evil, note='"><img src=x>')
     write_run(tmp_path / "in" / "<b>run", config=config, run_id=evil, ended_by=evil)
@@ -160,7 +157,7 @@ def test_what_others_wrote_is_text_and_never_markup(tmp_path: Path, write_run: M
 
 @pytest.mark.parametrize("epochs", [0, 1, 10])
 @pytest.mark.usefixtures("one_layout")
-def test_a_single_run_of_any_length_has_a_page(tmp_path: Path, write_run: Make, epochs: int) -> None:
+def test_a_single_run_of_any_length_has_a_page(tmp_path: Path, write_run: "Make", epochs: int) -> None:
     write_run(tmp_path / "a", epochs=epochs, state="done" if epochs else "running")
     page = Page(report(tmp_path / "a", tmp_path / "out"))
     assert page.text.startswith("a · results")
@@ -170,8 +167,8 @@ def test_a_single_run_of_any_length_has_a_page(tmp_path: Path, write_run: Make, 
 @pytest.mark.usefixtures("unrendered")
 def test_runs_without_exchange_are_told_so(
     tmp_path: Path,
-    write_run: Make,
-    columns_of: Make,
+    write_run: "Make",
+    columns_of: "Make",
 ) -> None:
     columns = columns_of(2, 0, 0.4, 1)
     columns["exchange"]["sent"][:] = 0
@@ -182,8 +179,8 @@ def test_runs_without_exchange_are_told_so(
 @pytest.mark.usefixtures("one_layout")
 def test_values_that_are_no_numbers_do_not_stop_a_page(
     tmp_path: Path,
-    write_run: Make,
-    columns_of: Make,
+    write_run: "Make",
+    columns_of: "Make",
 ) -> None:
     columns = columns_of(4, 0, 0.4, 1)
     for name, column in columns["epochs"].items():
@@ -248,7 +245,7 @@ def no_rights(out: Path) -> None:
 def test_a_place_that_cannot_be_written_is_told_in_one_line(
     spoil: Callable[[Path], None],
     reason: str,
-    write_run: Make,
+    write_run: "Make",
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -289,7 +286,7 @@ def test_a_missing_package_is_named_with_how_to_get_it() -> None:
 
 
 @pytest.mark.usefixtures("unrendered")
-def test_a_run_whose_name_is_a_formula_is_text_in_every_csv_file(tmp_path: Path, write_run: Make) -> None:
+def test_a_run_whose_name_is_a_formula_is_text_in_every_csv_file(tmp_path: Path, write_run: "Make") -> None:
     write_run(tmp_path / "runs" / "=1+1")
     report(tmp_path / "runs", tmp_path / "out")
     texts = {file.name: file.read_text(encoding="utf-8") for file in (tmp_path / "out").glob("*.csv")}
@@ -298,7 +295,7 @@ def test_a_run_whose_name_is_a_formula_is_text_in_every_csv_file(tmp_path: Path,
 
 
 @pytest.mark.usefixtures("unrendered")
-def test_home_is_replaced_in_paths(tmp_path: Path, write_run: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_home_is_replaced_in_paths(tmp_path: Path, write_run: "Make", monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     write_run(tmp_path / "run")
     assert report("$HOME/run", "~/out") == tmp_path / "out" / "index.html"

@@ -1,7 +1,5 @@
 """The table of runs: what is there is known again, what is broken off is made again, what does not fit is told."""
 
-from __future__ import annotations
-
 import pytest
 
 from structlearn.analysis import RecordError

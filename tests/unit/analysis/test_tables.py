@@ -1,8 +1,8 @@
 """Grouping, tables and how numbers are written."""
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,9 +15,6 @@ from structlearn.analysis.html_report.provenance import build_provenance
 from structlearn.analysis.table_writers import write_table
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
     Make = Callable[..., Any]
 
 
@@ -38,7 +35,7 @@ def test_runs_are_grouped_over_seeds_and_named_by_what_differs(sweep: Path) -> N
 
 
 def test_runs_that_differ_in_nothing_still_have_names_of_their_own(
-    tmp_path: Path, write_run: Make, config_of: Make
+    tmp_path: Path, write_run: "Make", config_of: "Make"
 ) -> None:
     for name in ("a", "b"):
         write_run(tmp_path / name, config=config_of())
@@ -48,7 +45,7 @@ def test_runs_that_differ_in_nothing_still_have_names_of_their_own(
 
 
 def test_settings_are_ordered_as_numbers_and_absent_ones_are_named(
-    tmp_path: Path, write_run: Make, config_of: Make
+    tmp_path: Path, write_run: "Make", config_of: "Make"
 ) -> None:
     for rate in (0.1, 0.02, 1, None):
         write_run(tmp_path / str(rate), config=config_of(optimizer={"name": "sgd", "lr": rate}))
@@ -71,7 +68,7 @@ def test_a_group_is_the_mean_and_sample_deviation_of_its_finished_runs(sweep: Pa
 
 
 def test_runs_that_failed_to_learn_are_listed_counted_and_not_averaged(
-    tmp_path: Path, write_run: Make, config_of: Make
+    tmp_path: Path, write_run: "Make", config_of: "Make"
 ) -> None:
     """Records of earlier versions only say that a run has diverged."""
     ends = [{}, {}, {"failed": "chance"}, {"ended_by": "diverged"}, {"ended_by": "diverged", "failed": "diverged"}]
@@ -105,7 +102,7 @@ def test_the_best_setting_is_chosen_by_validation_and_by_the_test_only_if_there_
 
 @pytest.mark.parametrize(("outputs", "told"), [(10, False), (100, True), (None, True)])
 def test_the_top_5_accuracy_is_in_the_tables_where_it_says_something(
-    tmp_path: Path, write_run: Make, columns_of: Make, outputs: int | None, told: bool
+    tmp_path: Path, write_run: "Make", columns_of: "Make", outputs: int | None, told: bool
 ) -> None:
     """An older record does not say how many classes there are."""
     columns = columns_of(3, 0, 0.4, 1)
@@ -171,7 +168,7 @@ def test_markdown_and_tex_are_escaped(tmp_path: Path) -> None:
 
 
 def test_a_key_of_the_config_does_not_hide_a_result_of_the_same_name(
-    tmp_path: Path, write_run: Make, config_of: Make
+    tmp_path: Path, write_run: "Make", config_of: "Make"
 ) -> None:
     for epochs in (3, 5):
         write_run(tmp_path / str(epochs), epochs=epochs, config=config_of(epochs=10 * epochs))

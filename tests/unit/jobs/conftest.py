@@ -1,7 +1,5 @@
 """A SLURM that is faked, and a sweep's folder."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

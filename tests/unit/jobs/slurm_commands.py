@@ -1,11 +1,6 @@
 """Commands of SLURM that are a few lines of shell each: for what a real one does not produce on demand."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
 
 CONFIG = "Configuration data as of 2026-11-22T12:00:00\nMaxArraySize            = {limit}\nMaxJobCount = 10000\n"
 

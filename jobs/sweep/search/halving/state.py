@@ -41,7 +41,7 @@ class HalvingState:
     """The rules that a submission is about to request for runs. They are not stored."""
 
     @classmethod
-    def read(cls, folder: SweepFolder) -> "HalvingState | None":
+    def read(cls, folder: SweepFolder) -> HalvingState | None:
         """Load a sweep's halving state; None if it does not use halving. Raises ConfigError if the file is damaged."""
         try:
             values = json.loads(folder.halving_file.read_bytes())
@@ -49,7 +49,7 @@ class HalvingState:
             stored = [upgrade_halving_trial(each, is_script=bool(rule.mode)) for each in values["trials"]]
             trials = {each["id"]: from_json(Trial, each) for each in stored}
             return cls(folder, rule, trials, values["parallel"], growing) if trials else None
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise ConfigError(

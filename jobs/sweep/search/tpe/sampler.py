@@ -12,7 +12,7 @@ import hashlib
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.random_search import iter_draws, parse_distribution, round_draw
@@ -25,8 +25,6 @@ STARTUP_SETTINGS: Final = 10
 """Settings are those of random search until this many have a score. It is Optuna's default."""
 MAX_SUGGESTIONS: Final = 10
 """Number of rejected suggestions after which the next setting is a random one."""
-
-_Accepted = TypeVar("_Accepted")
 
 
 class Parameter(NamedTuple):
@@ -115,14 +113,14 @@ def check_optuna_installed() -> None:
         raise ConfigError("sweep.sampler: tpe needs Optuna, which is not installed; pip install 'structlearn[optuna]'")
 
 
-def suggest_setting(
+def suggest_setting[AcceptedT](
     space: Mapping[str, Any],
     history: History,
-    accept: Callable[[dict[str, Any]], _Accepted | None],
+    accept: Callable[[dict[str, Any]], AcceptedT | None],
     *,
     seed: int,
     runs: int,
-) -> tuple[dict[str, Any], _Accepted] | None:
+) -> tuple[dict[str, Any], AcceptedT] | None:
     """Return a new setting, and what `accept` returned for it; None if no acceptable one is found.
 
     Args:
@@ -137,7 +135,7 @@ def suggest_setting(
     """
     seen = {_setting_key(setting) for setting, _ in history}
 
-    def accept_once(setting: dict[str, Any]) -> _Accepted | None:
+    def accept_once(setting: dict[str, Any]) -> AcceptedT | None:
         if (key := _setting_key(setting)) in seen:
             return None
         seen.add(key)

@@ -88,7 +88,7 @@ class SearchState:
     follows_answer: Annotated[bool, "follows_answer"] = True
 
     @classmethod
-    def read(cls, folder: SweepFolder, *, even_ended: bool = False) -> "SearchState | None":
+    def read(cls, folder: SweepFolder, *, even_ended: bool = False) -> SearchState | None:
         """Load a sweep's search; None if it has none. Raises ConfigError if the file is damaged."""
         ended = even_ended and not folder.search_file.exists()
         path = folder.metadata / _ENDED_FILE if ended else folder.search_file
@@ -98,7 +98,7 @@ class SearchState:
             objective = from_json(Objective, values.pop("objective"))  # reading a result may complete it
             upgrade_search_results(values, lambda run: objective.read_result(read_progress(folder.run_dir(run))))
             return from_json(cls, values, folder=folder, objective=objective)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ConfigError(
@@ -159,7 +159,7 @@ class SearchState:
                 continue  # its record is lost, so the known result is all that is left
             self.results[run] = self.objective.read_result(progress)
 
-    def keep_lost_results(self, earlier: "SearchState", reselected: Collection[str]) -> None:
+    def keep_lost_results(self, earlier: SearchState, reselected: Collection[str]) -> None:
         """Take the results that cannot be read again from an earlier search, if they are by the same rule."""
         if (earlier.objective.name, earlier.halved) != (self.objective.name, self.halved):
             return

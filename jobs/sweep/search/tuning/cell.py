@@ -58,7 +58,7 @@ class Cell(StoredCell):
         """The values that tuning has chosen for it, here or in the variants that it extends."""
         return self.inherited | ({} if self.winner is None else self.trials[self.winner].values)
 
-    def builds_on(self, other: "Cell") -> bool:
+    def builds_on(self, other: Cell) -> bool:
         """Return whether it may take values or models from another cell."""
         is_named = other.variant in {self.extends, self.starts_from}
         return is_named and not self.is_frozen and points_agree(self.point, other.point)
@@ -76,7 +76,7 @@ class Cell(StoredCell):
         given = self.definition, self.rule, self.seeds, self.only_seeds, own_starts, listed
         return *given, stored_text(self.inherited), self.models
 
-    def with_results(self, stored: "Cell") -> "Cell":
+    def with_results(self, stored: Cell) -> Cell:
         """Return a copy with all that has followed from results in a cell with the same `inputs`."""
         from_file = {each.name for each in fields(CellDefinition)} - {"objective", "mode", "starts"}
         results = {name: value for name, value in vars(stored).items() if name not in from_file}

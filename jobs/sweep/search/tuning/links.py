@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import hash_identity, run_identity
@@ -24,8 +24,6 @@ from structlearn.jobs.sweep.file.variants import VARIANT_KEY
 from structlearn.jobs.sweep.search.results import ReadRun
 from structlearn.jobs.sweep.search.tuning.cell import Cell, points_agree, stored_text
 from structlearn.jobs.sweep.search.tuning.state import Study
-
-_Match = TypeVar("_Match")
 
 
 class Model(NamedTuple):
@@ -154,7 +152,9 @@ class LinkFinder:
         points = self._plain[cell.starts_from].values()
         return self._find_match(cell, cell.starts_from, [(_point_of(seeds[0]), seeds) for seeds in points])
 
-    def _find_match(self, cell: Cell, variant: str, offered: Sequence[tuple[Mapping[str, Any], _Match]]) -> _Match:
+    def _find_match[MatchT](
+        self, cell: Cell, variant: str, offered: Sequence[tuple[Mapping[str, Any], MatchT]]
+    ) -> MatchT:
         """Return the one offer whose point is the cell's. The cell's fixed values decide between several."""
         agreeing = [(point, offer) for point, offer in offered if points_agree(point, cell.point)]
         if len(agreeing) > 1:

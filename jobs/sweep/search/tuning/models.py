@@ -169,5 +169,5 @@ def _read_checksum(run_dir: Path, last_epoch: int) -> str:
         tensors = {f"{name}/{path}": each for name in files for path, each in files[name].get("tensors", {}).items()}
         # The record has times, which differ even if the weights are the same.
         return hash_identity({path: entry["crc32"] for path, entry in tensors.items() if "/record/" not in path})
-    except (FileNotFoundError, ValueError, LookupError, TypeError):
+    except FileNotFoundError, ValueError, LookupError, TypeError:
         return ""

@@ -32,18 +32,18 @@ class Study:
     models: dict[str, SourceModel] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, folder: SweepFolder) -> "Study | None":
+    def read(cls, folder: SweepFolder) -> Study | None:
         """Load a sweep's study; None if it has none. Raises ConfigError if the file is damaged."""
         return cls._read_file(folder, folder.tuning_file)
 
     @classmethod
-    def begin(cls, folder: SweepFolder) -> "Study":
+    def begin(cls, folder: SweepFolder) -> Study:
         """Return a study without cells, with the climb's version, the scores and the models of the former one."""
         former = cls._read_file(folder, folder.former_tuning_file) or cls(folder)
         return cls(folder, climb_version=former.climb_version, scores=former.scores, models=former.models)
 
     @classmethod
-    def _read_file(cls, folder: SweepFolder, file: Path) -> "Study | None":
+    def _read_file(cls, folder: SweepFolder, file: Path) -> Study | None:
         try:
             stored = TuningFile.parse(file.read_bytes())
             cells, version = [Cell(**vars(cell)) for cell in stored.cells], stored.climb_version
@@ -56,7 +56,7 @@ class Study:
             scores, models = {score.run: score for score in stored.scores}, {each.run: each for each in stored.models}
             absolute = SweepFolder(folder.path.absolute())
             return cls(absolute, cells, files, stored.untuned, stored.created, version, scores, models)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise ConfigError(

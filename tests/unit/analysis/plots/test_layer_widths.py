@@ -1,7 +1,7 @@
 """How wide layers are: what is drawn of it, and what a record says of pruning."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import h5py
@@ -18,9 +18,6 @@ from structlearn.analysis.report import report
 from structlearn.analysis.style import render_figure
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
     Make = Callable[..., Any]
 
 
@@ -37,7 +34,7 @@ def prune(file: Path, table: list[list[int]], layers: list[str]) -> None:
 
 
 @pytest.fixture
-def pruned(tmp_path: Path, write_run: Make, config_of: Make) -> Path:
+def pruned(tmp_path: Path, write_run: "Make", config_of: "Make") -> Path:
     """Two settings; the first has two finished runs and one that broke off."""
     for seed, first in enumerate((8, 6, 100)):
         config = config_of(seed=seed, pruning={"name": "norm"})
@@ -68,7 +65,7 @@ def test_each_setting_has_a_panel_and_each_layer_a_line(pruned: Path) -> None:
     assert panels[0].get_ylim()[0] == 0
 
 
-def test_many_layers_are_told_apart_by_a_scale_of_colours(tmp_path: Path, write_run: Make) -> None:
+def test_many_layers_are_told_apart_by_a_scale_of_colours(tmp_path: Path, write_run: "Make") -> None:
     prune(write_run(tmp_path / "a"), [list(range(100, 120))] * 3, [f"layer.{place}" for place in range(20)])
     records = load(tmp_path)
     figure = layer_widths(records.structure, records.runs)
@@ -77,13 +74,13 @@ def test_many_layers_are_told_apart_by_a_scale_of_colours(tmp_path: Path, write_
     assert [tick.get_text() for tick in bar.get_xticklabels()] == ["first", "last"]
 
 
-def test_widths_over_many_sizes_are_on_a_logarithmic_scale(tmp_path: Path, write_run: Make) -> None:
+def test_widths_over_many_sizes_are_on_a_logarithmic_scale(tmp_path: Path, write_run: "Make") -> None:
     prune(write_run(tmp_path / "a"), [[1000, 4], [500, 4], [100, 4]], ["one", "two"])
     records = load(tmp_path)
     assert layer_widths(records.structure, records.runs).axes[0].get_yscale() == "log"
 
 
-def test_of_very_many_settings_the_first_are_drawn(tmp_path: Path, write_run: Make, config_of: Make) -> None:
+def test_of_very_many_settings_the_first_are_drawn(tmp_path: Path, write_run: "Make", config_of: "Make") -> None:
     for number in range(MAX_PANELS + 2):
         config = config_of(pruning={"name": "norm", "strength": 0.1 * number})
         prune(write_run(tmp_path / f"r{number}", config=config), [[5], [4], [3]], ["one"])
@@ -93,7 +90,7 @@ def test_of_very_many_settings_the_first_are_drawn(tmp_path: Path, write_run: Ma
 
 @pytest.mark.usefixtures("unrendered")
 def test_a_report_has_the_figure_and_its_numbers_where_something_was_pruned(
-    pruned: Path, tmp_path: Path, write_run: Make
+    pruned: Path, tmp_path: Path, write_run: "Make"
 ) -> None:
     page = report(pruned, tmp_path / "out")
     assert 'id="layer_widths"' in page.read_text()
@@ -116,7 +113,7 @@ def test_phases_digests_and_floors_come_with_each_epoch(pruned: Path) -> None:
     assert own["floor"].tolist() == [0, 1, 2]
 
 
-def test_a_run_is_shown_with_the_network_that_it_answers_with(tmp_path: Path, write_run: Make) -> None:
+def test_a_run_is_shown_with_the_network_that_it_answers_with(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a", epochs=4)
     epochs = load(file).epochs
     for answer in (0, 2):
@@ -132,7 +129,7 @@ def test_a_run_is_shown_with_the_network_that_it_answers_with(tmp_path: Path, wr
         assert run["epochs"] == 4
 
 
-def test_a_summary_has_the_size_of_the_model_at_the_epoch_of_its_answer(tmp_path: Path, write_run: Make) -> None:
+def test_a_summary_has_the_size_of_the_model_at_the_epoch_of_its_answer(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a", epochs=3, answer_epoch=2)
     with h5py.File(file, "a") as handle:
         handle["epochs/parameters"][...] = [9, 7, 5]
@@ -141,7 +138,7 @@ def test_a_summary_has_the_size_of_the_model_at_the_epoch_of_its_answer(tmp_path
 
 
 @pytest.mark.parametrize("answer", [-1, "two"])
-def test_an_answer_that_is_no_epoch_is_refused(answer: object, tmp_path: Path, write_run: Make) -> None:
+def test_an_answer_that_is_no_epoch_is_refused(answer: object, tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a")
     with h5py.File(file, "a") as handle:
         handle.attrs["answer_epoch"] = answer
@@ -149,7 +146,7 @@ def test_an_answer_that_is_no_epoch_is_refused(answer: object, tmp_path: Path, w
         load(file)
 
 
-def test_phases_of_other_length_than_the_floors_are_refused(tmp_path: Path, write_run: Make) -> None:
+def test_phases_of_other_length_than_the_floors_are_refused(tmp_path: Path, write_run: "Make") -> None:
     file = write_run(tmp_path / "a")
     prune(file, [[5], [4], [3]], ["one"])
     with h5py.File(file, "a") as handle:

@@ -1,14 +1,17 @@
 """Figures, read back from their axes."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import matplotlib as mpl
 import numpy as np
 import pytest
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 
-from structlearn.analysis import load
+from structlearn.analysis import Records, load
 from structlearn.analysis.grouping import group_runs
 from structlearn.analysis.plots.learning_curves import learning_curves
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, assign_styles
@@ -16,15 +19,6 @@ from structlearn.analysis.plots.time_profile import time_profile
 from structlearn.analysis.style import render_figure
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-    from matplotlib.lines import Line2D
-
-    from structlearn.analysis import Records
-
     Make = Callable[..., Any]
 
 
@@ -41,7 +35,7 @@ def _curves(source: Path) -> tuple[Records, Figure]:
     return records, learning_curves(records.epochs, records.runs)
 
 
-def test_one_run_shows_its_data_sets_together(tmp_path: Path, write_run: Make) -> None:
+def test_one_run_shows_its_data_sets_together(tmp_path: Path, write_run: "Make") -> None:
     write_run(tmp_path / "a", epochs=10)
     records, figure = _curves(tmp_path)
     loss, accuracy = _panel(figure, "loss"), _panel(figure, "accuracy (%)")
@@ -51,7 +45,7 @@ def test_one_run_shows_its_data_sets_together(tmp_path: Path, write_run: Make) -
     assert len({str(line.get_linestyle()) + line.get_marker() for line in loss.lines}) == 3
 
 
-def test_a_single_epoch_is_a_point_that_can_be_seen(tmp_path: Path, write_run: Make) -> None:
+def test_a_single_epoch_is_a_point_that_can_be_seen(tmp_path: Path, write_run: "Make") -> None:
     write_run(tmp_path / "a", epochs=1)
     _, figure = _curves(tmp_path)
     axes = _panel(figure, "loss")
@@ -101,9 +95,9 @@ def test_each_setting_is_told_apart_without_colour(sweep: Path) -> None:
 
 def test_a_failed_run_is_a_thin_line_with_a_cross_and_not_in_the_mean(
     tmp_path: Path,
-    write_run: Make,
-    config_of: Make,
-    columns_of: Make,
+    write_run: "Make",
+    config_of: "Make",
+    columns_of: "Make",
 ) -> None:
     for seed in range(3):
         columns = columns_of(8, seed, 0.3, 2)
@@ -121,7 +115,7 @@ def test_a_failed_run_is_a_thin_line_with_a_cross_and_not_in_the_mean(
     assert (cross.get_marker(), cross.get_xdata().tolist()) == ("x", [5])
 
 
-def test_a_mean_goes_as_far_as_all_its_runs(tmp_path: Path, write_run: Make, config_of: Make) -> None:
+def test_a_mean_goes_as_far_as_all_its_runs(tmp_path: Path, write_run: "Make", config_of: "Make") -> None:
     for seed, epochs in enumerate((4, 7)):
         write_run(tmp_path / f"s{seed}", epochs=epochs, config=config_of(seed=seed))
     _, figure = _curves(tmp_path)
@@ -130,9 +124,9 @@ def test_a_mean_goes_as_far_as_all_its_runs(tmp_path: Path, write_run: Make, con
 
 def test_a_regression_has_no_panel_of_accuracy_and_pruning_one_of_parameters(
     tmp_path: Path,
-    write_run: Make,
-    columns_of: Make,
-    config_of: Make,
+    write_run: "Make",
+    columns_of: "Make",
+    config_of: "Make",
 ) -> None:
     for seed, name in enumerate(("none", "scalp")):
         columns = columns_of(6, seed, 0.3, 1)
@@ -148,8 +142,8 @@ def test_a_regression_has_no_panel_of_accuracy_and_pruning_one_of_parameters(
 
 def test_losses_over_many_decades_are_on_a_logarithmic_scale(
     tmp_path: Path,
-    write_run: Make,
-    columns_of: Make,
+    write_run: "Make",
+    columns_of: "Make",
 ) -> None:
     columns = columns_of(4, 0, 0.3, 1)
     columns["epochs"]["train_loss"] = np.array([1e6, 10, 1, 0.1])
@@ -158,7 +152,7 @@ def test_losses_over_many_decades_are_on_a_logarithmic_scale(
 
 
 @pytest.fixture
-def many(tmp_path: Path, write_run: Make, config_of: Make) -> Path:
+def many(tmp_path: Path, write_run: "Make", config_of: "Make") -> Path:
     for number in range(24):
         config = config_of(
             exchange__name=["sync", "gossip", "persyn"][number % 3], optimizer__lr=0.01 * (1 + number // 3)
@@ -178,7 +172,7 @@ def test_many_settings_are_coloured_by_one_key(many: Path) -> None:
     assert len({line.get_color() for line in lines}) == 3
 
 
-def test_many_values_of_one_number_are_a_scale_of_colours(tmp_path: Path, write_run: Make, config_of: Make) -> None:
+def test_many_values_of_one_number_are_a_scale_of_colours(tmp_path: Path, write_run: "Make", config_of: "Make") -> None:
     for number in range(10):
         write_run(tmp_path / f"r{number}", epochs=2, config=config_of(optimizer__lr=10.0**-number))
     records, figure = _curves(tmp_path)
@@ -187,7 +181,7 @@ def test_many_values_of_one_number_are_a_scale_of_colours(tmp_path: Path, write_
     assert any(axes.get_xlabel() == "optimizer.lr" for axes in figure.axes)
 
 
-def test_many_names_keep_the_first_and_grey_the_rest(tmp_path: Path, write_run: Make, config_of: Make) -> None:
+def test_many_names_keep_the_first_and_grey_the_rest(tmp_path: Path, write_run: "Make", config_of: "Make") -> None:
     for number in range(12):
         write_run(tmp_path / f"r{number}", epochs=2, config=config_of(model__name=f"net{number}"))
     appearance = assign_styles(group_runs(load(tmp_path).runs))
@@ -208,7 +202,7 @@ def test_the_profile_is_a_bar_a_run_of_seconds_and_shares(sweep: Path) -> None:
     assert [tick.get_text() for tick in left.get_yticklabels()][:2] == ["easgd, 2, 0", "easgd, 2, 1"]
 
 
-def test_the_profile_of_many_runs_is_a_bar_a_setting(tmp_path: Path, write_run: Make, config_of: Make) -> None:
+def test_the_profile_of_many_runs_is_a_bar_a_setting(tmp_path: Path, write_run: "Make", config_of: "Make") -> None:
     for number in range(30):
         config = config_of(seed=number % 10, exchange__name=["sync", "gossip", "persyn"][number // 10])
         write_run(tmp_path / f"r{number}", epochs=2, config=config, state="done" if number % 10 else "failed")
@@ -222,8 +216,8 @@ def test_the_profile_of_many_runs_is_a_bar_a_setting(tmp_path: Path, write_run: 
 
 def test_long_times_are_in_larger_units(
     tmp_path: Path,
-    write_run: Make,
-    columns_of: Make,
+    write_run: "Make",
+    columns_of: "Make",
 ) -> None:
     columns = columns_of(2, 0, 0.3, 1)
     columns["profile"]["backward"][:] = 7200.0
@@ -234,7 +228,7 @@ def test_long_times_are_in_larger_units(
     assert left.containers[2][0].get_width() == pytest.approx(4.0)
 
 
-def test_no_epoch_at_all_is_said_in_words(tmp_path: Path, write_run: Make) -> None:
+def test_no_epoch_at_all_is_said_in_words(tmp_path: Path, write_run: "Make") -> None:
     write_run(tmp_path / "a", epochs=0)
     records = load(tmp_path)
     for figure in (
@@ -257,7 +251,7 @@ def test_figures_are_the_same_bytes_twice_and_leave_the_settings_alone(sweep: Pa
     assert dict(mpl.rcParams) == before
 
 
-def test_a_dollar_in_a_name_is_no_formula(tmp_path: Path, write_run: Make, config_of: Make) -> None:
+def test_a_dollar_in_a_name_is_no_formula(tmp_path: Path, write_run: "Make", config_of: "Make") -> None:
     for name in ("$a^$", "b"):
         write_run(tmp_path / name.strip("$^"), config=config_of(model__name=name))
     records, figure = _curves(tmp_path)

@@ -22,7 +22,7 @@ def test_every_compression_is_timed_without_touching_the_model_or_the_generator(
     assert timed.keys() <= CODEC_S.keys()
     assert min(*timed.values(), step_timing.measure_optimizer(parameters, adaptive=True)) > 0
     assert all(each.grad is None and torch.equal(each, old) for each, old in zip(parameters, before, strict=True))
-    assert all(map(torch.equal, state, rng_state()))
+    assert all(map(torch.equal, state, rng_state(), strict=True))
 
 
 def test_a_large_model_has_a_bounded_sample():

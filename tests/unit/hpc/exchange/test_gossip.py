@@ -153,7 +153,7 @@ def test_a_message_moves_the_receiver_by_its_share_and_momentum_as_asked(momentu
         expected = {"keep": own, "mix": own + (came - own) / 3, "reset": torch.zeros_like(own)}[momentum]
         torch.testing.assert_close(mixed, expected, rtol=1e-6, atol=0)
     for before, after in zip(sender, sender_after, strict=True):  # who sends keeps all
-        assert all(map(torch.equal, before, after))
+        assert all(map(torch.equal, before, after, strict=True))
 
 
 @pytest.mark.parametrize("slices", [2, 5])
@@ -388,7 +388,7 @@ def test_consensus_is_the_weighted_mean_and_each_rank_gets_its_own_back(slices):
         whole, before = run.mean(), bits(run.model)
         with run.exchange.consensus():
             inside = torch.cat([value.reshape(-1) for value in weights_and_buffers(run.model)])
-        assert all(map(torch.equal, bits(run.model), before))
+        assert all(map(torch.equal, bits(run.model), before, strict=True))
         torch.testing.assert_close(inside.double(), whole, rtol=1e-6, atol=1e-6)
         masses = comm.all_gather(run.exchange.push_sum_weights, "masses")
         run.exchange.close()
@@ -434,7 +434,7 @@ def test_alone_it_changes_nothing_and_pauses_as_planned():
         run.restart()
     assert reasons == [(Pause.SAVE, 3), (Pause.EPOCH, 4), (Pause.SAVE, 6), (Pause.EPOCH, 8)]
     with run.exchange.consensus():
-        assert all(map(torch.equal, bits(run.model), before))
+        assert all(map(torch.equal, bits(run.model), before, strict=True))
     assert run.exchange.push_sum_weights == [push_sum.INITIAL_WEIGHT]
     assert (run.exchange.counters.sent, run.exchange.counters.mass) == (0, 1.0)
     assert run.exchange.global_step(5) == 5
@@ -561,6 +561,6 @@ def test_a_rank_that_is_lost_in_the_consensus_leaves_the_others_their_networks()
         comm.all_reduce_ = lose
         with pytest.raises(ConnectionError), run.exchange.consensus():
             pass
-        return all(map(torch.equal, weights_and_buffers(run.model), before))
+        return all(map(torch.equal, weights_and_buffers(run.model), before, strict=True))
 
     assert together(World(2), body) == [True, True]

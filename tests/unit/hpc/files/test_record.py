@@ -311,7 +311,7 @@ def test_a_flipped_bit_is_an_error_and_never_a_wrong_figure(path):
             file.write(damaged)
         try:
             assert contents(path) == whole  # a byte that nothing hangs on
-        except (OSError, RuntimeError, KeyError):
+        except OSError, RuntimeError, KeyError:
             errors += 1
     assert errors > len(content) / 29 / 2
 

@@ -164,7 +164,7 @@ def test_loading_a_run_leaves_the_random_generators_alone(run):
     folder = run("layers", {"variant": "usual"})
     before = rng_state()
     load_finished_run(folder)
-    assert all(map(torch.equal, rng_state(), before))
+    assert all(map(torch.equal, rng_state(), before, strict=True))
 
 
 def test_what_eval_merges_into_weights_is_merged_once(run):

@@ -1,5 +1,6 @@
 """The record has a value or a reason for every key that a file may leave open, and the sizes of the splits."""
 
+import inspect
 import json
 from dataclasses import fields, is_dataclass
 from pathlib import Path
@@ -139,9 +140,7 @@ def open_keys(kind) -> set[tuple[type, str]]:
     """Return the keys of a section that default to null or `auto`, each with the class that declares it."""
     defaults = {field.name: field.default for field in fields(kind)}
     names = [name for name, default in defaults.items() if default is None or (default == "auto" and name != "name")]
-    return {
-        (next(base for base in kind.__mro__ if name in vars(base).get("__annotations__", {})), name) for name in names
-    }
+    return {(next(base for base in kind.__mro__ if name in inspect.get_annotations(base)), name) for name in names}
 
 
 def all_sections(hint=Config) -> set[type]:

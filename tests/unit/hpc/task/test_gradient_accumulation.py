@@ -79,7 +79,7 @@ def test_a_run_stopped_within_an_epoch_ends_with_the_same_bits(tmp_path):
     assert loaded is not None
     restore_checkpoint(resumed, loaded)
     assert (resumed.state.local_steps, resumed.state.progress.step) == (9, 9)
-    assert all(map(torch.equal, rng_state(), kept[-1]))
+    assert all(map(torch.equal, rng_state(), kept[-1], strict=True))
     resumed._train_epoch()
     one, other = (engine.components.model.state_dict() for engine in (went_on, resumed))
     assert all(torch.equal(one[name], other[name]) for name in one)

@@ -108,7 +108,7 @@ def test_the_reduction_is_detected_and_the_random_state_is_kept(name):
     targets, before = problem(task)[2], rng_state()
     found = objective_for(task, loss, targets).reduction
     assert (found.kind, found.ignored_class) == (kind, 0 if name == "ignore_index" else None)
-    assert all(map(torch.equal, rng_state(), before))
+    assert all(map(torch.equal, rng_state(), before, strict=True))
 
 
 @pytest.mark.parametrize(("name", "kind"), [("focal", "mean"), ("class weights", "weighted")])

@@ -146,7 +146,7 @@ def test_custom_metrics_get_their_names_options_and_directions_and_start_afresh(
     }, rel=1e-5)  # fmt: skip
     assert evaluate(metrics, outputs, targets) == found
     assert [metrics.mode(name) for name in ("brier", "row_count", "rows", "perplexity")] == ["min", "max", None, "min"]
-    assert all(map(torch.equal, rng_state(), state))
+    assert all(map(torch.equal, rng_state(), state, strict=True))
 
 
 def test_segmentation_metrics_of_torchmetrics_get_masks():

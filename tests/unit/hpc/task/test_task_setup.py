@@ -166,7 +166,7 @@ def test_the_trial_leaves_a_task_and_the_random_numbers_as_they_were():
     after_task = rng_state()
     build("plain", data=DIGITS)
     assert components.task.user.steps == 0
-    assert all(map(torch.equal, after_task, rng_state()))
+    assert all(map(torch.equal, after_task, rng_state(), strict=True))
 
 
 def faulty(mistake):

@@ -111,7 +111,7 @@ def test_a_uniform_model_loads_by_from_pretrained(name, tmp_path):
     model, example = pruned(name)
     before, random = {key: each.clone() for key, each in model.state_dict().items()}, rng_state()
     assert save_pruned(model, tmp_path)
-    assert all(map(torch.equal, random, rng_state()))
+    assert all(map(torch.equal, random, rng_state(), strict=True))
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
     loaded = type(model).from_pretrained(tmp_path)
     assert count(loaded) <= count(model) < count(build(name)[0]) / 2

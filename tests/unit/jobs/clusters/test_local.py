@@ -1,15 +1,14 @@
 """The local backend: start order, job states, and what happens when a process is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psutil
 import pytest
@@ -38,9 +37,6 @@ from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.state.attempts import CANCELLED, append_mark, read_attempts
 from structlearn.jobs.sweep.state.run_states import HEARTBEAT_TIMEOUT_S
 from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 DEADLINE_S = 300.0
 

@@ -1,7 +1,5 @@
 """CPU and GPU slots: never oversubscribed, acquired all at once, and released when their holder dies."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

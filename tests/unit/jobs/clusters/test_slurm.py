@@ -1,11 +1,10 @@
 """The SLURM backend against fake commands, for the cases that a real SLURM does not produce on demand."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from slurm_commands import slurm_config
@@ -21,9 +20,6 @@ from structlearn.jobs.clusters.slurm import (
 )
 from structlearn.jobs.clusters.slurmjob import SlurmJob
 from structlearn.jobs.sweep.file.resources import Resources
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def counting(tmp_path: Path) -> str:

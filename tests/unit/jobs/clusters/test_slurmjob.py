@@ -1,7 +1,5 @@
 """Inside a SLURM job: which steps it starts, when it requeues itself, and which runs it skips."""
 
-from __future__ import annotations
-
 import errno
 import json
 import math

@@ -1,14 +1,13 @@
 """``structlearn clean`` removes the unneeded checkpoints of finished runs, and no others."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import shutil
 import sys
 import zlib
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -24,9 +23,6 @@ from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.training_runs import SweepRun
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 OLD, NEW = "step-000000010-epoch-00001", "step-r00001-000000007-epoch-00002"
 FILES = {"shared.h5": bytes(300), "rank-0000.h5": bytes(100)}

@@ -1,7 +1,5 @@
 """``structlearn collect``: nothing is lost, gaps are listed, and analysis reads the file like the folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """``structlearn status``: the table of a sweep's runs."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

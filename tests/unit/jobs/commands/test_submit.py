@@ -1,7 +1,5 @@
 """``structlearn submit``, ``status`` and ``retry`` with the debug backend."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,14 +1,12 @@
 """The job controller: restarts, giving up after repeated failures, and stop signals."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -25,9 +23,6 @@ from structlearn.jobs.sweep.state.attempts import (
     read_attempts,
 )
 from structlearn.jobs.sweep.state.provenance import code_version
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 # Ranks that end as their run's folder says, line by line: one line for each start.
 RANKS = """

@@ -222,7 +222,7 @@ def test_who_starts_ranks_and_is_killed_leaves_none(tmp_path: Path) -> None:
     def has_ended() -> bool:
         try:
             return rank.read_text().rpartition(")")[2].split()[0] == "Z"
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return True
 
     wait_until(has_ended)

@@ -1,7 +1,5 @@
 """Expanding a sweep file: the runs, their order and ids, and the messages for invalid files."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from typing import Any

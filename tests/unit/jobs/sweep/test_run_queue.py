@@ -104,7 +104,7 @@ class Lab:
         name = name or next(iter(self.jobs))
         try:
             next(self.jobs[name])
-        except (StopIteration, KilledError):
+        except StopIteration, KilledError:
             del self.jobs[name]
 
     def finish(self) -> list[int]:

@@ -1,12 +1,10 @@
 """Run states for every combination of folder contents and scheduler state; the sweep folder."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import h5py
 import pytest
@@ -26,9 +24,6 @@ from structlearn.jobs.sweep.state.sweep_folder import (
     Submission,
     SweepFolder,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 NOW = 1e9
 FRESH, OLD = {"heartbeat": NOW - 1}, {"heartbeat": NOW - HEARTBEAT_TIMEOUT_S - 1}

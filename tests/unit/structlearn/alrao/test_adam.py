@@ -1,7 +1,5 @@
 """Adam with one rate a unit: torch's steps where all rates are one, and the formulas where they differ."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """K output layers in one: their answers, and gradients as of K separate layers."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from devices import DEVICE

@@ -1,7 +1,5 @@
 """Learning rates: how units draw them and how heads share the interval out."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

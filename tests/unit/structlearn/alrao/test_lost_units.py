@@ -1,7 +1,5 @@
 """Units and heads that would spoil the rest are lost; what is not finite moves nobody; no step waits for a device."""
 
-from __future__ import annotations
-
 import math
 from contextlib import nullcontext
 from types import SimpleNamespace

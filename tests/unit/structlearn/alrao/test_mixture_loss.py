@@ -1,7 +1,5 @@
 """The mixture's loss, against the definition and against autograd."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

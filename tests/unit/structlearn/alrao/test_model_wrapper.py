@@ -1,7 +1,5 @@
 """A network under Alrao: against K separate output layers, mixed by hand, with gradients by autograd."""
 
-from __future__ import annotations
-
 import copy
 import math
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """SGD with one rate a unit: torch's steps where all rates are one, and a plain loop where they differ."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

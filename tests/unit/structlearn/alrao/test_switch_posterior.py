@@ -1,7 +1,5 @@
 """The switch: equal to the sum over all sequences of predictors, and what holds whatever it is told."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise, product
 

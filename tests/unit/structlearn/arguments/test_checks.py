@@ -1,7 +1,5 @@
 """Names, numbers and intervals that are refused, with a word on what is allowed."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

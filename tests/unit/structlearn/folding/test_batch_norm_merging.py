@@ -1,7 +1,5 @@
 """BatchNorms merged into the layers before them: the same function, and only where that is right."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from devices import rng_state

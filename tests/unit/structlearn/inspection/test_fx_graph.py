@@ -1,7 +1,5 @@
 """What a normalisation normalises, and which layer the answer comes from."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

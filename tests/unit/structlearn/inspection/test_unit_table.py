@@ -1,7 +1,5 @@
 """The table of units: which parameter belongs to which, for every layer and every model."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """Which parameters weight decay acts on, and that it does so in any training."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

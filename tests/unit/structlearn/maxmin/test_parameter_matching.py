@@ -1,7 +1,5 @@
 """MaxMin with as many parameters as ReLU: counts, widths, which units go, how layers start."""
 
-from __future__ import annotations
-
 import copy
 from itertools import pairwise
 from typing import Any

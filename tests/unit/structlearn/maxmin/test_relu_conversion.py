@@ -1,9 +1,7 @@
 """MaxMin for ReLU at equal width: what a network computes stays; each layer's old weights meet their channels."""
 
-from __future__ import annotations
-
 import copy
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 import torch
@@ -15,10 +13,6 @@ from torch.nn import functional as F  # noqa: N812
 from structlearn.maxmin import MaxMin, convert
 from structlearn.models import MODELS, build
 from tests.support.surgery import assert_equal, stir
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 SHAPES = {"mlp": (3, 4, 5), "cvnn": (3, 16, 17), "cnn": (3, 8, 9), "lenet": (1, 12, 13)}
 SUMS = {"resnet18", "resnet50", "resnet101"}  # activated sums go on as shortcuts

@@ -1,7 +1,5 @@
 """What cannot be converted is named, with what to do; and nothing has changed."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -48,7 +48,7 @@ def test_a_run_has_the_options_and_defaults_of_prepare(name):
     assert isinstance(found, type(method))
     assert {key: getattr(found, key) for key in options(method)} == options(method)
     if type(found) is not type(method):  # a run may add keys, but defines none of the method's again
-        assert not vars(type(found)).get("__annotations__", {}).keys() & options(method).keys()
+        assert not inspect.get_annotations(type(found)).keys() & options(method).keys()
 
 
 def test_a_run_averages_as_prepare_does():

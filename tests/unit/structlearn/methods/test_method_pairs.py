@@ -1,7 +1,5 @@
 """Pairs of methods on one small network: each acts as it does alone."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

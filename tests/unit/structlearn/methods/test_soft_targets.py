@@ -1,7 +1,5 @@
 """Targets that are probabilities of classes, as mixed images have them, with every method."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,9 +1,8 @@
 """What every model does: shapes, gradients, width, seeds, tracing, options."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
+from collections.abc import Callable
 from functools import cache
 from inspect import signature
 from typing import TYPE_CHECKING
@@ -15,8 +14,6 @@ from torch import Tensor, fx, nn
 from structlearn.models import ACTIVATIONS, MODELS, Net, activations, build
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     OnMeta = Callable[..., Net]
 
 IMAGENET = (3, 224, 224)
@@ -135,7 +132,7 @@ def test_gradients_reach_every_parameter(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_width_scales_every_hidden_size(name: str, on_meta: OnMeta) -> None:
+def test_width_scales_every_hidden_size(name: str, on_meta: "OnMeta") -> None:
     one, three = (on_meta(name, SMALL[name], 5, width=w) for w in (1, 3))
     kinds = (nn.Conv2d, nn.Linear, nn.LSTM, nn.Embedding)
 
@@ -249,7 +246,7 @@ def test_gain_counts_the_channels_that_come_out(maxmin: str) -> None:
 
 
 @pytest.mark.parametrize("name", [n for n in MODELS if n != "lstm"])
-def test_the_activation_asked_for_is_the_only_one(name: str, on_meta: OnMeta) -> None:
+def test_the_activation_asked_for_is_the_only_one(name: str, on_meta: "OnMeta") -> None:
     model = on_meta(name, SMALL[name], 5, activation="gelu")
     assert layers(model, nn.GELU)
     assert not layers(model, (nn.ReLU, nn.ReLU6, nn.SiLU))
@@ -257,7 +254,7 @@ def test_the_activation_asked_for_is_the_only_one(name: str, on_meta: OnMeta) ->
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_dropout_is_there_when_asked_for(name: str, on_meta: OnMeta) -> None:
+def test_dropout_is_there_when_asked_for(name: str, on_meta: "OnMeta") -> None:
     assert layers(on_meta(name, SMALL[name], 5, dropout=0.0), nn.Dropout) == []
     drops = layers(on_meta(name, SMALL[name], 5, dropout=0.3), nn.Dropout)
     assert drops
@@ -265,7 +262,7 @@ def test_dropout_is_there_when_asked_for(name: str, on_meta: OnMeta) -> None:
 
 
 @pytest.mark.parametrize("name", TWO_FORMS)
-def test_auto_takes_the_imagenet_form_from_96_pixels_on(name: str, on_meta: OnMeta) -> None:
+def test_auto_takes_the_imagenet_form_from_96_pixels_on(name: str, on_meta: "OnMeta") -> None:
     def described(side: int, stem: str) -> str:
         return str(on_meta(name, (3, side, side + 9), 5, stem=stem))
 
@@ -290,7 +287,7 @@ def test_mlp_batch_norm_stands_before_each_activation() -> None:
     assert kinds == ["Flatten", "Linear", "BatchNorm1d", "ReLU", "Linear", "BatchNorm1d", "ReLU"]
 
 
-def test_cnn_and_vgg_take_hidden_layers(on_meta: OnMeta) -> None:
+def test_cnn_and_vgg_take_hidden_layers(on_meta: "OnMeta") -> None:
     model = build("cnn", (1, 28, 28), 10, channels=[8, 6], hidden=[], width=0.5)
     assert [c.out_channels for c in layers(model, nn.Conv2d)] == [4, 3]
     assert model.head.in_features == 3 * 7 * 7

@@ -1,19 +1,14 @@
 """What the models refuse, and that the message says what to do."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import pytest
 import torch
 
-from structlearn.models import build
+from structlearn.models import Net, build
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.models import Net
-
     OnMeta = Callable[..., Net]
 
 CIFAR = (3, 32, 32)
@@ -81,7 +76,7 @@ SMALLEST = [
 
 
 @pytest.mark.parametrize(("name", "stem", "least"), SMALLEST)
-def test_smallest_image_is_named_and_works(name: str, stem: str, least: int, on_meta: OnMeta) -> None:
+def test_smallest_image_is_named_and_works(name: str, stem: str, least: int, on_meta: "OnMeta") -> None:
     options = {} if stem == "auto" else {"stem": stem}
     wanted = rf"{name} got images of {least + 5} x {least - 1} pixels.*smallest is {least} x {least}"
     with pytest.raises(ValueError, match=wanted):

@@ -1,7 +1,5 @@
 """`llama`: against transformers' class, its start, its options and pruning."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

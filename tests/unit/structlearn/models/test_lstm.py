@@ -1,16 +1,9 @@
 """The language model: causal, stateless between calls, and the same as torch's stacked LSTM."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import torch
 from torch import nn
 
-from structlearn.models import build
-
-if TYPE_CHECKING:
-    from structlearn.models import Net
+from structlearn.models import Net, build
 
 
 def recurrent(model: Net) -> list[nn.LSTM]:

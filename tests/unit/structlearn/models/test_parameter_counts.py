@@ -1,19 +1,14 @@
 """Numbers of parameters, against the published ones."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import torch
 
-from structlearn.models import MODELS, build, width_for
+from structlearn.models import MODELS, Net, build, width_for
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from structlearn.models import Net
-
     OnMeta = Callable[..., Net]
 
 CIFAR = (3, 32, 32)
@@ -81,14 +76,14 @@ def test_every_model_is_counted() -> None:
 
 
 @pytest.mark.parametrize("case", COUNTS, ids=str)
-def test_parameter_count_is_the_published_one(case: tuple[Any, ...], on_meta: OnMeta) -> None:
+def test_parameter_count_is_the_published_one(case: tuple[Any, ...], on_meta: "OnMeta") -> None:
     name, shape, outputs, options, count = case
     assert parameters(on_meta(name, shape, outputs, **options)) == count
 
 
 @pytest.mark.parametrize(("name", "shape", "outputs", "thousands"), TEN_HEADS)
 def test_ten_heads_give_the_counts_of_the_thesis(
-    name: str, shape: tuple[int, ...], outputs: int, thousands: int, on_meta: OnMeta
+    name: str, shape: tuple[int, ...], outputs: int, thousands: int, on_meta: "OnMeta"
 ) -> None:
     model = on_meta(name, shape, outputs)
     assert round((parameters(model) + 9 * parameters(model.head)) / 1000) == thousands
@@ -96,7 +91,7 @@ def test_ten_heads_give_the_counts_of_the_thesis(
 
 @pytest.mark.parametrize("name", ["mlp", "cnn", "vgg11", "resnet18", "lstm"])
 @pytest.mark.parametrize("wanted", [40_000, 300_000])
-def test_no_other_factor_comes_nearer_to_so_many_parameters(name: str, wanted: int, on_meta: OnMeta) -> None:
+def test_no_other_factor_comes_nearer_to_so_many_parameters(name: str, wanted: int, on_meta: "OnMeta") -> None:
     shape = {"mlp": (64,), "lstm": (70,)}.get(name, CIFAR)
     found = width_for(name, shape, 10, parameters=wanted)
     assert parameters(on_meta(name, shape, 10, width=found.value)) == found.parameters
@@ -105,7 +100,7 @@ def test_no_other_factor_comes_nearer_to_so_many_parameters(name: str, wanted: i
         assert abs(other - wanted) >= abs(found.parameters - wanted)
 
 
-def test_activations_are_compared_at_one_number_of_parameters(on_meta: OnMeta) -> None:
+def test_activations_are_compared_at_one_number_of_parameters(on_meta: "OnMeta") -> None:
     """Blot 2018, table 3.1: only the filters vary."""
     relu, maxmin = (
         width_for("cnn", CIFAR, 10, parameters=600_000, vary="channels", hidden=[64], activation=activation)

@@ -1,8 +1,7 @@
 """WELDON's pooling: against numpy, and with every method that takes a network."""
 
-from __future__ import annotations
-
 import copy
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -20,8 +19,6 @@ from structlearn.scala import adopt, unscaled
 from structlearn.structure import Plan, Structure, verify
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     OnMeta = Callable[..., Net]
 
 # Width, and the smallest image of which 2 x 2 positions or more are left.
@@ -85,7 +82,7 @@ def test_every_network_that_ends_in_a_mean_takes_it(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NETWORKS)
-def test_it_has_as_many_parameters_as_with_the_mean(name: str, on_meta: OnMeta) -> None:
+def test_it_has_as_many_parameters_as_with_the_mean(name: str, on_meta: "OnMeta") -> None:
     mean, weldon = (on_meta(name, (3, 32, 32), 10, pooling=pooling) for pooling in ("mean", "weldon"))
     assert sum(each.numel() for each in mean.parameters()) == sum(each.numel() for each in weldon.parameters())
     assert mean.training
@@ -153,6 +150,6 @@ def test_scala_scales_the_head_s_inputs_and_gives_it_back() -> None:
     torch.testing.assert_close(unscaled(model)(x), said, rtol=1e-3, atol=1e-4)
 
 
-def test_its_units_are_those_of_the_network_with_the_mean(on_meta: OnMeta) -> None:
+def test_its_units_are_those_of_the_network_with_the_mean(on_meta: "OnMeta") -> None:
     mean, weldon = (on_meta("resnet18", (3, 32, 32), 10, pooling=pooling) for pooling in ("mean", "weldon"))
     assert build_unit_table(mean).layers == build_unit_table(weldon).layers

@@ -3,8 +3,6 @@
 Neither library is installed for the tests. Their networks are written out below, by the names that their weights have.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """`vit` and `gpt`: against torch's own layers, causality, options, pruning and learning."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

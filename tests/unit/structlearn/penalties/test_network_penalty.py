@@ -348,7 +348,7 @@ def test_after_a_cut_it_is_that_of_the_network_as_it_is_now(name, factors):
             parameter.grad = torch.zeros_like(parameter)
         each.regularise()
         gradients.append([parameter.grad for parameter in net.parameters()])
-    assert all(map(torch.equal, *gradients))
+    assert all(map(torch.equal, *gradients, strict=True))
     conv, hidden, last = (array(net[number].weight) for number in (0, 3, 5))
     layers = {"0": [(*rows(conv), 9)], "3": [(*rows(hidden), 8)], "5": [(*rows(last), 3)]}
     assert penalty.value().item() == pytest.approx(0.1 * by_hand(layers, name, factors), rel=1e-5)

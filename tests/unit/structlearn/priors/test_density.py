@@ -1,7 +1,5 @@
 """Priors: normaliser, density and moments against scipy's distributions."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

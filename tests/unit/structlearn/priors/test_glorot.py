@@ -1,7 +1,5 @@
 """The strength of a penalty (Wolinski 2020, table 4.1, and others): closed forms, and moments from scipy."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

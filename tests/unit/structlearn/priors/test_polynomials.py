@@ -1,7 +1,5 @@
 """Polynomial penalties: division by the characteristic function, recognition, words."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Posteriors: moments, entropies, characteristic functions, and what is seen of the theorem's conditions."""
 
-from __future__ import annotations
-
 import math
 from functools import cache
 

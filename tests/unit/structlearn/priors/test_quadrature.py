@@ -1,7 +1,5 @@
 """Integrals over a half-line: of any scale, narrow, far, with kinks, with heavy tails, and those that diverge."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

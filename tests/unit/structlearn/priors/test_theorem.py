@@ -1,7 +1,5 @@
 """Theorem 1: which penalties are KL divergences; each prior checked by scipy's quadrature, from scratch."""
 
-from __future__ import annotations
-
 import functools
 import math
 

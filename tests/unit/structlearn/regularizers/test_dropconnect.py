@@ -1,7 +1,5 @@
 """DropConnect: its expectation over all masks, its gradient, one mask a batch, and every kind of layer."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from itertools import product

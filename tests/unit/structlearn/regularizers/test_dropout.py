@@ -1,7 +1,5 @@
 """Dropout before layers: its expectation over all masks, where it acts, and that evaluation goes without."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from itertools import product

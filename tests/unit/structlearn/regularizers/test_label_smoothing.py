@@ -1,7 +1,5 @@
 """Label smoothing against torch's own."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn

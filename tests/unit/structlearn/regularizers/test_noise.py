@@ -1,7 +1,5 @@
 """Noise on inputs, weights and labels: its size, its gradient, its chances; none in evaluation."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from typing import Any

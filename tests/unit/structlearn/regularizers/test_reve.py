@@ -1,7 +1,5 @@
 """REVE: its loss by numpy from the source, its projection, its state, and every kind of output layer."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from typing import Any

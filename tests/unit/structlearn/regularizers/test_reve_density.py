@@ -1,7 +1,5 @@
 """The density of samples under Gaussians fitted to them: its value by numpy and scipy, its gradient by autograd."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

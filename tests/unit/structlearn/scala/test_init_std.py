@@ -1,7 +1,5 @@
 """`init_std` changes how fast scaled layers before a BatchNorm learn, and nothing else."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

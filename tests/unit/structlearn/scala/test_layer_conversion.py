@@ -1,7 +1,5 @@
 """Any network becomes a scaled one, keeps its function or starts anew, and comes back plain."""
 
-from __future__ import annotations
-
 import copy
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Scaled layers: their function, their steps, other factors under way."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

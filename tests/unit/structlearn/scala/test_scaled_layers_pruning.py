@@ -1,7 +1,5 @@
 """Scaled networks have the units of their plain ones, their factors go with them, and cuts and new factors mix."""
 
-from __future__ import annotations
-
 import copy
 from functools import cache
 

@@ -1,7 +1,5 @@
 """The sequences of scaling factors: closed forms, and the rule for their sum."""
 
-from __future__ import annotations
-
 from math import log, pi, sqrt
 
 import pytest

@@ -191,7 +191,7 @@ def test_live_weights_are_those_on_a_path_and_every_layer_has_one(seed):
     assert all(level.live.values())
     smaller = pruned(net, made.masks.kept, example=torch.randn(8, 12))
     assert list(smaller.structure.widths.values()) == [int(each.any(1).sum()) for each in live[:-1]]
-    assert all(map(torch.equal, smaller.masks.whole.values(), made.masks.kept.values()))
+    assert all(map(torch.equal, smaller.masks.whole.values(), made.masks.kept.values(), strict=True))
     assert [int(each.sum()) for each in smaller.masks.kept.values()] == list(level.live.values())
 
 

@@ -1,7 +1,5 @@
 """Networks that are looked at in ways of their own: squeezed, packed, not copied, with numbers drawn at random."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

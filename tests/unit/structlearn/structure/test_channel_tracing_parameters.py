@@ -1,7 +1,5 @@
 """Parameters that are no layer's: learned states are cut with their cells; what is a part of a tensor ties down."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,18 +1,12 @@
 """Sums over the places of units, and what is carried across a cut."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 import torch
 from torch import Tensor, nn
 
 from structlearn.scala import adopt
 from structlearn.structure import Plan, Structure
-
-if TYPE_CHECKING:
-    from structlearn.structure.label_tracker import Role
+from structlearn.structure.label_tracker import Role
 
 
 def mlp() -> tuple[nn.Module, Tensor]:

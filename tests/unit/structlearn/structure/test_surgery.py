@@ -1,7 +1,5 @@
 """Units that do nothing are cut, and nothing changes (any network, random plans)."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 

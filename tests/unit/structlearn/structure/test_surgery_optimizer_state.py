@@ -1,9 +1,7 @@
 """What the optimiser carries is cut with the network: training goes on as if the other units had been masked."""
 
-from __future__ import annotations
-
 import copy
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import numpy as np
 import pytest
@@ -16,9 +14,6 @@ from structlearn import alrao
 from structlearn.models import build
 from structlearn.structure import Plan, Structure
 from structlearn.structure.verify import outgoing_entries, random_plan, zero_entries
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 NETS = {
     "lenet": ((1, 12, 12), {}),

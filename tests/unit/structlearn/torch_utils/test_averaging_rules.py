@@ -18,4 +18,4 @@ def test_each_tensor_is_judged_as_a_whole_and_apart_from_its_neighbors(joined_nu
         torch._foreach_add_([statistic, *tensors], 1)
         statistic[2] = torch.nan
     assert statistic.tolist() == [2, 3, 3]
-    assert all(map(torch.equal, tensors, constants))
+    assert all(map(torch.equal, tensors, constants, strict=True))

@@ -1,12 +1,11 @@
 """The contexts that restore a model: each undoes what it promises, also after an exception."""
 
-from __future__ import annotations
-
 import copy
 import random
+from collections.abc import Callable
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pytest
@@ -24,9 +23,6 @@ from structlearn.torch_utils.restore_state import (
     trial_pass,
     use_buffer_copies,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 MODEL_CONTEXTS = [trial_pass, use_buffer_copies, preserve_weights]
 

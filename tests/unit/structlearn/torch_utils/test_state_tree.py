@@ -48,7 +48,7 @@ def same(one: Any, other: Any) -> bool:
             same(one[key], other[key]) for key in one
         )
     if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(same, one, other))
+        return len(one) == len(other) and all(map(same, one, other, strict=True))
     return one == other
 
 

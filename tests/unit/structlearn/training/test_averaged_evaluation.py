@@ -156,7 +156,7 @@ def test_loaded_weights_begin_a_new_average():
     run = train(prepared())
     best = run.export_model()
     train(run).model.load_state_dict(best.state_dict())
-    assert all(map(torch.equal, run.export_model().parameters(), best.parameters()))
+    assert all(map(torch.equal, run.export_model().parameters(), best.parameters(), strict=True))
 
 
 def test_copies_and_pickles_of_an_evaluated_model_keep_the_average_and_leave_it_alone():

@@ -156,7 +156,7 @@ def test_a_resume_is_exact_or_warns_that_close_has_dropped_the_training_weights(
     other.load_state_dict(through_file(model.state_dict()))
     resumed.load_state_dict(through_file(optimizer.state_dict()))
     train(other, resumed, start=3, stop=5)
-    is_exact = all(map(torch.equal, other.parameters(), whole.parameters()))
+    is_exact = all(map(torch.equal, other.parameters(), whole.parameters(), strict=True))
     assert is_exact == (not (has_average and is_closed))
     assert ["close()" in message for message in caplog.messages] == [True] * (not is_exact)
 

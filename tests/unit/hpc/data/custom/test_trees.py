@@ -149,7 +149,7 @@ def test_random_numbers_follow_from_the_position(load_custom: Loaded, user_modul
     data = load_custom(Samples(sample), collate="mine:collate")
     before = rng_state(), random.getstate()
     whole, later, other = (list(loader(data).epoch_batches(*each)) for each in ((0, 0), (0, 3), (1, 0)))
-    assert all(map(torch.equal, rng_state(), before[0]))
+    assert all(map(torch.equal, rng_state(), before[0], strict=True))
     assert random.getstate() == before[1]
     same(whole[3:], later)
     assert len({float(each["mask"]) for each in whole + other}) == 2 * len(whole)

@@ -101,13 +101,13 @@ def test_what_goes_beside_a_tensor_is_pruned_as_it_is(shapes, slices, seed):
     plain, parts = slice_views(values, slices), slice_views(values, slices, others)
     for before, part in zip(plain, parts, strict=True):
         own, more = part[: len(before)], part[len(before) :]
-        assert all(map(torch.equal, before, own))
+        assert all(map(torch.equal, before, own, strict=True))
         expected = [
             factor * view for view in own for factor in (10.0, 100.0)
             if any(view.untyped_storage().data_ptr() == value.untyped_storage().data_ptr() for value in values[::2])
         ]  # fmt: skip
         assert len(more) == len(expected)
-        assert all(map(torch.equal, more, expected))
+        assert all(map(torch.equal, more, expected, strict=True))
 
 
 @given(SHAPES, st.integers(1, 9), st.integers(0, 1000))

@@ -73,7 +73,7 @@ def test_factors_of_one_give_the_bits_of_a_single_strength():
         shade = Shade(net, X, strength=0.3, factors=factors)
         (net(X).sum() + shade.loss()).backward()
         found.append([*(each.grad for each in net.parameters()), *net.buffers()])
-    assert all(map(torch.equal, *found))
+    assert all(map(torch.equal, *found, strict=True))
 
 
 @pytest.mark.parametrize("factors", [{"first": 0.5, "second": 3}, {"second": 3}])
