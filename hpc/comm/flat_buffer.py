@@ -66,13 +66,13 @@ def copy_all(into: Sequence[torch.Tensor], source: Sequence[torch.Tensor]) -> No
     if not into and not source:  # torch rejects empty lists
         return
     if into[0].is_cpu:
-        torch._foreach_copy_(list(into), list(source))
+        torch.foreach.copy_(list(into), list(source))
         return
     # On CUDA, some versions of torch write all tensors of a list in the dtype of the first.
     pairs = list(zip(into, source, strict=True))
     for dtype in dict.fromkeys(target.dtype for target in into):
         targets, values = zip(*(pair for pair in pairs if pair[0].dtype == dtype), strict=True)
-        torch._foreach_copy_(targets, values)
+        torch.foreach.copy_(targets, values)
 
 
 def split_like(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:

@@ -76,8 +76,8 @@ class DownpourStrategy(ParameterServerExchange):
     def _apply_reply(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
         assert self._base_weights is not None
         base = split_like(self._base_weights, self._weights)
-        torch._foreach_sub_(self._weights, base)  # updates since the request; if none, w_m becomes exactly w_0
-        torch._foreach_add_(self._weights, weights)
+        torch.foreach.sub_(self._weights, base)  # updates since the request; if none, w_m becomes exactly w_0
+        torch.foreach.add_(self._weights, weights)
         copy_all(base, weights)
         if statistics:
             own = torch.cat(self._statistics)

@@ -103,14 +103,14 @@ class SyncEasgdStrategy(SynchronousExchange):
         self._bindings.restore()
         with torch.no_grad():
             copy_all(pulls, self._values)
-            torch._foreach_sub_(pulls, self._center)
-            torch._foreach_mul_(pulls, self._alpha)
+            torch.foreach.sub_(pulls, self._center)
+            torch.foreach.mul_(pulls, self._alpha)
             for value, pull in zip(self._values, pulls, strict=True):
                 if value in self._untrained:
                     pull.nan_to_num_(0.0, 0.0, 0.0).add_(0.0)  # infinite entries stay, and so does -0.0
-            torch._foreach_sub_(self._values, pulls)
+            torch.foreach.sub_(self._values, pulls)
             self._average(buffer, pulls, "average the elastic differences")
-            torch._foreach_add_(self._center, pulls, alpha=self.comm.size)
+            torch.foreach.add_(self._center, pulls, alpha=self.comm.size)
         self._update_spectral_norms()
         self.counters.count_all_reduce(buffer.nbytes)
 
@@ -171,7 +171,7 @@ class AsyncEasgdStrategy(ParameterServerExchange):
         measured[:] = old
 
     def _apply_reply(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
-        torch._foreach_sub_(self._weights, weights)
+        torch.foreach.sub_(self._weights, weights)
         for local, center in zip(self._statistics, statistics, strict=True):
             local.lerp_(center.to(local.dtype), self._alpha)
 

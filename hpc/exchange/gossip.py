@@ -309,7 +309,7 @@ class GossipStrategy(AsynchronousExchange):
         total = push_sum.INITIAL_WEIGHT * self.comm.size
         for part, weight in zip(self.slices(values), self.push_sum_weights, strict=True):
             if part:
-                torch._foreach_mul_(part, weight / total)
+                torch.foreach.mul_(part, weight / total)
         for flat in self._host_parts(values):
             self.comm.all_reduce_(flat, "evaluate the weighted mean of all ranks")
 

@@ -15,5 +15,5 @@ class GradientAveraging(Exchange):
         """Weight the ranks by their shares. Running statistics then lag as many steps behind as with equal ones."""
         if self.relative_share != 1:
             with torch.no_grad():
-                torch._foreach_mul_(values, self.relative_share)
+                torch.foreach.mul_(values, self.relative_share)
         super()._to_consensus(values)

@@ -300,10 +300,10 @@ class Exchange(ABC):
     def _average_over_workers(self, values: list[torch.Tensor]) -> None:
         """Average values over the ranks that train, in place."""
         if not self.is_worker:
-            torch._foreach_zero_(values)
+            torch.foreach.zero_(values)
         self._average(self._coalesce(values), values, "merge the ranks' weight averages")
         if self.num_workers < self.comm.size:
-            torch._foreach_mul_(values, self.comm.size / self.num_workers)
+            torch.foreach.mul_(values, self.comm.size / self.num_workers)
 
     def restructure(self, carry: CutTransform) -> None:
         """Prune the strategy's own tensors, after the model and the optimizer state have been pruned.

@@ -65,20 +65,20 @@ class Adam(PerUnit):
         first, second = group["betas"]
         gradients = self._add_weight_decay(group["weight_decay"], parameters, gradients)
         means, squares = self._running_averages(parameters, "exp_avg"), self._running_averages(parameters, "exp_avg_sq")
-        torch._foreach_lerp_(means, gradients, 1 - first)
-        torch._foreach_mul_(squares, second)
-        torch._foreach_addcmul_(squares, gradients, gradients, 1 - second)
+        torch.foreach.lerp_(means, gradients, 1 - first)
+        torch.foreach.mul_(squares, second)
+        torch.foreach.addcmul_(squares, gradients, gradients, value=1 - second)
         counts = self._count_steps(parameters)
-        directions = torch._foreach_sqrt(squares)
+        directions = torch.foreach.sqrt(squares)
         # m / (1 - first^t) / (sqrt(s / (1 - second^t)) + eps), with the first divisor moved into the second
-        torch._foreach_mul_(directions, [(1 - first**count) / (1 - second**count) ** 0.5 for count in counts])
-        torch._foreach_add_(directions, [group["eps"] * (1 - first**count) for count in counts])
-        torch._foreach_reciprocal_(directions)
-        torch._foreach_mul_(directions, means)
+        torch.foreach.mul_(directions, [(1 - first**count) / (1 - second**count) ** 0.5 for count in counts])
+        torch.foreach.add_(directions, [group["eps"] * (1 - first**count) for count in counts])
+        torch.foreach.reciprocal_(directions)
+        torch.foreach.mul_(directions, means)
         return list(directions), 1.0
 
     def _count_steps(self, parameters: list[Tensor]) -> list[float]:
         """Return the number of steps of each parameter, this one included; counted on the host, as in torch."""
         counts = [self.state[parameter].setdefault("step", torch.zeros((), device="cpu")) for parameter in parameters]
-        torch._foreach_add_(counts, 1.0)
+        torch.foreach.add_(counts, 1.0)
         return [float(to_backend_array(count)) for count in counts]

@@ -138,7 +138,7 @@ class PerUnit(Optimizer, OptimizerTraits):
         chosen = ([each[position] for position in positions] for each in (gradients, parameters))
         decayed = gradients.copy()
         for position, value in zip(
-            positions, torch._foreach_add(*chosen, alpha=decay) if positions else (), strict=True
+            positions, torch.foreach.add(*chosen, alpha=decay) if positions else (), strict=True
         ):
             decayed[position] = value
         return decayed
@@ -153,7 +153,7 @@ class PerUnit(Optimizer, OptimizerTraits):
         ends with the first, which the next forward pass needs first.
         """
         if self._delayed_flags is None:
-            torch._foreach_addcmul_(parameters[::-1], directions[::-1], rates[::-1], value=value)
+            torch.foreach.addcmul_(parameters[::-1], directions[::-1], rates[::-1], value=value)
             return
         wholes = [parameter.shape == rate.shape for parameter, rate in zip(parameters, rates, strict=True)]
         for whole in (True, False):
@@ -162,7 +162,7 @@ class PerUnit(Optimizer, OptimizerTraits):
                 moved, along, far = (
                     [each[position] for position in chosen] for each in (parameters, directions, rates)
                 )
-                torch._foreach_addcmul_(moved, along, far, value=value)
+                torch.foreach.addcmul_(moved, along, far, value=value)
 
     def _clipped_rates(
         self, parameters: list[Tensor], directions: list[Tensor], positions: list[int], factor: float
@@ -172,7 +172,7 @@ class PerUnit(Optimizer, OptimizerTraits):
         if self._clip is None:
             return rates
         limits = self._clip.limits(parameters, directions, positions, factor)
-        return list(torch._foreach_minimum(rates, list(limits.to(rates[0].dtype).unbind())))
+        return list(torch.foreach.minimum(rates, list(limits.to(rates[0].dtype).unbind())))
 
     @abstractmethod
     def _update_directions(
@@ -358,7 +358,7 @@ class PerUnit(Optimizer, OptimizerTraits):
         head_units, alive = slice(heads.start, heads.stop), network.switch.alive
         if self._delayed_flags is None:
             if to_backend_array(network.evidence)[-1] > 0:
-                torch._foreach_zero_(gradients)
+                torch.foreach.zero_(gradients)
                 self._disable_units(self._exploded_units())
                 self._restore_statistics()
             else:
@@ -378,12 +378,12 @@ class PerUnit(Optimizer, OptimizerTraits):
 
     def _save_statistics(self) -> None:
         if self._statistics:
-            torch._foreach_copy_(self._saved_statistics, self._statistics)
+            torch.foreach.copy_(self._saved_statistics, self._statistics)
 
     def _restore_statistics(self) -> None:
         """Undo the last update of the running statistics, which a diverging unit corrupts before the loss shows it."""
         if self._statistics:
-            torch._foreach_copy_(self._statistics, self._saved_statistics)
+            torch.foreach.copy_(self._statistics, self._saved_statistics)
 
     def _unit_mask(self, numbers: range, which: Tensor) -> Tensor:
         """Return `which`, given for the units `numbers` of one layer, as a mask over all units, [units], bool."""
@@ -445,12 +445,12 @@ def keep_or_replace(condition: Tensor, tensors: list[Tensor], others: list[Tenso
         if not positions:
             continue
         bits = [tensors[position].view(whole) for position in positions]
-        torch._foreach_mul_(bits, condition.to(whole))
+        torch.foreach.mul_(bits, condition.to(whole))
         if others is not None:
-            instead = torch._foreach_mul(
+            instead = torch.foreach.mul(
                 [others[position].view(whole) for position in positions], (~condition).to(whole)
             )
-            torch._foreach_add_(bits, instead)
+            torch.foreach.add_(bits, instead)
 
 
 class DelayedFlags:

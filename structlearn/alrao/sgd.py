@@ -68,9 +68,9 @@ class SGD(PerUnit):
         means = self._running_averages(parameters, "momentum_buffer")
         if (before := group["momentum_of_means"]) != momentum:  # a schedule of momentum: torch's sum stays as it is
             every = [state["momentum_buffer"] for state in self.state.values() if "momentum_buffer" in state]
-            torch._foreach_mul_(every, (1 - momentum) / (1 - before))
+            torch.foreach.mul_(every, (1 - momentum) / (1 - before))
             group["momentum_of_means"] = momentum
-        torch._foreach_lerp_(means, gradients, 1 - momentum)
+        torch.foreach.lerp_(means, gradients, 1 - momentum)
         if group["nesterov"]:
-            return list(torch._foreach_add(gradients, means, alpha=momentum / (1 - momentum))), 1.0
+            return list(torch.foreach.add(gradients, means, alpha=momentum / (1 - momentum))), 1.0
         return means, 1 / (1 - momentum)

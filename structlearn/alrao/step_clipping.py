@@ -69,7 +69,7 @@ class StepClipper:
         for number in self._measured:
             is_lookup = self._fan_ins[places[number]].is_lookup
             measured += [_as_longest_row(directions[number]) if is_lookup else directions[number], parameters[number]]
-        lengths = torch.stack(torch._foreach_norm(measured)).float()
+        lengths = torch.stack(torch.foreach.norm(measured)).float()
         xp, norms = array_backend_of(lengths), to_backend_array(lengths).reshape(-1, 2)
         with np.errstate(all="ignore"):
             if len(self._partnered):

@@ -61,10 +61,10 @@ def smoothness(
     losses, changes = [], []
     for factor in LR_MULTIPLES:
         with preserve_values(weights):
-            torch._foreach_add_(weights, gradient, alpha=-factor * lr)
+            torch.foreach.add_(weights, gradient, alpha=-factor * lr)
             there, slope = measure()
         losses.append(there)
-        changes.append(squared_norm(torch._foreach_sub(slope, gradient)).sqrt())  # noqa: SLF001
+        changes.append(squared_norm(torch.foreach.sub(slope, gradient)).sqrt())
         del slope
     steepest = torch.stack([change / factor for change, factor in zip(changes, LR_MULTIPLES, strict=True)]).max()
     ranges = (*torch.cat(losses).aminmax(), *torch.stack(changes).aminmax())

@@ -39,4 +39,4 @@ class Trained:
 def squared_norm(tensors: Sequence[Tensor]) -> Tensor:
     """Return the sum of the squares of all entries, in float64 on their device."""
     wide = [each.float() if each.element_size() < 4 else each for each in tensors]
-    return torch.stack(torch._foreach_norm(wide)).double().square().sum()  # noqa: SLF001
+    return torch.stack(torch.foreach.norm(wide)).double().square().sum()

@@ -87,7 +87,7 @@ class MovingAverage(WeightAverage):
                 if average.dtype != value.dtype:
                     current[index] = value.to(self.values[name].dtype)
             averages = list(map(local_shard, self.values.values()))
-            torch._foreach_lerp_(averages, list(map(local_shard, current)), self._newest_weight())
+            torch.foreach.lerp_(averages, list(map(local_shard, current)), self._newest_weight())
 
     def _newest_weight(self) -> float:
         """Return the weight of the last step's values in the average."""

@@ -122,7 +122,7 @@ class L2(Penalty):
         """Add `strength` times 2 f w."""
         for factor, weights in self._weights_by_factor.items():
             if selected := [weight for weight in weights if weight.grad is not None]:
-                torch._foreach_add_(
+                torch.foreach.add_(
                     existing_gradients(selected), [weight.detach() for weight in selected], alpha=2 * strength * factor
                 )
 
@@ -131,7 +131,7 @@ class L2(Penalty):
         """Replace w by w / (1 + 2 f amount)."""
         for factor, weights in self._weights_by_factor.items():
             if selected := [weight for weight in weights if is_moved(weight, moved)]:
-                torch._foreach_div_(selected, 1 + 2 * amount * factor)
+                torch.foreach.div_(selected, 1 + 2 * amount * factor)
 
 
 class GroupLasso(Penalty):
@@ -160,7 +160,7 @@ class GroupLasso(Penalty):
         weights = [weight for weight in self._weights if weight.grad is not None]
         slopes = [slope for slope, weight in zip(slopes, self._weights, strict=True) if weight.grad is not None]
         if weights:
-            torch._foreach_addcmul_(existing_gradients(weights), weights, slopes, value=strength)
+            torch.foreach.addcmul_(existing_gradients(weights), weights, slopes, value=strength)
 
     @torch.no_grad()
     def shrink(self, amount: Tensor | float, moved: Container[Tensor] | None = None) -> None:
@@ -172,7 +172,7 @@ class GroupLasso(Penalty):
             moved_shares = [
                 share for share, weight in zip(spread, self._weights, strict=True) if is_moved(weight, moved)
             ]
-            torch._foreach_mul_(weights, moved_shares)
+            torch.foreach.mul_(weights, moved_shares)
 
 
 class SparseGroupLasso(Penalty):

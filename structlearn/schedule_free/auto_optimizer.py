@@ -72,7 +72,7 @@ def _gradient_norm(gradients: list[Tensor]) -> Tensor:
         else:
             parts.append(gradient)
     for members in halves.values():
-        parts += torch._foreach_norm(members, 2, dtype=torch.float32)
+        parts += torch.foreach.norm(members, ord=2, dtype=torch.float32)
     return total_norm(parts)
 
 
@@ -332,7 +332,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
     def _measure_on_host(self, gradients: list[Tensor], fading: float) -> Tensor:
         """Do the same with Python's numbers. Operators on scalars would take a tenth of a tiny model's step."""
-        norm = math.hypot(*map(float, torch._foreach_norm(gradients)))
+        norm = math.hypot(*map(float, torch.foreach.norm(gradients)))
         peak = float(self.peak_norm) or norm
         peak = math.nan if math.isnan(norm + peak) else min(max(norm, (1 - fading) * peak), MAX_SPIKE * peak)
         unit = max(peak, norm)
@@ -346,8 +346,8 @@ class AutoOptimizer(ScheduleFreeAdamW):
         parameters = [parameter for parameter in batch.parameters if ROW_STEPS not in self.state_of(parameter)]
         if parameters:
             with self._weights_and_leads(parameters) as (weights, leads):
-                torch._foreach_add_(weights, leads, alpha=ratio - 1)
-                torch._foreach_mul_(leads, ratio)
+                torch.foreach.add_(weights, leads, alpha=ratio - 1)
+                torch.foreach.mul_(leads, ratio)
 
     def _shrink(self, parameter: Tensor, group: dict[str, Any], lr: float) -> float:
         """Return the fraction that z loses to the weight decay in a step."""
@@ -393,15 +393,15 @@ class AutoOptimizer(ScheduleFreeAdamW):
             return
 
         with self._weights_and_leads(parameters) as (weights, leads):
-            torch._foreach_add_(weights, leads, alpha=-1.0)
+            torch.foreach.add_(weights, leads, alpha=-1.0)
             if row_shrink:  # `share` times z is the lead plus `share` times x
                 for table, average, lead in zip(parameters, weights, leads, strict=True):
                     fractions = row_shrink * missed_steps(table, self.state[table], unit)
                     lead.mul_(1 - fractions).addcmul_(average, fractions, value=-share)
             if shrink:
-                torch._foreach_add_(leads, weights, alpha=-update.pull)
+                torch.foreach.add_(leads, weights, alpha=-update.pull)
             self._adam_step(parameters, leads, group, kept=update.kept, rate=update.rate, unit=unit)
-            torch._foreach_add_(weights, leads, alpha=update.gain)
+            torch.foreach.add_(weights, leads, alpha=update.gain)
 
     def decay_of(self, parameter: Tensor, group: dict[str, Any]) -> float:
         """Return the present weight decay of a parameter in a group."""
@@ -431,7 +431,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
             gradients = as_float32(gradients)
         else:
             leads = stored_leads  # as real numbers
-        scaled = list(torch._foreach_div(gradients, unit.to(gradients[0].dtype)))
+        scaled = list(torch.foreach.div(gradients, unit.to(gradients[0].dtype)))
         adamw(
             leads, scaled, scaled, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,
             beta2=group["betas"][1], lr=rate, weight_decay=(1 - kept) / rate, eps=group["eps"],

@@ -26,7 +26,7 @@ def has_low_precision(tensor: Tensor) -> bool:
 def as_float32(tensors: list[Tensor]) -> list[Tensor]:
     """Return copies in float32."""
     copies = [torch.empty_like(tensor, dtype=torch.float32) for tensor in tensors]
-    torch._foreach_copy_(copies, tensors)
+    torch.foreach.copy_(copies, tensors)
     return copies
 
 
@@ -39,12 +39,12 @@ def in_float32(
         yield weights, leads
         return
     exact_weights, exact_leads = as_float32(weights), as_float32(leads)
-    torch._foreach_add_(exact_weights, as_float32(residuals))
+    torch.foreach.add_(exact_weights, as_float32(residuals))
     yield exact_weights, exact_leads
     # The average is the weights minus the lead. It stays exact if the weights take on the lead's rounding error.
-    torch._foreach_sub_(exact_weights, exact_leads)
-    torch._foreach_copy_(leads, exact_leads)
-    torch._foreach_add_(exact_weights, as_float32(leads))
-    torch._foreach_copy_(weights, exact_weights)
-    torch._foreach_sub_(exact_weights, as_float32(weights))
-    torch._foreach_copy_(residuals, exact_weights)
+    torch.foreach.sub_(exact_weights, exact_leads)
+    torch.foreach.copy_(leads, exact_leads)
+    torch.foreach.add_(exact_weights, as_float32(leads))
+    torch.foreach.copy_(weights, exact_weights)
+    torch.foreach.sub_(exact_weights, as_float32(weights))
+    torch.foreach.copy_(residuals, exact_weights)

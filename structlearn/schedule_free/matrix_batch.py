@@ -94,12 +94,12 @@ class MatrixBatch:
         rotated = [matrix for rotation in self._rotations for matrix in rotation.rotated.tensors]
         squares = [matrix for rotation in self._rotations for matrix in rotation.spare.tensors]
         # This is Adam's bias correction. The first step overwrites squares that belong to another basis.
-        torch._foreach_lerp_(means, squares, (1 - SMOOTHING) / (1 - SMOOTHING**step))
+        torch.foreach.lerp_(means, squares, (1 - SMOOTHING) / (1 - SMOOTHING**step))
         if means[0].is_cpu:  # it would loop anyway, and the buffer is still in the cache
             roots = [torch.sqrt(mean, out=spare) for mean, spare in zip(means, squares, strict=True)]
         else:
-            roots = list(torch._foreach_sqrt(means))
-        torch._foreach_div_(rotated, roots)
+            roots = list(torch.foreach.sqrt(means))
+        torch.foreach.div_(rotated, roots)
 
 
 class StackBatcher:

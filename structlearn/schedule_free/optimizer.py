@@ -136,7 +136,7 @@ class ScheduleFreeAdamW(AveragingOptimizer):
             newest = group["steps"] ** group["r"] * group["lr_max"] ** 2 / group["weight_sum"]
             to_lead = (1 - newest) * group.get("lead_share", 1 - group["betas"][0])
             leads = [self.state[parameter][LEAD] for parameter in parameters]
-            torch._foreach_add_(leads, parameters, alpha=sign * to_lead / (to_lead + newest))
+            torch.foreach.add_(leads, parameters, alpha=sign * to_lead / (to_lead + newest))
 
     def _operands(self, parameter: Tensor, gradient: Tensor) -> tuple[Tensor, ...]:
         """Return a parameter, its lead, its gradient, its squared gradients and its step count, as real tensors."""
@@ -154,23 +154,23 @@ class ScheduleFreeAdamW(AveragingOptimizer):
         beta, decay = group["betas"][0], group["weight_decay"]
         if first := newest >= 1:  # x, y and z coincide, so this is a plain step of AdamW, with the leads as scratch
             rate = lr
-            torch._foreach_copy_(leads, parameters)
+            torch.foreach.copy_(leads, parameters)
         else:
             rate = (1 - newest) * (1 - beta) * lr
-            torch._foreach_add_(parameters, leads, alpha=-1.0)
+            torch.foreach.add_(parameters, leads, alpha=-1.0)
             if shrink := (1 - beta) * lr * decay:  # the lead loses this fraction of y = x + lead
-                torch._foreach_mul_(leads, 1 - shrink)
-                torch._foreach_add_(leads, parameters, alpha=-shrink)
+                torch.foreach.mul_(leads, 1 - shrink)
+                torch.foreach.add_(leads, parameters, alpha=-shrink)
         # Without momentum the first moment is the gradient itself, and needs no memory.
         adamw(
             leads, gradients, gradients, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,
             beta2=group["betas"][1], lr=rate, weight_decay=decay if first else newest / rate, eps=group["eps"],
         )  # fmt: skip
         if first:
-            torch._foreach_copy_(parameters, leads)
-            torch._foreach_zero_(leads)
+            torch.foreach.copy_(parameters, leads)
+            torch.foreach.zero_(leads)
         else:
-            torch._foreach_add_(parameters, leads, alpha=1 + newest / ((1 - newest) * (1 - beta)))
+            torch.foreach.add_(parameters, leads, alpha=1 + newest / ((1 - newest) * (1 - beta)))
 
 
 class ScheduleFreeAverage(OptimizerAverage):

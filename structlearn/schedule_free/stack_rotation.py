@@ -105,7 +105,7 @@ class StackRotation:
         """Multiply the matrices by a scale, and from the right by their factors, if they have any."""
         alpha = 1.0 if isinstance(scale, Tensor) else scale
         if factors and isinstance(scale, Tensor):  # they are smaller than the matrices
-            factors = torch._foreach_mul(list(factors), scale)
+            factors = torch.foreach.mul(list(factors), scale)
         for index, (matrix, result) in enumerate(zip(matrices, out.columns, strict=True)):
             if factors:
                 torch.baddbmm(self._zero, matrix.blocks, factors[index], beta=0, alpha=alpha, out=result.blocks)
@@ -173,4 +173,4 @@ class StackRotation:
         self._shard.all_reduce_(totals)
         torch.add(totals * (RELATIVE_EPS**2 / self.parameters[0].numel()), self._eps**2, out=self._floors)
         means.stacked.add_(self._floors)
-        torch._foreach_copy_(squares, means.tensors)
+        torch.foreach.copy_(squares, means.tensors)

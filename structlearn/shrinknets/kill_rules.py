@@ -33,15 +33,15 @@ class Rule(ABC):
         thetas = [switch.theta.detach() for switch in switches]
         alive = [switch.alive for switch in switches]
         dies = self._dies(thetas, [switch.mean for switch in switches], [switch.variance for switch in switches])
-        best = _argmax_mask(torch._foreach_mul(torch._foreach_abs(thetas), alive))
-        torch._foreach_add_(alive, 1 - ALIVE_THRESHOLD)  # a mean over ranks that is below ALIVE means dead
-        torch._foreach_floor_(alive)
-        torch._foreach_addcmul_(alive, alive, dies, value=-1)
-        nobody = torch._foreach_neg(torch._foreach_max(alive))
-        torch._foreach_add_(nobody, 1.0)
-        torch._foreach_add_(alive, torch._foreach_mul(best, nobody))
-        torch._foreach_maximum_([switch.held for switch in switches], nobody)
-        torch._foreach_mul_(thetas, alive)
+        best = _argmax_mask(torch.foreach.mul(torch.foreach.abs(thetas), alive))
+        torch.foreach.add_(alive, 1 - ALIVE_THRESHOLD)  # a mean over ranks that is below ALIVE means dead
+        torch.foreach.floor_(alive)
+        torch.foreach.addcmul_(alive, alive, dies, value=-1)
+        nobody = torch.foreach.neg(torch.foreach.max(alive))
+        torch.foreach.add_(nobody, 1.0)
+        torch.foreach.add_(alive, torch.foreach.mul(best, nobody))
+        torch.foreach.maximum_([switch.held for switch in switches], nobody)
+        torch.foreach.mul_(thetas, alive)
 
     @abstractmethod
     def _dies(self, thetas: Tensors, means: Tensors, variances: Tensors) -> Tensors:
@@ -58,8 +58,8 @@ class Threshold(Rule):
         check_positive("level of the rule threshold", self.level)
 
     def _dies(self, thetas: Tensors, means: Tensors, variances: Tensors) -> Tensors:
-        missing = torch._foreach_neg(torch._foreach_abs(thetas))
-        torch._foreach_add_(missing, self.level)
+        missing = torch.foreach.neg(torch.foreach.abs(thetas))
+        torch.foreach.add_(missing, self.level)
         return _to_positive_mask(missing)
 
 
@@ -68,7 +68,7 @@ class SignChange(Rule):
     """A channel dies as soon as the sign of theta differs from that at the start."""
 
     def _dies(self, thetas: Tensors, means: Tensors, variances: Tensors) -> Tensors:
-        return _to_positive_mask(torch._foreach_abs(torch._foreach_sub(torch._foreach_sign(thetas), means)))
+        return _to_positive_mask(torch.foreach.abs(torch.foreach.sub(torch.foreach.sign(thetas), means)))
 
 
 @dataclass(frozen=True)
@@ -91,12 +91,12 @@ class SignVariance(Rule):
         check_positive("level of the rule sign_variance", self.level)
 
     def _dies(self, thetas: Tensors, means: Tensors, variances: Tensors) -> Tensors:
-        signs = torch._foreach_sign(thetas)
-        apart = torch._foreach_sub(signs, means)
-        torch._foreach_mul_(variances, self.memory)
-        torch._foreach_addcmul_(variances, apart, apart, value=1 - self.memory)
-        torch._foreach_lerp_(means, signs, 1 - self.memory)
-        return _to_positive_mask(torch._foreach_sub(variances, self.level))
+        signs = torch.foreach.sign(thetas)
+        apart = torch.foreach.sub(signs, means)
+        torch.foreach.mul_(variances, self.memory)
+        torch.foreach.addcmul_(variances, apart, apart, value=1 - self.memory)
+        torch.foreach.lerp_(means, signs, 1 - self.memory)
+        return _to_positive_mask(torch.foreach.sub(variances, self.level))
 
 
 RULES: Final[dict[str, type[Rule]]] = {
@@ -121,14 +121,14 @@ def rule(name: str, **options: float) -> Rule:
 
 def _to_positive_mask(values: Tensors) -> Tensors:
     """Set values above 0 to 1 and others to 0, in place (torch has no comparison of many tensors at once)."""
-    torch._foreach_sign_(values)
-    torch._foreach_clamp_min_(values, 0.0)
+    torch.foreach.sign_(values)
+    torch.foreach.clamp_min_(values, 0.0)
     return values
 
 
 def _argmax_mask(sizes: Tensors) -> Tensors:
     """Return 1 at each tensor's largest value, if that is above 0, and 0 elsewhere."""
-    behind = torch._foreach_sub(sizes, torch._foreach_max(sizes))  # 0 for the largest, below for others
-    torch._foreach_sign_(behind)
-    torch._foreach_add_(behind, 1.0)
-    return torch._foreach_mul(behind, torch._foreach_sign(sizes))
+    behind = torch.foreach.sub(sizes, torch.foreach.max(sizes))  # 0 for the largest, below for others
+    torch.foreach.sign_(behind)
+    torch.foreach.add_(behind, 1.0)
+    return torch.foreach.mul(behind, torch.foreach.sign(sizes))

@@ -79,13 +79,13 @@ class Masks:
                 gradients.append(gradient)
                 factors.append(factor)
         if gradients:
-            torch._foreach_mul_(gradients, factors)
+            torch.foreach.mul_(gradients, factors)
 
     @torch.no_grad()
     def on_weights(self) -> None:
         """Set pruned weights to zero."""
         if self._weights:
-            torch._foreach_mul_(self._weights, self._factors)
+            torch.foreach.mul_(self._weights, self._factors)
 
     def are_applied(self) -> bool:
         """Return whether there are pruned weights, and all of them are zero. This waits for the device."""

@@ -141,7 +141,7 @@ def obd_scores(
         rng = make_generator(seed, "sparsity", 4)
         directions = _probe_directions(logits, lambda free: criterion(with_logits(outputs, free), targets), rng, draws)
         for one, other in directions:
-            torch._foreach_addcmul_(sums, back(one), back(other), 1 / draws)
+            torch.foreach.addcmul_(sums, back(one), back(other), value=1 / draws)
         return sums
 
     sums, samples = _sum_over_batches("obd", model, layers, batches, curvatures, processes)

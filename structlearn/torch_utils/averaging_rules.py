@@ -96,11 +96,11 @@ def _restore_together(tensors: list[Tensor], others: Tensor, originals: Tensor) 
     """Apply the rule of `keeping_constants` to each tensor, given the joined values of all."""
     sizes = [tensor.numel() for tensor in tensors]
     differs = (~_matches(originals, others)).to(originals.device, torch.float32)
-    counts = torch._foreach_norm(differs.split(sizes), 1)  # noqa: SLF001
+    counts = torch.foreach.norm(differs.split(sizes), ord=1)
     in_constant = torch.cat([count.expand(size) for count, size in zip(counts, sizes, strict=True)]) == 0
     mixed = _join(tensors)
     parts = torch.where(in_constant | ~mixed.isfinite(), originals, mixed).split(sizes)
-    torch._foreach_copy_(tensors, [part.view_as(tensor) for part, tensor in zip(parts, tensors, strict=True)])
+    torch.foreach.copy_(tensors, [part.view_as(tensor) for part, tensor in zip(parts, tensors, strict=True)])
 
 
 def _join(tensors: Sequence[Tensor]) -> Tensor:

@@ -71,7 +71,7 @@ def recompute_batch_norm_statistics(
     totals = total(torch.cat(list(sums.values()))).split(list(map(len, sums.values())))
     for norm, found in zip(sums, totals, strict=True):
         if found[0]:
-            torch._foreach_copy_([norm.running_mean, norm.running_var], (found[1:] / found[0]).chunk(2))
+            torch.foreach.copy_([norm.running_mean, norm.running_var], (found[1:] / found[0]).chunk(2))
 
 
 def _call_with_example(model: nn.Module, example: Example, device: torch.device) -> None:

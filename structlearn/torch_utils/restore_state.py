@@ -97,7 +97,7 @@ def preserve_values(tensors: Iterable[Tensor], *, offload: bool = False) -> Iter
         yield
     finally:
         if targets:  # torch refuses empty lists
-            torch._foreach_copy_(targets, saved)
+            torch.foreach.copy_(targets, saved)
 
 
 @contextmanager

@@ -166,5 +166,5 @@ def _unscale_gradients(optimizer: Any) -> None:
     """Unscale the gradients: a GradScaler leaves this to fused optimizers, but the methods need it done first."""
     scale: Tensor | None = getattr(optimizer, "grad_scale", None)
     if scale is not None:
-        torch._foreach_mul_([each.grad for each in _parameters(optimizer) if each.grad is not None], 1 / scale)
+        torch.foreach.mul_([each.grad for each in _parameters(optimizer) if each.grad is not None], 1 / scale)
         optimizer.grad_scale = None

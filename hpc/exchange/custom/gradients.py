@@ -49,9 +49,9 @@ def call_unscaled(
         for gradient in gradients:
             gradient.fill_(math.inf)
         return False
-    torch._foreach_div_(gradients, scale)
+    torch.foreach.div_(gradients, scale)
     hook()
-    torch._foreach_mul_(_gradients(parameters), scale)
+    torch.foreach.mul_(_gradients(parameters), scale)
     return True
 
 

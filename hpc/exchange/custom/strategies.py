@@ -190,7 +190,7 @@ class CustomStrategy(Exchange):
     def _to_consensus(self, values: list[Tensor]) -> None:
         if overrides(self.custom, CustomExchange, "consensus_weight"):
             self._update_share()
-            torch._foreach_mul_(values, self.counters.mass * self.comm.size)
+            torch.foreach.mul_(values, self.counters.mass * self.comm.size)
         super()._to_consensus(values)
 
     def consensus_weights(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:

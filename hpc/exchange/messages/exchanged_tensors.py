@@ -152,7 +152,7 @@ def zero_optimizer_state(optimizer: Optimizer) -> None:
     """Zero all optimizer state, including the step count that Adam uses for bias correction."""
     state = [value for parts in optimizer.state.values() for value in parts.values() if isinstance(value, torch.Tensor)]
     if state:
-        torch._foreach_zero_(list(map(local_shard, state)))
+        torch.foreach.zero_(list(map(local_shard, state)))
 
 
 class UntrainedTensors:

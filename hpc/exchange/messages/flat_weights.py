@@ -148,7 +148,7 @@ class FlatWeights:
 
     def add_(self, bucket: Bucket, blocks: Tensor) -> None:
         """Add blocks, which may be on the host, to a bucket's weights."""
-        torch._foreach_add_(bucket.weights, bucket.split(blocks.to(self.device, self.dtype)))
+        torch.foreach.add_(bucket.weights, bucket.split(blocks.to(self.device, self.dtype)))
 
     def common(self, comm: Communicator, dtype: torch.dtype | None = None) -> Tensor:
         """Return the weights as blocks with the same bits on all ranks: where they differ, their mean. Collective."""

@@ -298,13 +298,13 @@ class Message:
         kept = [index for index, (_, untrained) in enumerate(self.layouts[part]) if untrained]
         with torch.no_grad(), keeping_constants([local[index] for index in kept], [incoming[index] for index in kept]):
             if all(view.dtype == self._flat.dtype for view in local):
-                torch._foreach_lerp_(local, incoming, fraction)
+                torch.foreach.lerp_(local, incoming, fraction)
             elif any(view.element_size() < 4 for view in local):  # rounded once, not twice
                 for view, received in zip(local, incoming, strict=True):
                     view.copy_(upcast(view).lerp(received.to(accumulation_dtype(view)), fraction))
             else:
-                torch._foreach_mul_(local, 1.0 - fraction)
-                torch._foreach_add_(local, incoming, alpha=fraction)
+                torch.foreach.mul_(local, 1.0 - fraction)
+                torch.foreach.add_(local, incoming, alpha=fraction)
 
     def is_reusable(self) -> bool:
         """Return whether the device has finished reading the message, so that the buffer can receive another."""

@@ -46,7 +46,7 @@ class Part:
     def zero_padding_(self, blocks: Tensor) -> Tensor:
         """Zero the gaps in a tensor like :attr:`blocks`."""
         if self.gaps:
-            torch._foreach_zero_([blocks.view(-1)[gap] for gap in self.gaps])
+            torch.foreach.zero_([blocks.view(-1)[gap] for gap in self.gaps])
         return blocks
 
     def chunk(self, rows: slice) -> Part:

@@ -69,10 +69,10 @@ class UpdateQueue:
 def _apply_together(updates: Sequence[AverageUpdate]) -> None:
     averages = [update.averages[row] for row in range(3) for update in updates]
     sums = [update.sums[row] for row in range(3) for update in updates]
-    means = torch._foreach_div(sums, [update.samples for update in updates] * 3)  # noqa: SLF001
+    means = torch.foreach.div(sums, [update.samples for update in updates] * 3)
     flat = torch.cat(averages)
     _move_averages(flat.chunk(3), torch.cat(means).chunk(3))
-    torch._foreach_copy_(averages, flat.split([len(average) for average in averages]))
+    torch.foreach.copy_(averages, flat.split([len(average) for average in averages]))
 
 
 def _move_averages(averages: Sequence[Tensor], batch_means: Sequence[Tensor]) -> None:

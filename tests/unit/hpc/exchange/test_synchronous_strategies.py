@@ -217,7 +217,7 @@ def test_inside_consensus_every_rank_holds_one_network_and_after_it_its_own_bits
         models[1].spare.copy_(torch.tensor([-0.0, 1e-42]))
         if name == "sync":  # it keeps parameters equal: only what each rank measures by itself is averaged
             for model in models[1:]:
-                torch._foreach_copy_(list(model.parameters()), list(models[0].parameters()))
+                torch.foreach.copy_(list(model.parameters()), list(models[0].parameters()))
     before = [values(model) for model in models]
     expected = values(models[0]) if name == "none" else mean(models)
 

@@ -101,7 +101,7 @@ def test_a_large_state_is_converted_tensor_by_tensor_in_the_ranks_thread(large, 
     monkeypatch.setattr(tensor_feed, "to_array", watched)
     state = [torch.full((3,), number) for number in range(8)]
     large.async_save(1, 0, state[:5], state[5:])
-    torch._foreach_zero_(state)
+    torch.foreach.zero_(state)
     loaded = large.load()
     assert [int(tensor[0]) for tensor in loaded.shared + loaded.rank_state] == list(range(len(arrays))) != []
 

@@ -66,7 +66,7 @@ def test_the_gradient_is_that_of_the_value(name, kind):
 def test_all_zero_has_the_subgradient_zero(kind):
     penalty, tensors = penalised("residual", kind)
     with torch.no_grad():
-        torch._foreach_zero_(tensors)
+        torch.foreach.zero_(tensors)
     for tensor in tensors:
         tensor.grad = torch.zeros_like(tensor)
     penalty.add_gradient(1.0)

@@ -15,7 +15,7 @@ def test_each_tensor_is_judged_as_a_whole_and_apart_from_its_neighbors(joined_nu
     tensors = [constant.clone() for constant in constants]
     others = [constant.to(sent) for constant in constants]
     with averaging_rules.keeping_constants([statistic, *tensors], [torch.tensor([1, 4, 3], dtype=sent), *others]):
-        torch._foreach_add_([statistic, *tensors], 1)
+        torch.foreach.add_([statistic, *tensors], 1)
         statistic[2] = torch.nan
     assert statistic.tolist() == [2, 3, 3]
     assert all(map(torch.equal, tensors, constants, strict=True))
