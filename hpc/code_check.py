@@ -10,7 +10,6 @@ one kind, add a function to `_CHECKS`.
 
 import difflib
 import importlib
-import inspect
 import json
 import symtable
 import sys
@@ -25,6 +24,7 @@ from pydantic import ValidationError
 from pydantic.dataclasses import is_pydantic_dataclass
 
 from structlearn.arguments.hook_names import uncalled_hook_problem
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.callbacks.callback import HOOKS
 from structlearn.hpc.config.checks.partition_checks import stream_problem
 from structlearn.hpc.config.code_use import CodeUse, Finding
@@ -104,7 +104,7 @@ def _check_options(use: CodeUse, named: Any, *, are_all_arguments: bool = False)
     if hasattr(named, "__signature__"):
         raise NotCheckedError("its signature is generated, and may not list all its options")
     # A decorator may take other options than the function within.
-    parameters = inspect.signature(named, follow_wrapped=False).parameters.values()
+    parameters = read_signature(named, follow_wrapped=False).parameters.values()
     keywords = {
         parameter.name: parameter
         for parameter in parameters
@@ -188,7 +188,7 @@ def _check_partition(use: CodeUse, named: Any) -> None:
 
 
 def _check_teacher(use: CodeUse, named: Any) -> None:
-    parameters = set(inspect.signature(named).parameters) if callable(named) else set()
+    parameters = set(read_signature(named).parameters) if callable(named) else set()
     sizes = dict.fromkeys(parameters & {"input_shape", "outputs"})
     _check_arguments(use, named, "name a function that needs no arguments but input_shape and outputs", **sizes)
 
@@ -198,7 +198,7 @@ def _check_arguments(use: CodeUse, named: Any, advice: str, /, *arguments: Any, 
     if hasattr(named, "__signature__"):
         raise NotCheckedError("its signature is generated, and may list arguments that it does not need")
     try:
-        inspect.signature(named, follow_wrapped=False).bind(*arguments, **keywords)
+        read_signature(named, follow_wrapped=False).bind(*arguments, **keywords)
     except TypeError as error:
         raise ConfigError(f"{use.key}: {use.name} cannot be called ({error}); {advice}") from error
 
@@ -244,7 +244,7 @@ def _check_optimizer(use: CodeUse, named: Any) -> None:
         _check_call(use, named)
         return
     with suppress(TypeError, ValueError):  # it may have no signature
-        if next(iter(inspect.signature(named).parameters), None) in use.options:
+        if next(iter(read_signature(named).parameters), None) in use.options:
             raise NotCheckedError("only a run builds the optimizer that it wraps")
     with suppress(NotCheckedError):
         _check_options(use, named)

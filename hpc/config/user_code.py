@@ -10,6 +10,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.custom_code import CustomSection, missing_module_problem
 from structlearn.hpc.config.sections.src_layout import src_layout_advice
 from structlearn.hpc.runtime.errors import ConfigError
@@ -103,7 +104,7 @@ def user_error_location(error: BaseException) -> str:
 def _check_shared_names(key: str, section: CustomSection, function: Callable[..., Any]) -> None:
     """Reject a function with a parameter that is also a key of the section, unless ``options`` gives its value."""
     try:
-        parameters = inspect.signature(function).parameters
+        parameters = read_signature(function).parameters
     except TypeError, ValueError:  # some C functions have no signature
         return
     added = ("collate", "valid_collate", "test_collate", "workers", "partition", "stopping_rule")

@@ -1,6 +1,5 @@
 """Turn values that hold objects into an ordinary configuration, and the functions that its names stand for."""
 
-import inspect
 import re
 from contextlib import suppress
 from copy import deepcopy
@@ -11,6 +10,7 @@ import torch
 from torch import nn
 from torch.utils.data import default_collate
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.default_sets import KEEPS_EACH_COLLATE
 from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run_config
 from structlearn.hpc.config.python_values import GivenObject, convert_argument, find_objects
@@ -111,7 +111,7 @@ def _as_named_code(key: str, given: GivenObject) -> Any:
 
 def _torch_loss_section(loss: nn.Module) -> dict[str, Any]:
     """Return the section that builds one of torch's losses again. These keep their arguments as attributes."""
-    options = {key: getattr(loss, key) for key in inspect.signature(type(loss)).parameters if hasattr(loss, key)}
+    options = {key: getattr(loss, key) for key in read_signature(type(loss)).parameters if hasattr(loss, key)}
     return {"name": f"torch.nn:{type(loss).__name__}", "options": convert_argument("loss.options", options)}
 
 

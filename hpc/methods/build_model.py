@@ -9,13 +9,14 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
 from importlib import import_module
-from inspect import Parameter, signature
+from inspect import Parameter
 from typing import Any, Final, Protocol
 
 from torch import nn
 
 from structlearn import models
 from structlearn._compat.shadowed_options import takes_option
+from structlearn.arguments.signatures import read_signature
 from structlearn.arguments.spellings import released_value
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.processes_adapter import RankProcesses
@@ -144,7 +145,7 @@ def freeze_patterns(config: ModelConfig, model: nn.Module) -> tuple[str, ...]:
         if len(patterns) < len(listed):
             raise ConfigError(f'model.freeze: got {given!r}; give a list of name patterns, such as ["features.*"]')
         return patterns
-    if "freeze" in signature(load_user_function("model", config)).parameters or len(patterns) < len(listed):
+    if "freeze" in read_signature(load_user_function("model", config)).parameters or len(patterns) < len(listed):
         return ()
     names = names_by_parameter(model)
     if not any(matches_any(each, patterns) for each in names.values()) and takes_option(config.name, "freeze"):
@@ -176,7 +177,7 @@ def _accepts_argument(config: CustomModel, key: str) -> bool:
     """Return whether a user's function has an argument for a key. Those of the model libraries pass any key on."""
     if _top_level_package(config) in {"torchvision", "timm", "transformers"}:
         return False
-    taken = signature(load_user_function("model", config)).parameters.values()
+    taken = read_signature(load_user_function("model", config)).parameters.values()
     return any(each.name == key or each.kind is Parameter.VAR_KEYWORD for each in taken)
 
 
@@ -188,7 +189,7 @@ def is_sized_by_data(config: ModelConfig) -> bool:
         return False
     if _top_level_package(config) in {"torchvision", "timm", "transformers"}:
         return _top_level_package(config) != "transformers" or "Classification" in config.name
-    return "outputs" in signature(load_user_function("model", config)).parameters
+    return "outputs" in read_signature(load_user_function("model", config)).parameters
 
 
 def _build_builtin(config: ModelConfig, data: DataSizes) -> nn.Module:

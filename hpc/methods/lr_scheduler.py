@@ -21,6 +21,7 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.evaluation import EarlyStopping
 from structlearn.hpc.config.sections.lr_schedule import (
     WARMUP_KEYS,
@@ -139,7 +140,7 @@ def _momentum(group: dict[str, Any]) -> Any:
 def _scheduler_options(config: CustomSchedule, build: Callable[..., Any], length: int) -> dict[str, Any]:
     """Return the user's options, with the run's length and the section's warm-up where the signature asks for them."""
     try:
-        defaults = {name: each.default for name, each in inspect.signature(build).parameters.items()}
+        defaults = {name: each.default for name, each in read_signature(build).parameters.items()}
     except TypeError, ValueError:  # the call reports what is not callable
         defaults = {}
     options: dict[str, Any] = {}

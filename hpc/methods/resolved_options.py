@@ -1,6 +1,5 @@
 """The names and options of a run's custom methods, with the defaults that only their code has, for the record."""
 
-import inspect
 import json
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
@@ -8,6 +7,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
@@ -40,7 +40,7 @@ def _given_options(config: Config, key: str, section: CustomSection) -> dict[str
 def _defaults(key: str, section: CustomSection) -> dict[str, Any]:
     function = load_user_function(key, section)
     try:
-        parameters = inspect.signature(function).parameters
+        parameters = read_signature(function).parameters
     except TypeError, ValueError:  # some C functions have no signature
         return {}
     if section.name.startswith(OBJECT_PREFIX) and function.__module__.startswith("structlearn.") and not parameters:

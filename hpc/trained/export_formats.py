@@ -61,6 +61,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from structlearn.arguments.signatures import readable_annotations
 from structlearn.folding.batch_norm_merging import MergedBatchNorm
 from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing
@@ -307,7 +308,12 @@ def _export_program(network: ExportableModel, recurrent: AbstractContextManager[
         for each in (*positional, *keywords.values()):
             shapes[each] = {axis[0]: torch.export.Dim.DYNAMIC for axis in enumerate(each.shape) if axis in free}
         # A failure prints the graph so far.
-        with use_buffer_copies(network.model), redirect_stderr(io.StringIO()), recurrent:
+        with (
+            use_buffer_copies(network.model),
+            redirect_stderr(io.StringIO()),
+            recurrent,
+            readable_annotations(module.forward),
+        ):
             return torch.export.export(module, positional, keywords, dynamic_shapes=shapes, strict=False)
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Self
 import torch
 from torch import Tensor, nn
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.methods.final_model import FinishedRun
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.object_names import using_objects
@@ -44,7 +45,7 @@ class ModelSignature:
         """Name the tensors as ``forward`` does. A single positional one is `input`."""
         parameters = [f"input_{number}" for number in range(len(positional))]
         with suppress(ValueError):  # compiled code has no signature
-            for number, each in zip(range(len(positional)), inspect.signature(model.forward).parameters.values()):  # noqa: B905
+            for number, each in zip(range(len(positional)), read_signature(model.forward).parameters.values()):  # noqa: B905
                 if each.kind in {each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD}:
                     parameters[number] = each.name
         names = tuple(_tensor_names({**dict(zip(parameters, positional, strict=True)), **keywords}, ""))

@@ -21,7 +21,7 @@ sys.dont_write_bytecode = True
 defaults = []
 for name, option in json.loads(request):
     try:
-        default = inspect.signature(pkgutil.resolve_name(name)).parameters[option].default
+        default = read_signature(pkgutil.resolve_name(name)).parameters[option].default
     except Exception:
         default = None
     defaults.append(default if type(default) in (int, float) else None)

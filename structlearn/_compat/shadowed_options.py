@@ -6,7 +6,6 @@ found without importing the function, whose module may need torch.
 """
 
 import ast
-import inspect
 import sys
 from collections.abc import Callable
 from dataclasses import fields
@@ -14,6 +13,7 @@ from functools import cache
 from operator import attrgetter
 from typing import Any, Final
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.data import CustomData, is_collate_name, is_part_collate_name
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.sections.pruning import CustomPruning
@@ -76,7 +76,7 @@ def takes_option(name: str, key: str) -> bool | None:
         except OSError, SyntaxError, ValueError:  # the import will report it
             return None
     try:
-        parameters = inspect.signature(attrgetter(function)(sys.modules[module])).parameters
+        parameters = read_signature(attrgetter(function)(sys.modules[module])).parameters
     except KeyError, AttributeError, TypeError, ValueError:
         return None
     return key in parameters or (None if any(each.kind is each.VAR_KEYWORD for each in parameters.values()) else False)

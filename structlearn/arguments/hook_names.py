@@ -9,6 +9,7 @@ from types import CodeType, FunctionType, MappingProxyType
 from typing import Any, Final, cast
 
 from structlearn._compat.outside_calls import is_used_outside
+from structlearn.arguments.signatures import read_signature
 
 _HOOK_PREFIXES: Final = ("on_", "before_", "after_", "pre_step", "post_step")
 _MIN_SIMILARITY: Final = 0.8
@@ -59,7 +60,7 @@ def hook_signature_problem(instance: object, arguments: Mapping[str, tuple[str, 
 
 def _accepts(method: Any, arguments: tuple[str, ...]) -> bool:
     try:
-        inspect.signature(method).bind(*arguments)
+        read_signature(method).bind(*arguments)
     except TypeError:
         return False
     except ValueError:  # some C functions have no signature

@@ -1,6 +1,5 @@
 """transformers' `Trainer` for a prepared model. Nothing imports this module, so transformers stays optional."""
 
-import inspect
 import json
 import warnings
 from collections.abc import Iterator, Mapping
@@ -18,6 +17,7 @@ from torch.optim import Optimizer
 from transformers.trainer_utils import get_last_checkpoint
 
 from structlearn._compat.trainer_state import restore_trainer_leads
+from structlearn.arguments.signatures import read_signature
 from structlearn.budget import StepPruner
 from structlearn.huggingface.huggingface_job import OLD_TRANSFORMERS, JobCallback
 from structlearn.interfaces.process_group import Collectives
@@ -176,7 +176,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def train(self, resume_from_checkpoint: str | bool | None = None, *arguments: Any, **options: Any) -> Any:
         """Train as Trainer does; a lottery ticket once for each level. A checkpoint also restores the methods."""
-        if "device" not in inspect.signature(transformers.Trainer.get_batch_samples).parameters:
+        if "device" not in read_signature(transformers.Trainer.get_batch_samples).parameters:
             raise ImportError(OLD_TRANSFORMERS)  # only here, because such a version can evaluate and save
         checkpoint = resume_from_checkpoint
         if checkpoint is True:

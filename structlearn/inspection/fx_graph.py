@@ -9,6 +9,8 @@ from typing import Final
 import torch
 from torch import Tensor, fx, nn
 
+from structlearn.arguments.signatures import readable_annotations
+
 _CAT_FUNCTIONS: Final = (torch.cat, torch.concat, torch.concatenate)
 
 _TRACE_LOCK: Final = Lock()
@@ -27,7 +29,7 @@ class _Tracer(fx.Tracer):
 def trace_graph(model: nn.Module, tracer: type[fx.Tracer] = _Tracer) -> fx.Graph | None:
     """Return the model's torch.fx graph, or None if it cannot be traced, as with data-dependent control flow."""
     try:
-        with _TRACE_LOCK:
+        with _TRACE_LOCK, readable_annotations(type(model).forward):
             return tracer().trace(model)
     except Exception:  # noqa: BLE001  a forward pass may raise any error when it is given a proxy
         return None

@@ -7,6 +7,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.pruning.unit_tensors import UnitTensors
 
 _GRADIENT_OF: Final = {"gradients": "weights", "outgoing_gradients": "outgoing", "scale_gradients": "scales"}
@@ -31,7 +32,7 @@ class UnitCriterion:
         self.label = f"the criterion {getattr(function, '__name__', type(function).__name__)}"
         if isinstance(function, type) or not callable(function):
             raise CustomPruningError(f"{self.label} is no function; give one, or name a CustomPruner in pruning.name")
-        signature = inspect.signature(function)
+        signature = read_signature(function)
         self._wanted = {name: value for name, value in signature.parameters.items() if name in ARGUMENTS}
         try:
             signature.bind(**self._wanted, **self._options)

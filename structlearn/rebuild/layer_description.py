@@ -16,6 +16,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, fx, nn
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.inspection.fx_graph import trace_graph
 from structlearn.torch_utils.restore_state import preserve_attributes
 
@@ -130,7 +131,7 @@ def _traced_state(module: nn.Module, known: Mapping[int, Any], *, will_be_pruned
     bases = set(type(module).__mro__).intersection(_LAYERS.values()) - {nn.Module, nn.Sequential}
     if bases or "forward" in vars(module) or type(module).train is not nn.Module.train:
         raise ValueError("changes how a module of torch works")
-    if len(inspect.signature(module.forward).parameters) != 1:
+    if len(read_signature(module.forward).parameters) != 1:
         raise ValueError("does not take exactly one argument")
     if will_be_pruned and any(type(value) is int for value in vars(module).values()):
         raise ValueError("has sizes as attributes, which pruning may change")  # in a trace they are constants

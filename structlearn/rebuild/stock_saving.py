@@ -3,7 +3,6 @@
 The model itself keeps its configuration and its emptied blocks, which training, resuming and `load_pruned` rely on.
 """
 
-import inspect
 import logging
 import re
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any, Final
 
 from torch import nn
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.rebuild.stock_model import stock_model
 from structlearn.rebuild.transformers_models import inner_transformers
 from structlearn.structure.uncut_sizes import was_cut
@@ -33,7 +33,7 @@ class _StockSaving(MethodOverride):
         if not was_cut(self._module):
             return self.original(save_directory, *args, **kwargs)
         save = getattr(type(self._module), self._name)
-        call = inspect.signature(save).bind(self._module, save_directory, *args, **kwargs)
+        call = read_signature(save).bind(self._module, save_directory, *args, **kwargs)
         state = call.arguments.pop("state_dict", None) or self._module.state_dict()
         try:
             stock = self._stock_model(state, Path(save_directory))

@@ -1,6 +1,5 @@
 """Knowledge distillation: a frozen teacher's outputs as additional targets (Hinton, Vinyals and Dean 2015)."""
 
-import inspect
 import warnings
 import zlib
 from collections.abc import Mapping
@@ -13,6 +12,7 @@ from torch.utils._pytree import tree_map_only
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_positive
+from structlearn.arguments.signatures import read_signature
 from structlearn.regularizers.class_order import class_names, match_classes
 from structlearn.regularizers.distillation_loss import TASKS, DistillationLoss
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
@@ -317,7 +317,7 @@ def _cloned(arguments: tuple[tuple[Any, ...], dict[str, Any]]) -> tuple[tuple[An
 def _labels_not_taken(model: nn.Module) -> set[str]:
     """Return the keywords for targets that a model has no parameter for. A student may take them for its own loss."""
     with suppress(ValueError):  # compiled code may have no signature
-        parameters = inspect.signature(model.forward).parameters
+        parameters = read_signature(model.forward).parameters
         if not any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
             return set(LABEL_KEYS) - parameters.keys()
     return set()

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.arguments.method_defaults import IGNORE_INDEX
+from structlearn.arguments.signatures import read_signature
 from structlearn.tasks.batch_tree import Batch, label_key, map_tensors, split_batch
 from structlearn.tasks.own_loss import detect_label_shift
 from structlearn.torch_utils.example_inputs import (
@@ -233,6 +234,6 @@ def find_ignored_label(model: nn.Module) -> int:
 def forward_parameters(model: nn.Module) -> Mapping[str, inspect.Parameter]:
     """Return the parameters of a model's ``forward``; none for compiled code without a signature."""
     try:
-        return inspect.signature(model.forward).parameters
+        return read_signature(model.forward).parameters
     except ValueError:
         return {}

@@ -1,6 +1,5 @@
 """Turn an example input (a tensor, tuple, list or dict) into the arguments of a model call."""
 
-import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import combinations, count
@@ -12,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 
@@ -134,7 +134,7 @@ def map_arguments(function: Callable[[Tensor], Tensor], arguments: tuple[Any, ..
 def matches_signature(model: nn.Module, arguments: tuple[Any, ...]) -> bool:
     """Return whether the parameters of a model's ``forward`` take these arguments."""
     try:
-        call_with_arguments(inspect.signature(model.forward).bind, arguments)
+        call_with_arguments(read_signature(model.forward).bind, arguments)
     except TypeError:
         return False
     except ValueError:  # compiled code may have no signature

@@ -1,6 +1,5 @@
 """Hooks that a training keeps on a user's model. They can be taken off for a while, and do nothing in a copy."""
 
-import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -10,6 +9,8 @@ from typing import Any, Protocol
 
 import torch
 from torch import nn
+
+from structlearn.arguments.signatures import read_signature
 
 
 class Handle(Protocol):
@@ -179,7 +180,7 @@ class TrainOverride(MethodOverride):
 
     def _mode_among(self, kwargs: dict[str, Any]) -> Any:
         """Return the value of the first argument after `self`; None if there is none."""
-        parameters = list(inspect.signature(type(self._module).train).parameters.values())
+        parameters = list(read_signature(type(self._module).train).parameters.values())
         if any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters[:2]):
             return kwargs.get("mode", True)
         return kwargs.get(parameters[1].name, parameters[1].default) if len(parameters) > 1 else None

@@ -1,6 +1,5 @@
 """`CustomExchange`: the base class of a user's own exchange."""
 
-import inspect
 import math
 from typing import Any, Literal
 
@@ -8,6 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.exchange import CustomExchangeSection
 from structlearn.hpc.exchange.custom.class_check import class_problems
 from structlearn.hpc.exchange.custom.rank_context import RankContext
@@ -187,6 +187,6 @@ class CustomExchange:
         kind = type(self)
         for problem in class_problems(self, CustomExchange):
             raise ValueError(problem)
-        given = {name: vars(self).get(name) for name in inspect.signature(kind).parameters}
+        given = {name: vars(self).get(name) for name in read_signature(kind).parameters}
         options: dict[str, Any] = {name: value for name, value in given.items() if isinstance(value, int | float | str)}
         return CustomExchangeSection(name=f"script:{kind.__name__}", options=options).with_instance(self)

@@ -7,6 +7,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, missing_module_problem
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer, OptimizerConfig
 from structlearn.hpc.config.user_code import load_user_object
@@ -31,7 +32,7 @@ def _load_if_optimizer(key: str, value: Any) -> Any:
 
 def check_closure_argument(key: str, section: OptimizerConfig, step: Callable[..., Any]) -> None:
     """Raise ConfigError unless an optimizer's bound `step` fits the key `closure`."""
-    parameters = inspect.signature(step).parameters
+    parameters = read_signature(step).parameters
     if section.takes_closure and not parameters:
         raise ConfigError(f"{key}.closure: got true, but the step of {section.name} takes no closure; leave it out")
     is_required = "closure" in parameters and parameters["closure"].default is inspect.Parameter.empty

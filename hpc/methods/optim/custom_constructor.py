@@ -1,12 +1,14 @@
 """Call the class or factory of a custom optimizer: with the parameters, the model, or an optimizer to wrap."""
 
 import inspect
+from annotationlib import ForwardRef
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from torch import nn
 from torch.optim import Optimizer
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.user_code import (
     load_user_function,
@@ -57,7 +59,7 @@ def construct_optimizer(part: OptimizerPart, groups: list[dict[str, Any]], model
 
 def _arguments_of(factory: Callable[..., Any]) -> dict[str, inspect.Parameter]:
     try:
-        arguments = inspect.signature(factory).parameters
+        arguments = read_signature(factory).parameters
     except TypeError, ValueError:  # the call reports what is not callable
         return {}
     return {name: argument for name, argument in arguments.items() if argument.kind not in _VARIADIC}
@@ -65,6 +67,8 @@ def _arguments_of(factory: Callable[..., Any]) -> dict[str, inspect.Parameter]:
 
 def _is_for_model(argument: inspect.Parameter) -> bool:
     annotation = argument.annotation
+    if isinstance(annotation, ForwardRef):  # its module is imported only under TYPE_CHECKING
+        annotation = annotation.__forward_arg__
     is_module = annotation is nn.Module or (isinstance(annotation, str) and annotation.rpartition(".")[2] == "Module")
     return is_module or argument.name == "model"
 

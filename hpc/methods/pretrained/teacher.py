@@ -1,6 +1,5 @@
 """Load the teacher of ``distill`` from another run or from the user's function, and adapt it to this run's data."""
 
-import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -13,6 +12,7 @@ from torch import Tensor, nn
 
 from structlearn import methods
 from structlearn._compat.data.metadata import fingerprints_match
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.pretrained_checks import names_function
 from structlearn.hpc.config.default_sets import TEACHES_AS_SCORED
@@ -72,7 +72,7 @@ def _from_function(key: str, given: str, dataset: DataSet, seed: int) -> nn.Modu
     function, sizes = load_user_object(key, given), {"input_shape": dataset.input_shape, "outputs": dataset.outputs}
     taken: dict[str, Any] = {}
     with suppress(TypeError, ValueError):  # some C functions have no signature
-        taken = {name: value for name, value in sizes.items() if name in inspect.signature(function).parameters}
+        taken = {name: value for name, value in sizes.items() if name in read_signature(function).parameters}
     seed_generators(current_device(), seed_for(seed, "teacher"))
     try:
         teacher = function(**taken)

@@ -1,6 +1,5 @@
 """Turn the entries of ``metrics``, and the metric objects of a custom task, into metrics that can be fed."""
 
-import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from structlearn.arguments.score_names import mode_by_name
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.metrics import (
     ClassMetric,
     CustomMetric,
@@ -138,7 +138,7 @@ def _build_custom(key: str, section: CustomMetric, found: Any, device: torch.dev
 
 def _is_required(cls: type, key: str, section: CustomMetric) -> bool:
     """Return whether a class has a parameter without a default that the section does not give."""
-    parameter = inspect.signature(cls).parameters.get(key)
+    parameter = read_signature(cls).parameters.get(key)
     return parameter is not None and parameter.default is parameter.empty and key not in section.options
 
 

@@ -3,7 +3,6 @@
 Importing this module imports torchmetrics, which takes seconds. A run does so only if it has such a metric.
 """
 
-import inspect
 import warnings
 from collections.abc import Mapping
 from typing import Any, Final
@@ -14,6 +13,7 @@ from torch import Tensor
 from torch.nn.functional import one_hot
 from torchmetrics import classification
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.metrics import ClassMetric
 from structlearn.hpc.task.metrics.accumulators import Feed, TorchMetric, base_modules
 from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetricError
@@ -46,7 +46,7 @@ def build_class_metric(section: ClassMetric, batch: Predictions, device: torch.d
         options.setdefault("average", "micro" if section.name == "accuracy" else "macro")
     if (cls := getattr(classification, form.title() + _CLASS_METRICS[section.name], None)) is None:
         raise UnsuitedMetricError(f"needs one class for each sample, but the task has {labels} labels")
-    if unknown := sorted(options.keys() - inspect.signature(cls).parameters.keys()):
+    if unknown := sorted(options.keys() - read_signature(cls).parameters.keys()):
         raise UnsuitedMetricError(f"has no option {unknown[0]} in a {form} task; leave it out")
     ranks_samples = section.name in {"auroc", "average_precision"} and options.get("average") != "micro"
     weighted = options.get("average") == "weighted"
@@ -69,7 +69,7 @@ def task_arguments(cls: type, batch: Predictions, given: Mapping[str, Any]) -> d
     """Return the arguments that describe the task to a class of torchmetrics, except those that are given."""
     if not _in_family(cls, "classification", "segmentation", "text.perplexity"):
         return {}
-    parameters = inspect.signature(cls).parameters
+    parameters = read_signature(cls).parameters
     form = given.get("task") or _class_form(cls) or _task_form(batch, given)
     found: dict[str, Any] = {"task": form, "num_labels" if form == "multilabel" else "num_classes": batch.width}
     if not batch.has_classes:  # single labels of a sample may be ignored

@@ -4,7 +4,6 @@ A state is an argument whose last axis meets the cells of one of torch's recurre
 `hidden` and comes back among the outputs. The first argument and the first output always keep their sizes.
 """
 
-import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -12,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from torch import Tensor, nn
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.structure.label_tracker import Labels, LabelTracker
 from structlearn.structure.recurrent_state.state_hook import StateArgument
 from structlearn.torch_utils.example_inputs import (
@@ -105,7 +105,7 @@ def with_returned_state(model: nn.Module, arguments: tuple[Any, ...]) -> tuple[A
     if not recurrent_weights(model):
         return arguments
     with suppress(TypeError, ValueError):  # the trace will say what is wrong with the example
-        bound = call_with_arguments(inspect.signature(model.forward).bind, arguments)
+        bound = call_with_arguments(read_signature(model.forward).bind, arguments)
         bound.apply_defaults()
         missing = [name for name, value in bound.arguments.items() if value is None]
         output = call_on_copy(model, arguments) if missing else None
@@ -135,7 +135,8 @@ def _named_arguments(model: nn.Module, arguments: tuple[Any, ...]) -> Iterator[t
     args, kwargs = call_with_arguments(lambda *args, **kwargs: (args, kwargs), arguments)
     names: list[str] = []
     with suppress(TypeError, ValueError):  # compiled code may have no signature
-        names = inspect.getfullargspec(inspect.unwrap(model.forward)).args[1:]
+        parameters = read_signature(model.forward).parameters.values()
+        names = [each.name for each in parameters if each.kind in {each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD}]
     for position, value in enumerate(args):
         yield position, names[position] if position < len(names) else "", value
     for keyword, value in kwargs.items():

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from structlearn.arguments.signatures import read_signature
 from structlearn.structure.channel_tracing import output_tensors
 from structlearn.structure.coupled_sets import Layout
 from structlearn.structure.label_tracker import find_tensors
@@ -244,7 +245,7 @@ def _other_calls(model: nn.Module, layout: Layout, arguments: tuple[Any, ...]) -
     module = model.get_submodule(call.name)
     if hasattr(module, "main_input_name"):
         return
-    signature = inspect.signature(module.forward)
+    signature = read_signature(module.forward)
     try:
         given = call_with_arguments(signature.bind, arguments).arguments
     except TypeError:  # the wrapper around it takes other arguments
@@ -305,7 +306,7 @@ def _first_with_signature(model: nn.Module, layout: Layout) -> ModuleCall | None
     for call in layout.traced.calls:
         module = model.get_submodule(call.name)
         try:
-            parameters = inspect.signature(module.forward).parameters.values()
+            parameters = read_signature(module.forward).parameters.values()
         except ValueError:  # compiled code may have no signature
             return None
         if any(parameter.kind not in variadic for parameter in parameters):
