@@ -12,7 +12,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from pathlib import Path
 
-from torch import jit, nn
+from torch import nn
 
 from structlearn.hpc.files.safetensors_state import read_safetensors, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -27,7 +27,7 @@ from structlearn.training.wrappers import unwrap_model
 
 def check_model_object(model: object) -> nn.Module:
     """Return a model without its wrappers. Raises ConfigError if a run cannot copy it."""
-    if not isinstance(model, nn.Module) or isinstance(model, jit.ScriptModule):
+    if not isinstance(model, nn.Module):
         raise ConfigError(f"model: got {type(model).__name__}; give an ordinary torch.nn.Module, such as Net()")
     if any(map(nn.parameter.is_lazy, model.parameters())):
         raise ConfigError("model: its lazy layers have no weights yet; call it on a batch first")

@@ -982,6 +982,8 @@ RENAMED_ATTRIBUTES: Final = {
         "write_table": "structlearn.analysis.table_writers:write_table",
     },
     "structlearn.folding.batch_norm_merging": {"Merged": "MergedBatchNorm", "unmerged": "unmerge_batch_norms"},
+    # Only `torch.jit.script` called it. A stored model needs just some function in its place.
+    "structlearn.structure.recurrent_state.state_hook": {"_without_hook": "copy:copy"},
     "structlearn.torch_utils.buffer_pool": {"Room": "BufferPool", "is_alone": "is_held_only_by_autograd"},
     "structlearn.inspection.fx_graph": {
         "chain_of": "sequential_graph",

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from torch.autograd.graph import Node
 
 UNKNOWN_ROWS: Final = 1024.0
-"""Assumed where no layer can be watched: for bare parameters, a scripted model, or one that the user compiles."""
+"""Assumed where no layer can be watched: for bare parameters, or a model that the user compiles."""
 
 
 def own_matrices(layer: nn.Module) -> list[nn.Parameter]:
@@ -99,8 +99,7 @@ class RowCounter(ModelHooks):
 
     def _register(self) -> list[Handle]:
         hook = EagerHook(self._after_call, self._is_needed)
-        layers = [layer for layer in self._model.modules() if not isinstance(layer, torch.jit.ScriptModule)]
-        return [layer.register_forward_hook(hook) for layer in layers if _applied_matrices(layer)]
+        return [layer.register_forward_hook(hook) for layer in self._model.modules() if _applied_matrices(layer)]
 
     def _is_needed(self) -> bool:
         if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]

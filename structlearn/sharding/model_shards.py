@@ -209,8 +209,8 @@ def _check_model(model: nn.Module) -> None:
     if spectral_norms(model):
         raise CannotShardError("it has spectral norm")
     for name, module in model.named_modules():
-        if isinstance(module, nn.RNNBase | torch.jit.ScriptModule):
-            raise CannotShardError(f"{name or 'it'} is recurrent or scripted")
+        if isinstance(module, nn.RNNBase):
+            raise CannotShardError(f"{name or 'it'} is recurrent")
         if getattr(module, "sparse", False) is True:
             raise CannotShardError(f"{name} has sparse gradients")
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:

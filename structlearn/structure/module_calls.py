@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from structlearn.structure.label_tracker import Labels
@@ -40,9 +39,8 @@ def watch_modules(model: nn.Module, enter: Callable[..., None], leave: Callable[
     """
     handles = []
     for name, module in model.named_modules():
-        if not isinstance(module, torch.jit.ScriptModule):  # scripted modules take no hooks
-            handles.append(module.register_forward_pre_hook(partial(enter, name), prepend=True, with_kwargs=True))
-            handles.append(module.register_forward_hook(partial(leave, name)))
+        handles.append(module.register_forward_pre_hook(partial(enter, name), prepend=True, with_kwargs=True))
+        handles.append(module.register_forward_hook(partial(leave, name)))
     return handles
 
 

@@ -57,7 +57,7 @@ class Structure:
     - Layers lose the same heads if they share a table of relative positions (T5) or a size in a configuration (Phi-3).
     - Heads that are merged by the input's size, as in ``y.view(B, T, C)``, form one set with the width.
     - A recurrent state that is an argument, as in ``output, hidden = model(x, hidden)``, shrinks with its layer and
-      counts as "width". A hook on the pruned model lets it take states from before any cut, except under TorchScript.
+      counts as "width". A hook on the pruned model lets it take states from before any cut.
     - While the heads of an ``nn.MultiheadAttention`` do not fill its width, the layer is a subclass, and
       ``nn.TransformerEncoder`` does not use its fused kernel.
     - GroupNorm loses whole groups. If it has fewer groups than channels in each, all lose the same positions.

@@ -174,12 +174,9 @@ def _count_pass(model: nn.Module, arguments: tuple[Any, ...]) -> _Pass:
 
     with trial_pass(model), evaluating(model), _countable_kernels(), ExitStack() as stack:
         # The model's own hooks run with gradients: without, that of `auto` would recompute BatchNorm statistics.
-        if isinstance(model, torch.jit.ScriptModule):  # scripted modules take no hooks
-            stop_gradients()
-        else:
-            stack.callback(model.register_forward_pre_hook(stop_gradients).remove)
+        stack.callback(model.register_forward_pre_hook(stop_gradients).remove)
         for name, module in model.named_modules():
-            if name and not isinstance(module, torch.jit.ScriptModule):
+            if name:
                 stack.callback(module.register_forward_pre_hook(partial(enter, name), prepend=True).remove)
                 stack.callback(module.register_forward_hook(leave).remove)
         with counter:

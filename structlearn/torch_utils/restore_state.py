@@ -108,10 +108,9 @@ def preserve_attributes(owners: Iterable[object]) -> Iterator[None]:
         yield
     finally:
         for store, before in saved:
-            if isinstance(store, dict) and list(store) != list(before):
+            if list(store) != list(before):
                 store.clear()  # also restores the order, which for buffers is that of the `state_dict`
-            for name, value in before.items():  # the buffers of a scripted module have no `update`
-                store[name] = value
+            store.update(before)
 
 
 @contextmanager

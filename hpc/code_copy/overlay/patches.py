@@ -6,7 +6,7 @@ Mount namespaces would need no patches, but many clusters forbid them. Each item
   Pythons would have no overlay.
 - a path hook, once, if the script has changed: the interpreter would read its script itself.
 - `SourceFileLoader.get_code`: imports would take the original's `.pyc`, or replace it.
-- `open`, `os.open`: settings, tracebacks, `runpy` and TorchScript would read the original.
+- `open`, `os.open`: settings, tracebacks and `runpy` would read the original.
 - `io.open_code`: a script without a copy that `runpy` runs would be missing from the record.
 - `os.stat`, `lstat`, `fstat`, `access`, `readlink`, `listxattr`, `getxattr`: `tarfile` would pair the copy's bytes with
   the original's size, and Hydra and imports would miss a renamed file.

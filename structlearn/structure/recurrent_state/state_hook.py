@@ -1,10 +1,7 @@
 """Let a pruned model take a state from before a cut: one that a loop has carried over, or has made at full size."""
 
-from collections import OrderedDict
 from collections.abc import Iterable
-from copy import copy
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import count
 from typing import Any, Final
 
@@ -104,25 +101,13 @@ def cut_state_argument(module: nn.Module, state: StateArgument, kept: list[int])
 
 def with_uncut_states(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
     """Return a pruned model's arguments for its uncut teacher, with zeros for the removed units."""
-    hook: StateHook | None = model.__dict__.get(_ATTRIBUTE)  # torch 2.6 cannot compile `vars`
+    hook: StateHook | None = vars(model).get(_ATTRIBUTE)
     return (args, kwargs) if hook is None else hook.resized(args, kwargs, 0)
 
 
 def _hook_of(module: nn.Module) -> StateHook:
     if _ATTRIBUTE not in vars(module):
         vars(module)[_ATTRIBUTE] = StateHook()
-        vars(module)["__prepare_scriptable__"] = partial(_without_hook, module)
         module.register_forward_pre_hook(vars(module)[_ATTRIBUTE], prepend=True, with_kwargs=True)
     hook: StateHook = vars(module)[_ATTRIBUTE]
     return hook
-
-
-def _without_hook(module: nn.Module) -> nn.Module:
-    """Return a module with the same tensors for torch.jit.script, which cannot compile the hook."""
-    plain = copy(module)
-    hook = vars(plain).pop(_ATTRIBUTE)
-    del vars(plain)["__prepare_scriptable__"]
-    for name, table in vars(plain).items():
-        if type(table) in {dict, OrderedDict}:
-            vars(plain)[name] = type(table)((key, value) for key, value in table.items() if value is not hook)
-    return plain

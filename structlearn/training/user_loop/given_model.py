@@ -28,9 +28,9 @@ class ModuleGroup(nn.ModuleList):
 def as_one_model(given: Any) -> nn.Module:
     """Return a model without its wrappers, or one module that holds a list of them. Raises TypeError."""
     if isinstance(given, nn.Module):
-        return _unwrap(given)
+        return unwrap_model(given)
     members = list(given) if isinstance(given, Iterable) and not torch.is_tensor(given) else []
-    modules = [_unwrap(member) for member in members if isinstance(member, nn.Module)]
+    modules = [unwrap_model(member) for member in members if isinstance(member, nn.Module)]
     parameters = [member for member in members if isinstance(member, nn.Parameter)]
     if not modules or len(modules) + len(parameters) < len(members):
         raise TypeError(
@@ -40,12 +40,6 @@ def as_one_model(given: Any) -> nn.Module:
     if parameters:
         modules.append(nn.ParameterList(parameters))
     return modules[0] if len(modules) == 1 else ModuleGroup(modules)
-
-
-def _unwrap(model: nn.Module) -> nn.Module:
-    if isinstance(model, torch.jit.ScriptModule):
-        raise TypeError("a scripted model takes no hooks; train the model itself, and call torch.jit.script afterwards")
-    return unwrap_model(model)
 
 
 def call_when_initialized(model: nn.Module, optimizer: Optimizer, begin: Callable[[], None]) -> list[Handle]:

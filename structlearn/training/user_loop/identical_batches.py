@@ -55,9 +55,8 @@ class BatchSketcher(ModelHooks):
         handles = list(self._gradient_hooks)
         before, after = EagerHook(self._before_call, self._is_needed), EagerHook(self._after_call, self._is_needed)
         for module in self._model.modules():
-            if not isinstance(module, torch.jit.ScriptModule):
-                handles.append(module.register_forward_pre_hook(before, with_kwargs=True))
-                handles.append(module.register_forward_hook(after, always_call=True))
+            handles.append(module.register_forward_pre_hook(before, with_kwargs=True))
+            handles.append(module.register_forward_hook(after, always_call=True))
         return handles
 
     def _is_needed(self) -> bool:

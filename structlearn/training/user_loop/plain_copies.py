@@ -1,4 +1,4 @@
-"""Copies, pickles and TorchScript modules of a model in training, without any trace of the training's hooks.
+"""Copies and pickles of a model in training, without any trace of the training's hooks.
 
 So a pickle names only the model's own classes, which is what ``torch.load(weights_only=True)`` is told to allow.
 """
@@ -6,8 +6,6 @@ So a pickle names only the model's own classes, which is what ``torch.load(weigh
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable
-from copy import copy
-from functools import partial
 from typing import Any
 
 from torch import nn
@@ -17,7 +15,7 @@ from structlearn.training.user_loop.averaged_evaluation import end_copying
 
 
 class PlainCopies(ModelHooks):
-    """Overrides the methods by which pickle, copy and torch.jit.script read a module.
+    """Overrides the method by which pickle and copy read a module.
 
     Attributes:
         before_copying: May give the model other weights until :func:`end_copying`, and returns whether it did.
@@ -28,11 +26,7 @@ class PlainCopies(ModelHooks):
         self.before_copying: Callable[[], bool] | None = None
 
     def _register(self) -> list[Handle]:
-        handles: list[Handle] = []
-        for module in hookable_modules(self._model):
-            handles.append(_PlainState(module, self))
-            handles.append(_PlainModule(module, "__prepare_scriptable__"))
-        return handles
+        return [_PlainState(module, self) for module in hookable_modules(self._model)]
 
 
 class _PlainState(MethodOverride):
@@ -51,19 +45,6 @@ class _PlainState(MethodOverride):
         if self._copies.before_copying is not None and self._copies.before_copying():
             weakref.finalize(state, end_copying)
         return state
-
-
-class _PlainModule(MethodOverride):
-    def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (copy, self._module)  # for a module that copies its attributes itself
-
-    def __call__(self) -> nn.Module:
-        """Return a module with the same tensors. torch.jit.script replaces its children in the same way."""
-        kind = type(self._module)
-        plain = kind.__new__(kind)
-        vars(plain).update(_without_hooks(vars(self._module)))
-        vars(plain)["_modules"] = dict(vars(plain)["_modules"])
-        return getattr(plain, self._name, lambda: plain)()
 
 
 def _without_hooks(attributes: dict[str, Any]) -> dict[str, Any]:

@@ -20,7 +20,7 @@ def _outer_modules(model: nn.Module) -> Iterator[nn.Module]:
     for child in model.children():
         if isinstance(child, nn.ModuleList | nn.ModuleDict):
             yield from _outer_modules(child)
-        elif not isinstance(child, torch.jit.ScriptModule):
+        else:
             yield child
 
 

@@ -58,7 +58,7 @@ class Situation:
 
 TORCH = """import torch, net
 compiled = torch.compile(net.scale, backend="eager")
-print(int(compiled(torch.ones(())) * torch.jit.script(net.scale)(torch.ones(()))))"""
+print(int(compiled(torch.ones(())) * net.scale(torch.ones(()))))"""
 NET = "def scale(x):\n    return x * 1"
 HYDRA = """import hydra
 @hydra.main(config_path="conf", config_name="main", version_base=None)

@@ -100,13 +100,6 @@ def test_nothing_is_left_of_a_measurement_even_if_it_fails():
     assert all(each.grad is None for each in model.parameters())
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*")
-def test_a_scripted_layer_gets_its_buffers_back():
-    model = nn.Sequential(nn.Linear(3, 2), torch.jit.script(nn.BatchNorm1d(2)))
-    assert variance_of(model, torch.randn(6, 3), torch.tensor([0, 1] * 3)) > 0
-    assert not model[1].running_mean.any()
-
-
 def test_every_pass_draws_the_same_random_numbers():
     model, x, y = Restless(), torch.randn(6, 3), torch.tensor([0, 1] * 3)
     found = smoothness(model, lambda: cross_entropy(model(x), y), 0.0)

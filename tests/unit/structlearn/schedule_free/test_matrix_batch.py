@@ -13,7 +13,6 @@ from structlearn.schedule_free import auto_optimizer, matrix_batch
 from structlearn.schedule_free.block_products import RowBlocks
 from structlearn.schedule_free.lead_update import LeadUpdate
 from structlearn.torch_utils.row_shards import RowShard
-from tests.support.versions import skip_before
 
 pytestmark = pytest.mark.device_ci
 
@@ -97,7 +96,6 @@ def test_an_earlier_state_repeats_its_steps(has_floors):
 
 
 @pytest.mark.cpu
-@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # from an import within torch
 def test_a_compiled_step_is_the_same_step():
     weights, optimizer = start()
     optimizer.step = torch.compile(optimizer.step, backend="eager")
@@ -162,7 +160,6 @@ def test_each_rank_computes_its_rows_of_a_product(length, block, ranks, monkeypa
 
 
 @pytest.mark.cpu
-@skip_before("torch", "2.7", "cannot run FSDP2 on a CPU")
 def test_one_of_eight_shards_makes_an_eighth_of_the_products():
     from benchmarks.training.counted_steps import sharded_auto_flops
 

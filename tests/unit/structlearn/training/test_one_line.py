@@ -328,15 +328,12 @@ def test_lazy_modules_train_and_resume(methods):
 
 
 @BOTH
-@pytest.mark.filterwarnings("ignore:`torch.jit")
 def test_copies_pickles_and_exports_are_plain_models(methods):
     model, optimizer = trained(*methods)
     expected = model.eval()(batch())
     with torch.serialization.safe_globals([type(module) for module in model.modules()]):
         copies = [copy.deepcopy(model), through_file(model)]
-    for exported in (torch.jit.script(model), torch.jit.trace(model, batch())):
-        torch.testing.assert_close(exported(batch()), expected)
-    program = torch.export.export(model, (batch(),), strict=False)  # the default, but not in torch 2.6
+    program = torch.export.export(model, (batch(),))
     torch.testing.assert_close(program.module()(batch()), expected)
     train(model.train(), optimizer, stop=2)
     for other in copies:

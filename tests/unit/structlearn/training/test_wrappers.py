@@ -14,7 +14,6 @@ from structlearn import methods as m
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
 from structlearn.training.cuts import by_step
-from tests.support.versions import skip_before
 
 PROGRAM = """
 import sys
@@ -141,12 +140,7 @@ def test_a_compiled_model_is_compiled_for_its_last_shape_and_trains_the_same(way
     torch.testing.assert_close(run.export_model().state_dict(), eager.export_model().state_dict())
 
 
-RECOMPILES = skip_before("torch", "2.7", "compiles again for a new hook, which exceeds this test's limit of one graph")
-
-
-@pytest.mark.parametrize(
-    "way", ["one line", *(pytest.param(way, marks=RECOMPILES) for way in ("wrap", "prepare", "function"))]
-)
+@pytest.mark.parametrize("way", ["one line", "wrap", "prepare", "function"])
 def test_long_stretches_between_cuts_run_compiled_in_one_graph_each(way, monkeypatch):
     """The LayerNorm makes the training record its inputs. The layer is so narrow that some cuts remove nothing."""
     monkeypatch.setattr(by_step, "MIN_COMPILED_STEPS", 4)
@@ -177,7 +171,6 @@ def test_long_stretches_between_cuts_run_compiled_in_one_graph_each(way, monkeyp
     assert len(set(graphs)) == 6
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # from an import within torch
 def test_a_compiled_optimizer_step_makes_its_cuts():
     model, inputs, _ = problem()
     optimizer = structlearn.optimizer(model, torch.optim.SGD(model.parameters()), m.budget(flops=0.2), steps=2)
