@@ -124,12 +124,8 @@ def cores_per_rank(comm: Communicator) -> int:
 
 
 def device_identity(device: torch.device) -> str:
-    """Return a unique name of a CUDA device: its UUID, or with older torch its index and host."""
-    if uuid := getattr(torch.cuda.get_device_properties(device), "uuid", None):
-        return str(uuid)
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    index = visible.split(",")[device.index].strip() if visible else device.index
-    return f"{index} of {socket.gethostname()}"
+    """Return a unique name of a CUDA device: its UUID."""
+    return str(torch.cuda.get_device_properties(device).uuid)
 
 
 def configure_torch(config: Compute, comm: Communicator) -> None:

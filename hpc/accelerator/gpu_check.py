@@ -11,7 +11,7 @@ _NO_KERNEL: Final = re.compile(r"no kernel image|invalid device function|NoBinar
 _BUSY: Final = re.compile(r"out of memory|ALLOC_FAILED|busy or unavailable", re.IGNORECASE)
 _MATRIX_SIZE: Final = 8
 _MIN_CUDA13_CAPABILITY: Final = (7, 5)
-"""Lowest compute capability that CUDA 13 supports. torch's builds for CUDA 12.6 go down to 5.0 (x86-64, torch 2.13)."""
+"""Lowest compute capability that CUDA 13 supports. torch's builds for CUDA 12.6 go down to 5.0 (x86-64, torch 2.16)."""
 
 
 class KernelFailure(NamedTuple):

@@ -157,7 +157,7 @@ class TorchGroup:
         atexit.unregister(self.close)
         if self._watchdog is not None:
             self._watchdog.close()
-        if self._on_device and hasattr(self._group, "shutdown"):  # torch 2.6 shuts down in the destructor
+        if self._on_device:
             self._group.shutdown()
         self._group = None
 

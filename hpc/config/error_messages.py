@@ -34,8 +34,8 @@ _USUAL_FLAGS: Final = {"learning_rate": "lr", "wd": "weight_decay"}
 """What training scripts often call these keys."""
 _WRITTEN_OTHERWISE: Final = {
     "muon": (
-        "Muon is a group for the hidden matrices, beside AdamW for the rest. It needs torch 2.9 or newer, and in a "
-        "model of your own another match. Write optimizer: {name: adamw, groups: [{match: 'features.[1-9]*weight*', "
+        "Muon is a group for the hidden matrices, beside AdamW for the rest. A model of your own needs another "
+        "match. Write optimizer: {name: adamw, groups: [{match: 'features.[1-9]*weight*', "
         "ndim: 2, name: 'torch.optim:Muon', lr: 0.02}]}"
     ),
     "diloco": (

@@ -118,10 +118,9 @@ def _preserve_torch_settings(config: Config) -> Iterator[None]:
     backends: Any = torch.backends
     switches = [(backends.cudnn, "benchmark")]
     if config.compute.tf32 is not None:  # the older switches come last and are restored first: they set the newer ones
-        if hasattr(backends, "fp32_precision"):
-            switches += [
-                (owner, "fp32_precision") for owner in (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn)
-            ]
+        switches += [
+            (owner, "fp32_precision") for owner in (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn)
+        ]
         switches += [(backends.cuda.matmul, "allow_tf32"), (backends.cudnn, "allow_tf32")]
     with ExitStack() as stack:
         for owner, name in switches:

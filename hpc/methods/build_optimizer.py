@@ -257,7 +257,7 @@ def _build_builtin(config: OptimizerConfig, groups: list[dict[str, Any]]) -> Opt
     assert isinstance(config, Sgd | Adam | Adagrad | RmsProp)
     trained = [each for group in groups for each in group["params"]]
     decay, device = initial_decay(config.weight_decay), trained[0].device
-    kernel: dict[str, Any] = {"fused": True} if all(_can_fuse(config, each) for each in trained) else {"foreach": True}
+    kernel: dict[str, Any] = {"foreach": True} if any(each.is_complex() for each in trained) else {"fused": True}
     match config:
         case Sgd():
             sgd = torch.optim.SGD(
@@ -321,9 +321,3 @@ def _check_group_options(part: OptimizerPart, optimizer: Optimizer) -> None:
                 f"{group.key}.{unknown[0]}: {part.section.name} has no such option for a group; allowed: match, ndim, "
                 f"name, decay, {', '.join(optimizer.defaults)}"
             )
-
-
-def _can_fuse(config: OptimizerConfig, parameter: torch.Tensor) -> bool:
-    """Return whether a fused kernel updates a parameter. On a CPU, torch 2.13's for SGD skips most 16-bit weights."""
-    skipped = isinstance(config, Sgd) and parameter.is_cpu and parameter.element_size() == 2
-    return not (skipped or parameter.is_complex())

@@ -40,13 +40,7 @@ def is_recurrent(model: nn.Module) -> bool:
 # --- pt2 ---------------------------------------------------------------------------------------------------
 
 
-@torch.library.custom_op(
-    "structlearn::recurrent",
-    mutates_args=(),
-    # torch 2.6 cannot infer it from `list[Tensor]`.
-    schema="(str cell, Tensor x, Tensor[] states, Tensor[] weights, bool has_biases, SymInt layers, float dropout, "
-    "bool train, bool bidirectional, bool batch_first) -> Tensor[]",
-)
+@torch.library.custom_op("structlearn::recurrent", mutates_args=())
 def _placeholder(
     cell: str, x: Tensor, states: list[Tensor], weights: list[Tensor], has_biases: bool, layers: int,
     dropout: float, train: bool, bidirectional: bool, batch_first: bool,
@@ -200,9 +194,9 @@ def _onnx_layers(cell: _Cell, args: Sequence[Any], lengths: Tensor | None) -> tu
 
 @contextmanager
 def onnx_operators(model: nn.Module) -> Iterator[None]:
-    """Trace a model's recurrent layers as the operators of ONNX. Before torch 2.8 they are traced as usual."""
+    """Trace a model's recurrent layers as the operators of ONNX."""
     with ExitStack() as stack:
-        if is_recurrent(model) and hasattr(torch.onnx, "ops"):
+        if is_recurrent(model):
             mode = stack.enter_context(_OnnxOperators())
             for module in model.modules():
                 if isinstance(module, nn.RNNBase):

@@ -529,17 +529,16 @@ needs the extra "export".
 
 A model with several inputs keeps their names, and returns only its logits; without logits, all its tensors. Lengths are
 dynamic for text, recurrent models, segmentation, dicts, streams and collated batches, if the trace allows it. The file
-is also tried on other lengths and on one sample, and its inputs are printed. Packed sequences need onnx, and any length
-in onnx needs torch 2.8. A custom task exports its first call of the model; if it calls only parts of the model, only
-safetensors works.
+is also tried on other lengths and on one sample, and its inputs are printed. Packed sequences need onnx. A custom task
+exports its first call of the model; if it calls only parts of the model, only safetensors works.
 
 The file is written only if, on the CPU, its outputs are within 0.1 % of the model's largest output (more for 16-bit
 weights). ONNX values cannot be compared for a model that draws random numbers in evaluation. Autocast is not exported,
 so under bfloat16 a nearly tied prediction may differ from evaluate's. Of Alrao, only the best head is kept.
 Of variational, only the mean weights are kept, and custom regularizers are removed. A note says what that changes.
 
-A BatchNorm stays if it or its layer has a hook, a parametrization, its own forward, 16-bit weights or other uses. With
-torch 2.6, onnx is then refused. ShrinkNets' switches on such layers stay in pt2 and onnx, and safetensors is refused.
+A BatchNorm stays if it or its layer has a hook, a parametrization, its own forward, 16-bit weights or other uses.
+ShrinkNets' switches on such layers stay in pt2 and onnx, and safetensors is refused.
 All BatchNorms stay in a custom model on dicts, streams or collated batches, with a custom task, or for multilabel or
 segmentation, and in models of transformers and peft, so that `load_state_dict` works.
 

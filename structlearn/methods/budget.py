@@ -84,7 +84,7 @@ class budget(UnitRemoval, SizeTarget):
     - It needs an `example`, and the number of `steps`; without it, 400 are assumed.
     - Before the last cut, `export_model()` prunes its copy to the budget at once and warns, and `state_dict()` holds
       the latest training inputs if units are merged.
-    - Give `multiple_of=8` if you are warned about narrow convolutions. On a CPU, torch 2.13 can crash in the backward
+    - Give `multiple_of=8` if you are warned about narrow convolutions. On a CPU, torch 2.16 can crash in the backward
       pass of a strided 1x1 convolution with 2 to 7 input channels, if it is compiled or channels-last. A run avoids
       this by itself.
     """

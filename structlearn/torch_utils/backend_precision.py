@@ -17,17 +17,14 @@ def set_tf32(*, allowed: bool) -> None:
     """Allow or forbid TF32 in cuBLAS and cuDNN, by the older and the newer switches: torch requires them to agree."""
     backends: Any = torch.backends
     backends.cuda.matmul.allow_tf32 = backends.cudnn.allow_tf32 = allowed
-    if hasattr(backends, "fp32_precision"):  # from torch 2.9
-        for switch in (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn):
-            switch.fp32_precision = "tf32" if allowed else "ieee"
+    for switch in (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn):
+        switch.fp32_precision = "tf32" if allowed else "ieee"
 
 
 def matmul_uses_tf32() -> bool:
     """Return whether cuBLAS may use TF32. The older switch cannot be read once a program has set the newer one."""
     backends: Any = torch.backends
-    if hasattr(backends, "fp32_precision"):  # from torch 2.9
-        return bool(backends.cuda.matmul.fp32_precision == "tf32")
-    return bool(backends.cuda.matmul.allow_tf32)
+    return bool(backends.cuda.matmul.fp32_precision == "tf32")
 
 
 @contextmanager
@@ -39,11 +36,10 @@ def full_precision() -> Iterator[None]:
     backends: Any = torch.backends
     with ExitStack() as stack:
         stack.enter_context(override_attribute(backends.cudnn, "enabled", value=False))
-        if hasattr(backends, "fp32_precision"):  # from torch 2.9
-            for parent in (backends, backends.cudnn):  # first: a switch that is not set reads as its parent
-                stack.enter_context(override_attribute(parent, "fp32_precision", "none"))
-            for switch in (backends.cuda.matmul, backends.mkldnn.matmul, backends.mkldnn.conv, backends.mkldnn.rnn):
-                stack.enter_context(override_attribute(switch, "fp32_precision", "ieee"))
+        for parent in (backends, backends.cudnn):  # first: a switch that is not set reads as its parent
+            stack.enter_context(override_attribute(parent, "fp32_precision", "none"))
+        for switch in (backends.cuda.matmul, backends.mkldnn.matmul, backends.mkldnn.conv, backends.mkldnn.rnn):
+            stack.enter_context(override_attribute(switch, "fp32_precision", "ieee"))
         stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
         torch.set_float32_matmul_precision("highest")  # torch requires the older switch to agree
         yield
@@ -55,7 +51,7 @@ def consistent_cudnn_switches() -> Iterator[None]:
     backends: Any = torch.backends
     with ExitStack() as stack:
         parents = [backends, backends.cudnn]
-        leaves: list[Any] = [getattr(backends.cudnn, name, None) for name in ("conv", "rnn")]
+        leaves = [backends.cudnn.conv, backends.cudnn.rnn]
         for switches, precision in ((parents, "none"), (leaves, "tf32"), (leaves, "ieee")):
             try:
                 _ = backends.cudnn.allow_tf32

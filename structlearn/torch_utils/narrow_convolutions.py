@@ -1,6 +1,6 @@
 """Convolutions that pruning can produce, and that crash torch's CPU kernels.
 
-In torch 2.13, the backward pass of a strided 1x1 convolution with 2 to 7 input channels writes out of bounds if its
+In torch 2.16, the backward pass of a strided 1x1 convolution with 2 to 7 input channels writes out of bounds if its
 input or its weight is channels-last. torch.compile converts all convolutions on the CPU to that format.
 """
 

@@ -45,14 +45,14 @@ class Compute:
     shard: Count = 1
     """Split the weights, the gradients and the optimizer's state over groups of this many consecutive ranks, with
     torch's FSDP2. Give the GPUs of a node. Each rank still takes its own `data.batch_size` samples. The groups train
-    together by `sync` or `local_sgd`. It needs torch 2.7, and uses the default process group.
+    together by `sync` or `local_sgd`. It uses the default process group.
 
     - Each rank builds the whole model on the host first, and rank 0 keeps the selected model there.
     - On GPUs it needs NCCL, and so a GPU for each rank.
     - Trial passes on the host take 19 tokens of each sequence, if the model allows that; images keep their size. FLOPs
       are counted at full length, without computing the large matrix products. A resume repeats these passes only if
       torch, structlearn, a module that the configuration names, or a file that defines a layer has changed.
-    - All ranks of a group must call the same layers. With torch 2.13, their experts within a block may differ.
+    - All ranks of a group must call the same layers. Their experts within a block may differ.
     - In a callback, all ranks must call the model or none. Its parameters and its `state_dict` are DTensors.
     - `channels_last` applies only to the images.
     - Under `sync`, gradients go to the other groups after the backward pass, not during it.

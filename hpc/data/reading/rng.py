@@ -25,14 +25,13 @@ from structlearn.torch_utils.restore_state import (
 
 _RANDOM_FUNCTIONS: Final = frozenset(
     {torch.rand, torch.randn, torch.randint, torch.randperm, torch.normal, torch.bernoulli, torch.multinomial}
+    | {torch.rand_like, torch.randn_like}
     | {torch.poisson, torch.binomial, torch.Tensor.bernoulli, torch.Tensor.multinomial}
     | {torch._standard_gamma, torch._sample_dirichlet}  # noqa: SLF001 - what torch.distributions.Beta calls
     | {torch.Tensor.uniform_, torch.Tensor.normal_, torch.Tensor.random_, torch.Tensor.bernoulli_}
     | {torch.Tensor.exponential_, torch.Tensor.log_normal_, torch.Tensor.cauchy_, torch.Tensor.geometric_}
 )
 """Random functions of torch that accept a generator."""
-_RANDOM_LIKE_FUNCTIONS: Final[Mapping[Any, str]] = {torch.rand_like: "uniform_", torch.randn_like: "normal_"}
-"""Functions that accept no generator in some versions of torch, with the equivalent in-place methods."""
 
 
 @contextmanager
@@ -140,9 +139,6 @@ class ThreadLocalRng(TorchFunctionMode):
     ) -> Any:
         """Call a torch function, passing the private generator to random functions that were given none."""
         options = dict(kwargs or {})
-        if function in _RANDOM_LIKE_FUNCTIONS:
-            result = torch.empty_like(*args, **options)
-            return getattr(result, _RANDOM_LIKE_FUNCTIONS[function])(generator=self._generator(result.device))
         if function in _RANDOM_FUNCTIONS and options.get("generator") is None:
             options["generator"] = self._generator(_result_device(args, options))
         return function(*args, **options)

@@ -85,9 +85,9 @@ def _shares_storage(gradient: torch.Tensor) -> bool:
     """Return whether another tensor shares a gradient's storage.
 
     autograd may give two parameters gradients in the same storage: for example a and b, if a + b is computed through
-    views (torch 2.13). If the first were averaged in place, the second would be sent with changed values.
+    views (torch 2.16). If the first were averaged in place, the second would be sent with changed values.
     """
-    memory = gradient.untyped_storage()  # it is one of the users; torch 2.6 counts it only while it is held
+    memory = gradient.untyped_storage()  # it is one of the users
     return int(torch._C._storage_Use_Count(memory._cdata)) > _EXCLUSIVE_USE_COUNT  # noqa: SLF001
 
 

@@ -4,7 +4,6 @@
 # Cost: 1,050 GPU-hours, estimated as 4.7e20 FLOPs at 125 TFLOP/s (40 % of an A100's peak), and 680 GB of disk space
 #
 # Llamas of three sizes train for four lengths. No GPU has run this file, so rehearse it first.
-# Muon needs torch 2.9 or newer.
 # `paper --baseline variant=AdamW --against tokens` writes speedup_finished.tex, and draws the loss against compute.
 # A method that beats AdamW's longest run gets only a lower bound there.
 #

@@ -166,9 +166,7 @@ def map_tensors(value: Any, function: Callable[[torch.Tensor], torch.Tensor]) ->
 
 def _is_redirected(module: nn.Module) -> bool:
     """Return whether this call leads to another method, as when Lightning sends `training_step` through DDP."""
-    forward = module.__dict__.get("forward")
-    if forward is None:  # torch 2.6 can compile neither `vars` nor `isfunction`
-        return False
+    forward = vars(module).get("forward")
     return inspect.isfunction(forward) and forward.__module__.startswith(("lightning", "pytorch_lightning"))
 
 

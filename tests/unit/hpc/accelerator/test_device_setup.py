@@ -165,15 +165,6 @@ def test_ranks_on_devices_of_two_kinds_are_refused(cuda):
         device_setup.select_device(Compute(), Rank(rank=0, others=("cpu of rank 1",)))
 
 
-def test_an_older_torch_tells_no_uuid_and_devices_are_known_by_their_place(cuda, monkeypatch):
-    cuda("A", "B", "C", "D")
-    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace())
-    names = [device_setup.device_identity(torch.device("cuda", number)) for number in range(4)]
-    assert len(set(names)) == 4
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")  # the same devices to a process that sees two of them
-    assert [device_setup.device_identity(torch.device("cuda", number)) for number in range(2)] == names[2:]
-
-
 def test_ranks_that_share_a_device_share_its_memory(cuda):
     cuda("A", "B")
     assert device_setup.ranks_per_device(torch.device("cuda", 0), Rank(local_size=5)) == 3

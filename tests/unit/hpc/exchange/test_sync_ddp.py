@@ -16,7 +16,6 @@ from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from tests.support import channel
 from tests.support.averaging_ranks import Rank, together
-from tests.support.versions import skip_before
 
 
 class Net(nn.Module):
@@ -162,7 +161,6 @@ def test_autograd_does_give_two_gradients_one_memory():
 
 
 @pytest.mark.usefixtures("small_alone")
-@skip_before("torch", "2.7", "still holds a gradient in its hook, so that it is copied")
 def test_a_large_gradient_is_not_copied_and_small_ones_are_views_of_one_buffer():
     seen: list[list[int]] = [[], []]
 

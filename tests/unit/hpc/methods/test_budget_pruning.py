@@ -287,7 +287,7 @@ def test_long_stretches_between_cuts_are_compiled_also_after_a_resume(runs, tmp_
 @pytest.mark.parametrize("compiles", [False, True])
 @pytest.mark.cpu("the fault is in a kernel of the CPU")
 def test_a_narrow_strided_convolution_is_neither_channels_last_nor_compiled(runs, compiles, tmp_path, monkeypatch):
-    """The backward pass of torch 2.13 would corrupt the heap."""
+    """The backward pass of torch 2.16 would corrupt the heap."""
     monkeypatch.setattr(torch, "compile", lambda _: None)
     monkeypatch.setattr(torch.compiler, "reset", lambda: None)
     compute = {"channels_last": True, "compile": compiles, "threads": 1}

@@ -223,7 +223,6 @@ def test_plain_keeps_switches_that_cannot_be_folded():
     torch.testing.assert_close(plain(x), training.model.eval()(x))
 
 
-@skip_before("torch", "2.7", "cannot write an unmerged BatchNorm as ONNX")
 def test_large_onnx_weights_go_to_a_file_beside_the_graph(run, tmp_path, monkeypatch):
     monkeypatch.setattr(export_formats, "ONNX_INLINE_BYTES", 1000)
     folder, out, x = run("layers", {"variant": "hooked"}), tmp_path / "files" / "net.onnx", torch.randn(9, 1, 8, 8)

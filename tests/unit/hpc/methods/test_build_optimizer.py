@@ -240,7 +240,7 @@ def test_a_long_gradient_is_clipped_over_all_parameters_together(tmp_path):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
-@pytest.mark.cpu("the fault is in a kernel of the CPU")
+@pytest.mark.cpu("it checks a kernel of the CPU")
 def test_sgd_updates_all_weights_of_16_bits(dtype: torch.dtype) -> None:
     model = nn.Linear(70, 1, bias=False, dtype=dtype)
     nn.init.ones_(model.weight)

@@ -13,7 +13,6 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import structlearn
-from tests.support.versions import skip_before
 
 
 def round_trip(run_dir, saved, into):
@@ -57,11 +56,8 @@ def test_generators_and_containers_are_restored_in_place(tmp_path):
         lambda each: lr_scheduler.OneCycleLR(each, 1, total_steps=9),
         lambda each: lr_scheduler.LambdaLR(each, lambda step: 0.5**step),
         lambda each: lr_scheduler.CyclicLR(each, 0.1, 1, 3),
-        pytest.param(
-            lambda each: lr_scheduler.SequentialLR(
-                each, [lr_scheduler.LinearLR(each), lr_scheduler.MultiStepLR(each, [1, 1, 3])], [2]
-            ),
-            marks=skip_before("torch", "2.7", "warns of its own call in SequentialLR"),
+        lambda each: lr_scheduler.SequentialLR(
+            each, [lr_scheduler.LinearLR(each), lr_scheduler.MultiStepLR(each, [1, 1, 3])], [2]
         ),
     ],
 )

@@ -17,10 +17,7 @@ from structlearn.hpc.trained.export_inputs import DynamicAxes, ModelSignature
 from structlearn.hpc.trained.export_model import export_run
 from tests.support.with_sgd import resolve_with_sgd
 
-pytestmark = [
-    pytest.mark.usefixtures("onnx_registry_once"),
-    pytest.mark.skipif(not hasattr(torch.onnx, "ops"), reason="needs torch 2.8"),
-]
+pytestmark = pytest.mark.usefixtures("onnx_registry_once")
 
 
 def load(path):

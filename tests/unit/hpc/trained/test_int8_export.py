@@ -18,7 +18,6 @@ from structlearn.hpc.trained import int8_export
 from structlearn.hpc.trained.export_formats import export_context
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.jobs.commands.export import export_command, int8_warnings
-from tests.support.versions import skip_before
 from tests.support.with_sgd import resolve_with_sgd
 
 DIGITS = {"name": "digits", "train_size": 320}
@@ -37,8 +36,6 @@ RUNS = {
     "stream": {"data": {"name": "trained_tasks:Points", "batch_size": 20}},
     "task": {"data": DIGITS, "model": {"name": "trained_tasks:Denoiser"}, "task": {"name": "trained_tasks:Denoising"}},
 }
-
-NEEDS_A_SMALL_GRAPH = skip_before("torch", "2.7", "writes so large an ONNX graph that int8 shrinks a tiny file less")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -61,7 +58,6 @@ def trained(name):
 
 
 @pytest.mark.device_ci
-@NEEDS_A_SMALL_GRAPH
 def test_a_pruned_model_is_calibrated_on_training_samples_and_scores_as_printed(monkeypatch):
     fed, quantize = [], int8_export._quantize
     monkeypatch.setattr(int8_export, "_quantize", lambda *given: (fed.extend(given[2]), quantize(*given)))
@@ -113,7 +109,7 @@ class Words(nn.Module):
 
 
 @pytest.mark.cpu
-@pytest.mark.parametrize("kind", ["lookup", "tied", pytest.param("bag", marks=NEEDS_A_SMALL_GRAPH)])
+@pytest.mark.parametrize("kind", ["lookup", "tied", "bag"])
 def test_embeddings_shrink_and_keep_their_values(kind, tmp_path):
     model, tokens = Words(kind).eval(), torch.arange(24).view(4, 6)
     source, target, feed = tmp_path / "float.onnx", tmp_path / "int8.onnx", {"tokens": tokens.numpy()}

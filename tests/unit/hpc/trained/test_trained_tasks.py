@@ -207,7 +207,6 @@ def test_labels_masks_and_outputs_have_their_own_columns():
 
 
 @pytest.mark.usefixtures("onnx_registry_once")
-@pytest.mark.filterwarnings("ignore::UserWarning:torch.export._unlift", "ignore::UserWarning:torch.fx.graph")  # 2.6
 @pytest.mark.parametrize(("name", "kind"), [("bert", "onnx"), ("gpt", "pt2")])
 def test_an_export_takes_named_inputs_of_any_batch_and_length_and_returns_the_logits(name, kind):
     out = Path(f"{name}.{kind}")

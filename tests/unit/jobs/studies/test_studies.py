@@ -98,8 +98,7 @@ def without_missing_packages(name):
     rules = []
     for variant, values in load_sweep_source(study_files()[name]).file.sweep.variants.items():
         optimizer = values.get("optimizer.name", "")
-        lacks_muon = "torch.optim:Muon" in str(values) and not hasattr(torch.optim, "Muon")
-        if lacks_muon or (":" in optimizer and missing_module_problem("optimizer.name", optimizer)):
+        if ":" in optimizer and missing_module_problem("optimizer.name", optimizer):
             rules.append({"variant": variant})
     return ["--sweep.exclude", json.dumps(rules), "--sweep.published", "null"] if rules else []
 

@@ -3,9 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-import torch
-
 PROGRAM = """
 import random
 import torch
@@ -78,7 +75,6 @@ print("all tried")
 """
 
 
-@pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="torch has only the older switches")
 def test_every_switch_is_left_as_the_user_set_it(environment):
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True, timeout=300, check=False

@@ -11,7 +11,6 @@ from torch.nn.functional import cross_entropy, one_hot
 
 import structlearn
 from structlearn import methods as m
-from tests.support.versions import skip_before
 
 INPUTS, CLASSES = torch.randn(12, 6, generator=torch.Generator().manual_seed(0)), torch.arange(12) % 3
 
@@ -205,7 +204,6 @@ def test_a_loss_that_is_only_logged_does_not_count():
         optimizer.step()
 
 
-@skip_before("torch", "2.7", "cannot compile `run.loss` with `fullgraph=True`")
 def test_a_step_with_a_regularizer_compiles_to_one_graph():
     run = prepared(m.label_smoothing())
     optimizer, expected = run.optimizer(), run.loss(run.model(INPUTS), CLASSES)

@@ -38,7 +38,6 @@ NADAM = {"name": "torch.optim:NAdam", "lr": 0.002}
 MUON = {"name": "adamw", "groups": [{"match": "features", "ndim": 2, "name": "torch.optim:Muon", "lr": 0.02}]}
 FLOAT16 = {"precision": "float16"}
 PRUNING = {"name": "norm", "threshold": 1.35, "strength": 0.0, "patience": 5}
-needs_muon = pytest.mark.skipif(not hasattr(optim, "Muon"), reason="torch has Muon from 2.9")
 
 
 class Twice(optim.Adam):
@@ -184,7 +183,7 @@ REFERENCES = [
     (HEAD_APART, head_apart),
     ({"name": "prodigy"}, lambda model: [Prodigy(model.parameters())]),
     ({"name": "prodigy", **PRODIGY}, lambda model: [Prodigy(model.parameters(), **PRODIGY)]),
-    pytest.param(MUON, muon_and_adamw, marks=needs_muon),
+    (MUON, muon_and_adamw),
 ]
 
 
@@ -213,7 +212,6 @@ def test_methods_act_once_a_step_with_an_optimizer_that_runs_its_hooks_twice(tmp
     assert engine.components.training.average.steps == STEPS
 
 
-@needs_muon
 @pytest.mark.parametrize(("model", "matrices"), [("llama", 7), ("gpt", 4)])
 def test_the_advice_for_muon_and_diloco_trains_with_only_the_blocks_under_muon(tmp_path, model, matrices):
     pasted = {}
@@ -231,7 +229,7 @@ def test_the_advice_for_muon_and_diloco_trains_with_only_the_blocks_under_muon(t
     assert all(".branch." in name for name in under_muon)
 
 
-@pytest.mark.parametrize("optimizer", [NADAM, pytest.param(MUON, marks=needs_muon)])
+@pytest.mark.parametrize("optimizer", [NADAM, MUON])
 @pytest.mark.parametrize(
     "method", [{"pruning": PRUNING}, {"sparsity": {"name": "ticket", "share": 0.9, "rounds": 1}, "epochs": 2}]
 )
