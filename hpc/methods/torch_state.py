@@ -112,7 +112,9 @@ def load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
         if is_sharded(parameter):  # first, since torch would move the state of an unsharded run to the device whole
             saved = state["state"].get(index, {})
             saved.update({key: shard_like(value, parameter) for key, value in saved.items() if key != "step"})
-    optimizer.load_state_dict({**state, "param_groups": groups})
+    # torch's own kernels need the state in the parameter's dtype. The parts of a combined optimizer choose otherwise.
+    with torch.optim.preserve_state_dtype_on_load(preserve_dtype=False):
+        optimizer.load_state_dict({**state, "param_groups": groups})
     for part in optimizer_parts(optimizer):
         if not optimizer_traits(optimizer).manages_state_of(part):
             match_parameter_strides(part)

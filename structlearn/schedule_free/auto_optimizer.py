@@ -199,9 +199,12 @@ class AutoOptimizer(ScheduleFreeAdamW):
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state. What is stored in float32 stays so, although torch casts it to each parameter's dtype."""
+        """Load a state. What is stored in float32 stays so, and the rest takes each parameter's dtype."""
         saved: dict[str, Any] = {}  # as the other hooks have left it
-        with self.register_load_state_dict_pre_hook(lambda _, state: saved.update(state)):
+        with (
+            self.register_load_state_dict_pre_hook(lambda _, state: saved.update(state)),
+            torch.optim.preserve_state_dtype_on_load(preserve_dtype=False),
+        ):
             super().load_state_dict(state_dict)
         for group, saved_group in zip(self.param_groups, saved["param_groups"], strict=True):
             for parameter, index in zip(group["params"], saved_group["params"], strict=True):

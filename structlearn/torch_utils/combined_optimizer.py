@@ -55,7 +55,7 @@ class CombinedOptimizer(Optimizer):
         return {"state": state, "param_groups": groups, "parts": rests}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load the result of :meth:`state_dict`. Tensors keep their dtypes; torch casts them to their parameter's."""
+        """Load the result of :meth:`state_dict`. Tensors keep their dtypes."""
         groups, start = iter(state_dict["param_groups"]), 0
         for part, rest in zip(self.parts, state_dict["parts"], strict=True):
             parameters = _parameters_of(part)
@@ -72,16 +72,8 @@ class CombinedOptimizer(Optimizer):
         return part.state_dict()
 
     def _load_part(self, part: Optimizer, state_dict: dict[str, Any]) -> None:
-        load_keeping_dtypes(part, state_dict)
-
-
-def load_keeping_dtypes(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
-    """Load a state dict of torch's form, and undo the casts of its tensors to the dtypes of their parameters."""
-    state = dict(state_dict["state"])
-    optimizer.load_state_dict(state_dict)
-    for index, parameter in enumerate(_parameters_of(optimizer)):
-        if isinstance(state.get(index), dict):
-            _restore_dtypes(getattr(optimizer, "state", {}).get(parameter, {}), state[index])
+        with torch.optim.preserve_state_dtype_on_load():
+            part.load_state_dict(state_dict)
 
 
 def optimizer_parts(optimizer: Optimizer) -> list[Optimizer]:
@@ -91,14 +83,6 @@ def optimizer_parts(optimizer: Optimizer) -> list[Optimizer]:
 
 def _parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [each for group in optimizer.param_groups for each in group["params"]]
-
-
-def _restore_dtypes(loaded: dict[str, Any], saved: dict[str, Any]) -> None:
-    """Undo the casts of loading, except for `step`, whose dtype depends on the implementation."""
-    for name, value in saved.items():
-        now = loaded.get(name)
-        if name != "step" and isinstance(value, Tensor) and isinstance(now, Tensor) and now.dtype != value.dtype:
-            loaded[name] = value.to(now.device, copy=True)
 
 
 class _StateOfParts(Mapping[Tensor, Any]):

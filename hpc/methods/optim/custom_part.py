@@ -8,7 +8,7 @@ from typing import Any, Final, Literal
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import Optimizer, preserve_state_dtype_on_load
 
 from structlearn.hpc.methods.optim.adapted_rates import rates_as_tensors
 from structlearn.hpc.methods.optim.object_graph import (
@@ -26,7 +26,6 @@ from structlearn.hpc.methods.torch_state import match_parameter_strides
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.structure import Cut
 from structlearn.structure.surgery import cut_state, like_shape
-from structlearn.torch_utils.combined_optimizer import load_keeping_dtypes
 
 Saving = Literal["both", "state_dict", "attributes"]
 
@@ -198,10 +197,10 @@ class CustomPart:
         decoder = StateDecoder(self.graph(), saved, follows_loader=self.findings.saving != "attributes")
         if "own" not in ours:
             encoded = {key: value for key, value in saved.items() if key != _OURS}
-            with _keeping_groups_shared(self.optimizer):
-                load_keeping_dtypes(self.optimizer, decoder.decode_state_dict(encoded, self._new_state_dict()))
+            with _keeping_groups_shared(self.optimizer), preserve_state_dtype_on_load():
+                self.optimizer.load_state_dict(decoder.decode_state_dict(encoded, self._new_state_dict()))
         elif ours["own"] is not None:
-            with _keeping_groups_shared(self.optimizer):
+            with _keeping_groups_shared(self.optimizer), preserve_state_dtype_on_load():
                 self.optimizer.load_state_dict(decoder.decode_state_dict(ours["own"], self._new_state_dict()))
         if "attributes" in ours:
             decoder.restore_attributes(ours["attributes"])

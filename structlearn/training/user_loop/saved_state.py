@@ -5,7 +5,7 @@ The optimizer's also holds the state of all methods: see ``packed_state.py``. Th
 
 from typing import Any
 
-from torch.optim import Optimizer
+from torch.optim import Optimizer, preserve_state_dtype_on_load
 
 from structlearn._compat.earlier_layers import (
     methods_with_attention,
@@ -97,7 +97,10 @@ class SavedState:
                 state["acting"] = add_default_auto(state["acting"], self._core.acting, of_auto, self._core.warn)
             elif not partial and optimizer is not None:
                 loop.arrange_parameters(state)
-                with override_attribute(self, "_is_optimizer_plain", value=True):
+                with (
+                    override_attribute(self, "_is_optimizer_plain", value=True),
+                    preserve_state_dtype_on_load(preserve_dtype=False),  # the model may have another dtype by now
+                ):
                     optimizer.load_state_dict(state["optimizer"])
             self._load_methods(state)
             loop.loads.resume({} if partial else None)
