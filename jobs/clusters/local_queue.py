@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.pidfd import open_pidfd, signal_pidfd
 from structlearn.jobs.clusters.local_slots import SlotCount, SlotPool, is_file_locked, try_lock_file
 from structlearn.jobs.sweep.state.run_states import SchedulerState
 
@@ -148,15 +149,15 @@ def _terminate_holder(running: Path) -> None:
     """
     process = int(running.read_text(encoding="ascii"))
     try:
-        descriptor = os.pidfd_open(process)
+        descriptor = open_pidfd(process)
     except ProcessLookupError:
         return
-    except AttributeError, OSError:  # a kernel without pidfd: another process may have got the id just now
+    except OSError:  # a kernel without pidfd: another process may have got the id just now
         if is_file_locked(running):
             os.kill(process, signal.SIGTERM)
         return
     try:
         if is_file_locked(running):
-            signal.pidfd_send_signal(descriptor, signal.SIGTERM)
+            signal_pidfd(descriptor, signal.SIGTERM)
     finally:
         os.close(descriptor)

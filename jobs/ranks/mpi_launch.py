@@ -23,6 +23,7 @@ from structlearn.hpc.files.heartbeat import describe_heartbeat, read_heartbeats
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.machine.launcher import RANKS_VARIABLE, TORCH_VARIABLES
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.pidfd import open_pidfd, signal_pidfd
 from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS, StopRequest, end_with_parent
 
 _LAUNCHER_PREFIXES: Final = ("SLURM_", "PMI_", "PMIX_", "OMPI_")
@@ -66,7 +67,7 @@ class RankMonitor:
         self._thread = threading.Thread(target=self._watch, name="first to end", daemon=True)
 
     def __enter__(self) -> Self:
-        if hasattr(os, "pidfd_open"):  # Linux
+        if sys.platform == "linux":
             self._thread.start()
         return self
 
@@ -85,7 +86,7 @@ class RankMonitor:
     def _kill_ranks(self) -> None:
         for descriptor in self._pidfds:
             with contextlib.suppress(OSError):  # it has ended
-                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+                signal_pidfd(descriptor, signal.SIGKILL)
 
     def __str__(self) -> str:
         descriptions = [
@@ -116,7 +117,7 @@ class RankMonitor:
             if beat["heartbeat"] < self._began or beat["rank"] in self._pidfds.values() or beat["host"] != HOST:
                 continue
             try:
-                descriptor = os.pidfd_open(beat["pid"])
+                descriptor = open_pidfd(beat["pid"])
             except OSError:  # gone already, or a kernel before 5.3
                 continue
             if not _is_descendant(beat["pid"]):  # a rank of another command that trains in this folder

@@ -16,6 +16,7 @@ import importlib
 import importlib.util
 import inspect
 import io
+import linecache
 import marshal
 import os
 import resource
@@ -35,6 +36,8 @@ from pathlib import Path
 
 from cost_log import log_forked_process, log_warm_up, record_lines_of_forked_process
 from shown import COMMAND, ENVIRONMENT, TAKEN, address, show, without_unbuffered
+
+from structlearn.hpc.runtime.pidfd import open_pidfd
 
 LIBRARIES = ("torch._dynamo", "torch.export", "torch.profiler", "mpi4py", "pytest")
 OURS = (
@@ -74,7 +77,7 @@ class Parent:
         self.listener.listen(100)
         self.children = {}  # by connection: the child's process number, a descriptor of it, and its environment
         self.selector = selectors.DefaultSelector()
-        self.selector.register(os.pidfd_open(owner), selectors.EVENT_READ, None)
+        self.selector.register(open_pidfd(owner), selectors.EVENT_READ, None)
         self.selector.register(self.listener, selectors.EVENT_READ, None)
 
     def serve(self):
@@ -112,7 +115,7 @@ class Parent:
             os.close(each)
         with contextlib.suppress(OSError):  # who asked has been killed, which its end of the connection says as well
             connection.send(TAKEN)
-        self.children[connection] = pid, os.pidfd_open(pid), request["environ"]
+        self.children[connection] = pid, open_pidfd(pid), request["environ"]
         self.selector.register(connection, selectors.EVENT_READ, connection)
         self.selector.register(self.children[connection][1], selectors.EVENT_READ, connection)
         return None
@@ -274,7 +277,9 @@ def run(argv, path):
         runpy.run_module(program, run_name="__main__", alter_sys=True)
     elif kind == "-c":
         sys.modules["__main__"] = main = types.ModuleType("__main__")
-        exec(compile(program, "<string>", "exec"), vars(main))
+        code = compile(program, "<string>", "exec")
+        linecache._register_code(code, program, "<string>")  # as Python does, so that tracebacks quote it
+        exec(code, vars(main))
     else:
         runpy.run_path(kind, run_name="__main__")  # noqa: TID251
 
@@ -304,8 +309,8 @@ def warm_up():
     for section in sys.modules["structlearn.methods.options"].SECTIONS.values():
         with contextlib.suppress(ValueError):
             section(no_such_option=0)
-    if not sys.modules["torch"].backends.cuda.is_built() and "PYTEST_DEVICE" not in os.environ:
-        _train_first_runs()  # CUDA does not survive a fork
+    if "PYTEST_DEVICE" not in os.environ:  # CUDA does not survive a fork
+        _train_first_runs()
     for number, handler in handlers.items():
         if handler is not None:
             signal.signal(number, handler)

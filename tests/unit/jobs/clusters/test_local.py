@@ -255,7 +255,9 @@ def test_what_is_cancelled_never_starts_or_stops_and_others_go_on(machine) -> No
 @pytest.mark.parametrize("failure", [None, OSError("no such call"), ProcessLookupError()])
 def test_only_the_process_that_holds_a_job_is_told(tmp_path, monkeypatch, failure) -> None:
     if failure is not None:
-        monkeypatch.setattr(os, "pidfd_open", lambda _: (_ for _ in ()).throw(failure))
+        monkeypatch.setattr(
+            "structlearn.jobs.clusters.local_queue.open_pidfd", lambda _: (_ for _ in ()).throw(failure)
+        )
     queue, descriptor = LocalQueue.create(tmp_path / "q", 1)
     running = queue.mark_running(0)
     with subprocess.Popen(["sleep", "600"]) as child:

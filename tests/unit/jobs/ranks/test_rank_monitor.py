@@ -16,7 +16,6 @@ from waiting import PATIENCE_S, wait_until
 
 from structlearn.jobs.ranks.mpi_launch import HOST, RankMonitor
 
-linux = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="needs Linux's pidfd_open")
 Processes = list["subprocess.Popen[bytes]"]
 
 
@@ -42,7 +41,6 @@ def settle(monitor: RankMonitor, looks: int = 2) -> None:
         wait_until(lambda: asked.call_count > looks)
 
 
-@linux
 @pytest.mark.parametrize("killed", [0, 1, 2])
 def test_the_rank_that_was_killed_is_named_though_the_others_follow(
     killed: int, processes: Processes, tmp_path: Path
@@ -62,7 +60,6 @@ def test_the_rank_that_was_killed_is_named_though_the_others_follow(
     assert str(monitor) == f"rank {killed} ({HOST}, pid {pid}), last seen training at step {10 * killed},"
 
 
-@linux
 def test_signs_of_an_earlier_start_name_nobody(processes: Processes, tmp_path: Path) -> None:
     sign(tmp_path, 0, processes[0].pid, time.time() - 100)
     with RankMonitor(tmp_path, 3) as monitor:
@@ -79,7 +76,6 @@ def test_ranks_that_never_gave_a_sign_are_not_waited_for(tmp_path: Path) -> None
     assert str(monitor) == "a rank"
 
 
-@linux
 @pytest.mark.parametrize("stopped", [False, True])
 def test_no_rank_is_left_when_their_command_is_over(stopped: bool, processes: Processes, tmp_path: Path) -> None:
     with RankMonitor(tmp_path, 3) as monitor:
@@ -93,7 +89,6 @@ def test_no_rank_is_left_when_their_command_is_over(stopped: bool, processes: Pr
     assert [process.poll() for process in processes] == [-signal.SIGKILL] * 3
 
 
-@linux
 def test_a_rank_that_gives_its_first_sign_after_another_ended_is_ended_too(
     processes: Processes, tmp_path: Path
 ) -> None:
@@ -110,7 +105,6 @@ def test_a_rank_that_gives_its_first_sign_after_another_ended_is_ended_too(
     assert processes[2].poll() is None
 
 
-@linux
 def test_a_process_of_another_machine_with_the_same_number_is_left_alone(processes: Processes, tmp_path: Path) -> None:
     with RankMonitor(tmp_path, 3) as monitor:
         sign(tmp_path, 0, processes[0].pid, time.time(), "elsewhere")
@@ -118,7 +112,6 @@ def test_a_process_of_another_machine_with_the_same_number_is_left_alone(process
     assert processes[0].poll() is None
 
 
-@linux
 @pytest.mark.parametrize("patience_s", [None, 0.2])
 def test_ranks_that_do_not_end_after_the_first_are_ended_unless_they_may_go_on(
     patience_s: float | None, processes: Processes, tmp_path: Path
@@ -140,7 +133,6 @@ def test_ranks_that_do_not_end_after_the_first_are_ended_unless_they_may_go_on(
         assert [process.poll() is None for process in processes[1:]] == [patience_s is None] * 2
 
 
-@linux
 def test_ranks_of_another_command_in_the_same_folder_are_left_alone(tmp_path: Path) -> None:
     """They train there; this command has come too late, and will be told so."""
     program = (
