@@ -23,6 +23,7 @@ from structlearn.hpc.recovery.abort import abort_all_ranks
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.startup.process_setup import freeze_objects
 
 LIMIT_PER_RUN_S = 300
 
@@ -74,7 +75,7 @@ def train_cases(folder: Path) -> None:
             sys.exit(abort_all_ranks(error, config, comm, holding=True))
         gc.collect()  # the run's device memory is held by reference cycles
         if number == 0:
-            gc.freeze()  # as in a rank, collections skip the modules, which are all imported by now
+            freeze_objects()  # as in a rank, collections skip the modules, which are all imported by now
         comm.barrier("end a timed run")
         if comm.rank == 0:
             shutil.rmtree(run_dir)

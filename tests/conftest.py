@@ -26,7 +26,9 @@ import pytest_timeout
 import torch
 from devices import ON_CUDA, SIMULATED
 
+from structlearn.hpc.runtime.pidfd import open_pidfd
 from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS
+from structlearn.hpc.startup.process_setup import freeze_objects
 from structlearn.torch_utils import c_kernels
 from tests.support import hanging
 from tests.support.transports import TRANSPORTS
@@ -84,7 +86,7 @@ def _seed() -> None:
 def pytest_collection_finish() -> None:
     """What is loaded by now stays: not to look for garbage in it, and seldom elsewhere, makes tests a tenth quicker."""
     gc.collect()
-    gc.freeze()
+    freeze_objects()
     gc.set_threshold(20_000)
     gc.enable()
     # For a device that is not initialized, torch.manual_seed formats the stack: thrice in each call, 5 ms under pytest.
@@ -146,8 +148,8 @@ def environment(cold: dict[str, str]) -> dict[str, str]:
     if ON_CUDA and not SIMULATED:  # an import may start the driver, which does not survive a fork
         return cold
     try:
-        os.close(os.pidfd_open(os.getpid()))
-    except AttributeError, OSError:
+        os.close(open_pidfd(os.getpid()))
+    except OSError:
         return cold
     start_warm_parents(cold)
     return cold | {"PYTHONPATH": f"{WARM}{os.pathsep}{cold['PYTHONPATH']}"}

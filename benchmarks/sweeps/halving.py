@@ -3,7 +3,6 @@
 python -m benchmarks.sweeps.halving
 """
 
-import gc
 import random
 import statistics
 import tempfile
@@ -11,6 +10,7 @@ import time
 from pathlib import Path
 
 from benchmarks.measure import publish_table
+from structlearn.hpc.startup.process_setup import freeze_objects
 from structlearn.jobs.sweep.file.halving_rule import MAX_TRIALS, Halving
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.planning.run_queue import RunQueue
@@ -35,7 +35,7 @@ def finished(folder: SweepFolder, count: int) -> None:
 
 
 def main() -> None:
-    gc.freeze()  # a job has not imported torch, whose objects would slow each garbage collection
+    freeze_objects()  # a job has not imported torch, whose objects would slow each garbage collection
     lines = ["| runs | median, ms | range, ms | bytes of the state |", "|---|---|---|---|"]
     for count in RUN_COUNTS:
         with tempfile.TemporaryDirectory() as path:

@@ -3,6 +3,7 @@
 benchmarks/training/startup.py and benchmarks/training/allocator.py measure what each part gains.
 """
 
+import atexit
 import ctypes
 import gc
 import os
@@ -39,10 +40,19 @@ def set_up_process(*modules: str, optimizer: bool = False) -> None:
             import_module(name)
         if optimizer:
             _preload_optimizer()
-        gc.freeze()
+        freeze_objects()
     finally:
         gc.enable()
     keep_freed_memory()
+
+
+def freeze_objects() -> None:
+    """Exempt all objects that exist now from garbage collection, until Python exits.
+
+    They must be collected then: extensions built with nanobind, such as Triton, list what is left of theirs as leaks.
+    """
+    gc.freeze()
+    atexit.register(gc.unfreeze)
 
 
 def keep_freed_memory() -> None:

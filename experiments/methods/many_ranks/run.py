@@ -1,7 +1,6 @@
 """Train with the exchanges, on paced MPI ranks or on simulated ones. It skips the runs that are done."""
 
 import argparse
-import gc
 import itertools
 import logging
 import os
@@ -15,6 +14,7 @@ sys.path.append(str(Path(__file__).resolve().parents[3]))
 
 from experiments.methods.many_ranks.plan import AUTO_TASK, EXCHANGES, PACES_S, SLOWDOWN, STEPS, Results, Run
 from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.startup.process_setup import freeze_objects
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
 
 RESULTS = Path(__file__).parent / "results"
@@ -83,7 +83,7 @@ def run_as_rank(options: argparse.Namespace) -> None:
         learner = Learner(Run(task, 1, 1.0), load_splits(options.data, task), [0])
         learner.backward()
         learner.step(0)
-    gc.freeze()  # a full collection of torch's objects takes longer than a step
+    freeze_objects()  # a full collection of torch's objects takes longer than a step
     comm = connect_ranks(DEADLINE_S)
     runs = missing_runs(options, comm.size) if comm.rank == 0 else []
     for run in map(Run._make, comm.all_gather(runs, "hear the runs")[0]):

@@ -28,6 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.startup.process_setup import freeze_objects
 from tests.stress.study_histories.run import parse_seeds, read_results
 from tests.support.drawn_inputs import write_files
 from tests.support.drawn_outcomes import KINDS, REFUSED_LATE, TRACEBACK, try_case
@@ -53,7 +54,7 @@ def try_seed(seed: int, comm: Communicator, *, show: bool) -> Result:
     if case.keys["compute"].get("compile"):
         torch.compiler.reset()  # torch stops compiling a function that it has seen in several forms
     gc.collect()
-    gc.freeze()  # later collections skip what was imported meanwhile
+    freeze_objects()  # later collections skip what was imported meanwhile
     return {
         "seed": seed,
         "kind": outcome.kind,

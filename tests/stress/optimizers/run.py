@@ -10,7 +10,6 @@ there is not run again. Each run is a fork of this process, which has imported t
 
 import argparse
 import copy
-import gc
 import importlib
 import json
 import os
@@ -55,6 +54,7 @@ from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import has_finished
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.startup.process_setup import freeze_objects
 from structlearn.hpc.startup.rank_frame import rank_process
 
 MLP: Final = {"name": "mlp", "widths": [16, 16]}
@@ -114,7 +114,7 @@ def warm_up(trial: str, run_dir: Path) -> None:
         config = resolve_config(run_values("mlp", {"name": "torch.optim:Adam"}, run_dir))
         train_run(config, SingleProcess(), StopRequest(), progress="none")
         load_finished_run(run_dir, plain=False)
-    gc.freeze()
+    freeze_objects()
 
 
 def train(trial: str, section: dict[str, Any], run_dir: Path, stop_at: int = 0) -> int:

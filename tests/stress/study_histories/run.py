@@ -21,6 +21,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[3]))
 
+from structlearn.hpc.startup.process_setup import freeze_objects
 from tests.support.histories.events import draw_events
 from tests.support.histories.sequences import kinds_of_faults, play, replay_command, shrink
 
@@ -60,7 +61,7 @@ def play_seeds(seeds: range, processes: int, folder: Path | None, checks: dict[s
     missing = [seed for seed in seeds if seed not in results]
     if missing:
         play(0, [], with_fresh_folder=False)  # imports what the processes need
-    gc.freeze()
+    freeze_objects()
     gc.set_threshold(50_000)
     trying = partial(try_seed, checks=checks)
     with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
