@@ -178,7 +178,7 @@ def serve_store(deadline_s: float, *, one_machine: bool, one_hostname: bool) -> 
     port = listener.getsockname()[1]
     store = distributed.TCPStore(
         listen_on or _LOOPBACK, port, is_master=True, timeout=library_timeout(deadline_s), wait_for_workers=False,
-        master_listen_fd=listener.detach(), use_libuv=False,
+        master_listen_fd=listener.detach(),
     )  # fmt: skip
     return store, {"host": host, "port": port}
 
@@ -187,7 +187,7 @@ def connect_to_store(address: Mapping[str, Any], deadline_s: float, limit_s: flo
     """Connect to the store of `serve_store`, within ``limit_s``."""
     host, port = address["host"], address["port"]
     return call_with_deadline(
-        lambda: distributed.TCPStore(host, port, timeout=library_timeout(deadline_s), use_libuv=False),
+        lambda: distributed.TCPStore(host, port, timeout=library_timeout(deadline_s)),
         f"reach rank 0 at {host}:{port}",
         limit_s,
     )

@@ -45,7 +45,7 @@ def as_torchrun(env, tmp_path):
     def run(*program: str, **more: str) -> list[tuple[int, str]]:
         listener = socket.create_server(("127.0.0.1", 0))
         port = listener.getsockname()[1]
-        store = TCPStore("127.0.0.1", port, is_master=True, master_listen_fd=listener.detach(), use_libuv=False)
+        store = TCPStore("127.0.0.1", port, is_master=True, master_listen_fd=listener.detach())
         shared = {
             "WORLD_SIZE": "2",
             "LOCAL_WORLD_SIZE": "2",
