@@ -15,4 +15,3 @@ for requirement in (*project["dependencies"], *extras):
         bound = re.match(r"([\w-]+)(?:\[\w+\])?>=([\d.]+)", requirement)
         assert bound, f"{requirement}: give it a lower bound"
         print(f"{bound[1]}=={bound[2]}")
-print("pyarrow<23")  # for datasets; later versions need numpy 2, and do not declare it

@@ -23,7 +23,7 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
-  # torch's builds for CPUs are small, and the simulation of CUDA needs one. A pull request from a fork gets no variables.
+  # torch's builds for CPUs are small. A pull request from a fork gets no variables.
   PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_CPU_INDEX || 'https://download.pytorch.org/whl/cpu' }}
 
 jobs:
@@ -43,7 +43,7 @@ jobs:
           - test-share SHARE=5
     # SLURM and the network namespaces need root.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 4g
     steps:
       - uses: actions/checkout@v5
@@ -56,7 +56,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 4g
     steps:
       - uses: actions/checkout@v5
@@ -64,19 +64,15 @@ jobs:
       - name: make test-all
         run: bash .ci/run test-all
 
-  versions:
+  lowest:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [lowest, newest]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - run: make ${{ matrix.target }}
+          python-version-file: .python-version
+      - run: make lowest
 
   build:
     runs-on: ubuntu-24.04
@@ -91,7 +87,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}
       - uses: actions/upload-artifact@v6
         with:
@@ -102,7 +98,7 @@ jobs:
   # The one check to require before a merge. GitHub counts a skipped check as passed, so this one always runs.
   passed:
     if: always()
-    needs: [tests, versions, build]
+    needs: [tests, lowest, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     steps:
@@ -118,6 +114,6 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: nvidia-smi
       - run: make test-gpu

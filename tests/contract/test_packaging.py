@@ -7,6 +7,7 @@ import subprocess
 import sys
 import sysconfig
 import tarfile
+import tomllib
 import venv
 import zipfile
 from pathlib import Path
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+PYTHON_VERSION = (ROOT / ".python-version").read_text(encoding="utf-8").strip()
 NOT_SOURCES = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info")
 
 
@@ -21,6 +23,11 @@ def run(*command: str | Path, cwd: Path, env: dict[str, str]) -> str:
     done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+def copy_makefile(folder: Path) -> None:
+    for name in ("Makefile", "pyproject.toml", "constraints.txt", ".python-version"):
+        shutil.copy(ROOT / name, folder)
 
 
 def build(kind: str, source: Path, env: dict[str, str]) -> Path:
@@ -82,8 +89,7 @@ def test_make_demo_shrinks_a_model_on_two_ranks_and_reports(environment: dict[st
 
 
 def test_make_demo_installs_what_it_runs_and_make_test_the_rest(cold: dict[str, str], tmp_path: Path) -> None:
-    for name in ("Makefile", "pyproject.toml", "constraints.txt"):
-        shutil.copy(ROOT / name, tmp_path)
+    copy_makefile(tmp_path)
     env = {"PATH": cold["PATH"]}  # without the variables of the make that runs the tests
 
     def extras(target: str) -> list[str]:
@@ -94,3 +100,48 @@ def test_make_demo_installs_what_it_runs_and_make_test_the_rest(cold: dict[str, 
     (tmp_path / ".venv" / ".installed-demo").touch()
     assert extras("demo") == []
     assert extras("test") == ["all"]
+
+
+def make_without_python(target: str, folder: Path, programs: dict[str, str]) -> subprocess.CompletedProcess[str]:
+    """Run a target with nothing on the path but these shell scripts."""
+    copy_makefile(folder)
+    for name, script in programs.items():
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"#!/bin/sh\n{script}\n", encoding="utf-8")
+        path.chmod(0o755)
+    command, env = [shutil.which("make"), target], {"PATH": str(folder / "bin")}
+    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=60, check=False)
+
+
+@pytest.mark.parametrize("target", ["demo", "test", "lowest", "wheel"])
+def test_make_takes_the_python_of_the_version_file_and_not_python3(target: str, tmp_path: Path) -> None:
+    logs = 'echo "${0##*/} $1 $2" >> calls'
+    make_without_python(target, tmp_path, {"bin/python3": logs, f"bin/python{PYTHON_VERSION}": logs})
+    calls = (tmp_path / "calls").read_text(encoding="utf-8").splitlines()
+    assert f"python{PYTHON_VERSION} -m venv" in calls
+    assert not [call for call in calls if call.startswith("python3 ")]
+
+
+@pytest.mark.parametrize("target", ["demo", "test", "lowest", "wheel"])
+def test_make_says_how_to_get_a_missing_python_and_installs_nothing(target: str, tmp_path: Path) -> None:
+    done = make_without_python(target, tmp_path, {"bin/python3": f'exec {sys.executable} "$@"'})
+    assert done.returncode != 0
+    assert f"install {PYTHON_VERSION}" in done.stderr
+    assert not list(tmp_path.glob(".venv*"))
+
+
+def test_make_leaves_an_environment_of_an_older_python_alone(tmp_path: Path) -> None:
+    older = f'exec {sys.executable} -c "import sys; sys.version_info = (3, 11, 7); $2"'
+    done = make_without_python("demo", tmp_path, {".venv/bin/python": older, ".venv/bin/pip": "true"})
+    assert done.returncode != 0
+    assert "Delete .venv" in done.stderr
+    assert "pip install" not in done.stdout
+    assert (tmp_path / ".venv" / "bin" / "python").exists()
+
+
+def test_the_package_and_the_workflow_ask_for_the_python_of_the_version_file() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    assert project["requires-python"] == f">={PYTHON_VERSION}"
+    for name in (".github/workflows/ci.yml", "examples/sites/structlearn.def"):
+        assert set(re.findall(r"python:([\d.]+)", (ROOT / name).read_text(encoding="utf-8"))) == {PYTHON_VERSION}
