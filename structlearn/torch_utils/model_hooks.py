@@ -111,13 +111,8 @@ class EagerHook:
 
 
 def hookable_modules(model: nn.Module) -> list[nn.Module]:
-    """Return the modules that have parameters or buffers, in themselves or below. Scripted ones take no hooks."""
-    return [
-        module
-        for module in model.modules()
-        if not isinstance(module, torch.jit.ScriptModule)
-        and any(True for _ in chain(module.parameters(), module.buffers()))
-    ]
+    """Return the modules that have parameters or buffers, in themselves or below."""
+    return [module for module in model.modules() if any(True for _ in chain(module.parameters(), module.buffers()))]
 
 
 class MethodOverride:
