@@ -3,6 +3,7 @@
 After Wolinski 2020, sections 2.5.2 and 2.9.3.
 
     pip install "structlearn[rl]"
+    pip install "gymnasium[box2d]"  # only for the lunar lander; this compiles Box2D
     python examples/deep_q_learning.py --environment pendulum --method alrao
     python examples/deep_q_learning.py --environment lunar_lander --method sgd --lr 0.01
 

@@ -52,7 +52,7 @@ def varying_factors(values: pd.DataFrame) -> pd.DataFrame:
         if len(present) > MAX_CATEGORICAL_VALUES and all(
             re.fullmatch(r"\[[-+.e\d]+(, [-+.e\d]+)*\]", each) for each in present
         ):
-            lists = [json.loads(each) if isinstance(each, str) else [] for each in column]
+            lists: list[list[Any]] = [json.loads(each) if isinstance(each, str) else [] for each in column]
             entries = list(zip_longest(*lists, fillvalue=math.nan))
             for index, entry in enumerate(entries, 1):
                 columns[f"{name} {index}" if len(entries) > 1 else str(name)] = list(entry)

@@ -235,7 +235,7 @@ def _shared_scales(names: list[str], epochs: pd.DataFrame, runs: pd.DataFrame) -
         if metrics[0] not in names:
             continue
         values = with_peaks(epochs, metrics)
-        values = values.where(np.isfinite(values))
+        values = values.where(values.abs() < np.inf)
         largest = values[sound].max(axis=1).groupby(epochs["run"]).max()
         # By step, the height of a spike is what a reader looks for, so only failed runs leave the panel.
         ceiling = 10 * (largest.max() if peak_column(epochs, metrics[0]) else largest.median())

@@ -38,7 +38,7 @@ def smoothness_figure(rows: pd.DataFrame, title: str = "", width: float = PAGE_W
     """
     looks = dict(list(line_styles(rows).items())[:MAX_BANDS])
     columns = list(dict.fromkeys(name for names in _PANEL_COLUMNS.values() for name in names))
-    values = rows[columns].where(np.isfinite(rows[columns]) & (rows[columns] > 0))
+    values = rows[columns].where((rows[columns] > 0) & (rows[columns] < np.inf))
     medians = values.groupby([rows["group"], rows["step"]]).median()
     with figure_style():
         figure = make_figure(

@@ -30,7 +30,7 @@ def multilabel_targets(values: npt.NDArray[Any], what: str, names: Sequence[str]
         )
     rows = values.reshape(len(values), -1).astype(np.float32, order="C")
     if not (allowed := ((rows >= 0) & (rows <= 1)) | (rows == IGNORE_INDEX)).all():
-        row, column = np.argwhere(~allowed)[0]
+        row, column = np.argwhere(~allowed)[0].tolist()
         label = repr(names[column]) if names else column
         raise ConfigError(
             f"{what} have {rows[row, column]:g} for the label {label}, but data.task: multilabel needs 0, 1 or a "

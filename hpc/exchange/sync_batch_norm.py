@@ -204,7 +204,7 @@ def _batch_norm(
     """Return torch's `batch_norm` of the batches of all ranks, for the samples of this one. Collective."""
     if not training:
         return functional.batch_norm(input, running_mean, running_var, weight, bias, eps=eps)
-    mean, variance, count = _Moments.apply(input, ranks)  # type: ignore[no-untyped-call]
+    mean, variance, count = _Moments.apply(input, ranks)
     if running_mean is not None and running_var is not None:
         with torch.no_grad():
             rate = momentum * (count > 1).to(mean.dtype)  # one value has no variance
@@ -246,7 +246,7 @@ class _Moments(torch.autograd.Function):
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None]:
         inputs, mean, count = context.saved_tensors
         shape = (-1,) + (1,) * (inputs.dim() - 2)
-        totals = _Sum.apply(torch.cat(gradients[:2]), context.ranks)  # type: ignore[no-untyped-call]
+        totals = _Sum.apply(torch.cat(gradients[:2]), context.ranks)
         of_mean, of_variance = (totals / count).view(shape).chunk(2)
         return torch.addcmul(of_mean, inputs - mean.view(shape), 2 * of_variance).to(inputs.dtype), None
 
@@ -261,4 +261,4 @@ class _Sum(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None]:
-        return _Sum.apply(gradients[0], context.ranks), None  # type: ignore[no-untyped-call]
+        return _Sum.apply(gradients[0], context.ranks), None

@@ -32,7 +32,7 @@ def black_and_white(least: float, most: float, dtype: npt.DTypeLike) -> list[flo
         return [0.0, 1.0]
     white = 1.0 if floating and most <= 1 else float(2 ** max(8, int(np.ceil(most)).bit_length()) - 1)
     if least == most:
-        return [min(least, 0.0), white if floating or most <= 0 else float(np.iinfo(np.dtype(dtype)).max)]
+        return [min(least, 0.0), white if floating or most <= 0 else float(np.iinfo(np.dtype(dtype).name).max)]
     return [0.0, white] if least >= 0 and most - least >= MIN_FILL * white else [least, most]
 
 

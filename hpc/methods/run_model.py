@@ -260,7 +260,7 @@ def _place_model(config: Config, training: TrainingCore, device: torch.device, g
     if groups is None:
         model = training.model.to(device)
         if config.compute.channels_last:
-            model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+            model = model.to(memory_format=torch.channels_last)
         return model
     from structlearn.sharding.model_shards import ModelShards  # FSDP is slow to import
 

@@ -57,6 +57,7 @@ def without_adapters(model: Any, *, merge: bool) -> nn.Module:
     move_to_disk(model, memo)
     other = deep_copy(model, model, memo)
     base: nn.Module
+    base: nn.Module
     try:
         if is_peft_model(other) and not is_prompt:
             base = other.merge_and_unload() if merge else other.unload()

@@ -86,7 +86,7 @@ class TrainedModel:
         self.model = finished.model.to(self.device)
         if self.config.compute.channels_last and finished.attached:
             # `variational` draws in the order of memory, so only the run's layout repeats its scores.
-            self.model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+            self.model.to(memory_format=torch.channels_last)
         for hook in parameter_state_hooks(self.model, finished.attached):
             hook.after_move()
         self.fingerprint, self.keep_eval = finished.fingerprint, finished.keep_eval

@@ -3,7 +3,7 @@
 import copy
 import json
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from torch import nn
 
@@ -93,7 +93,6 @@ def write_configs(model: Any, folder: Path) -> None:
 
 def load_like(model: Any, folder: Path) -> nn.Module:
     """Load a folder by ``from_pretrained`` of a model's class. Raises ValueError if that fails or makes up weights."""
-    loaded: nn.Module
     try:
         with building_quietly():
             loaded, report = type(model).from_pretrained(folder, output_loading_info=True, **{dtype_key(): "auto"})
@@ -102,7 +101,7 @@ def load_like(model: Any, folder: Path) -> nn.Module:
         raise ValueError(f"its configuration does not describe it ({reason})") from error
     if missing := sorted(report["missing_keys"]):
         raise ValueError(f"its configuration describes a model with {missing[0]}, which it lacks")
-    return loaded
+    return cast("nn.Module", loaded)
 
 
 def check_loaded(loaded: nn.Module, model: nn.Module, reference: ReferenceOutputs) -> None:

@@ -100,7 +100,7 @@ def score_other_models(run_dir: Path) -> list[str]:
         OSError: the scores cannot be written.
     """
     status, scored = read_status(run_dir), read_stored_results(run_dir)
-    models = [(size["size"], size["answer_epoch"]) for size in status.get("sizes", ())]
+    models: list[tuple[Any, Any]] = [(size["size"], size["answer_epoch"]) for size in status.get("sizes", ())]
     names = []
     for size, epoch in models or [(None, status.get("answer_epoch", status.get("epoch")))]:
         if not {"valid_loss", "test_loss"} & scored.get(epoch, {}).keys():

@@ -34,7 +34,7 @@ def anonymize_records(file: Path, anonymizer: Anonymizer) -> tuple[list[dict[str
 
 def anonymize_sweep_file(values: Mapping[str, Any], anonymizer: Anonymizer) -> dict[str, Any]:
     """Return the values of a submitted sweep file, without the files that an artifact holds in another form."""
-    kept = dict(values, run_dir=f"{RUNS_DIR}/tuning")
+    kept: dict[str, Any] = dict(values, run_dir=f"{RUNS_DIR}/tuning")
     kept["sweep"] = {key: value for key, value in (kept.get("sweep") or {}).items() if key != "published"}
     if not script_has_code_key(values):
         kept.pop(CODE_SECTION, None)

@@ -144,7 +144,7 @@ def print_forecast(forecast: Forecast, figure: Path | None, *, as_json: bool) ->
             "caution": CAUTION,
             "figure": str(figure) if figure else None,
         }
-        fields = asdict(forecast) | {"pushes_sent": sent, "exchanges": forecast.exchanges}
+        fields: dict[str, Any] = asdict(forecast) | {"pushes_sent": sent, "exchanges": forecast.exchanges}
         del fields["given"]
         fields["work"] = {key: value for key, value in fields["work"].items() if key not in _INTERNAL_FIELDS}
         print_line(json.dumps(fields | words), sys.stdout)

@@ -78,9 +78,7 @@ class Heads(nn.Module):
         twice = self.training and torch.is_grad_enabled()
         if twice or not torch.compiler.is_compiling():  # the comparison would limit an export's batch size
             self._check_memory(self.weight, math.prod(z.shape[:-1]), training=twice)
-        outputs: Tensor = _StackedLinear.apply(  # type: ignore[no-untyped-call]
-            z, self.weight, self.bias, 2 if twice else 1
-        )
+        outputs: Tensor = _StackedLinear.apply(z, self.weight, self.bias, 2 if twice else 1)
         return outputs.movedim(-1, 1) if self.convolution else outputs
 
     def plain(self, copy: int) -> nn.Linear | nn.Conv2d:

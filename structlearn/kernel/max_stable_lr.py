@@ -107,7 +107,7 @@ def network_ceiling(
     noise_factor(batch_size, population)  # validate before the kernel, which may take minutes
     check_share("momentum", momentum, zero=True)
     indices = make_generator(seed, "probe").permutation(population)[: check_count("samples", samples)]
-    chosen = as_finite_tensor("inputs", inputs[indices])
+    chosen = as_finite_tensor("inputs", inputs[indices.tolist()])
     function = PerSampleFunction(network, chosen, select)
     outputs = function.outputs
     if len(chosen) > (most := MAX_ROWS // (outputs if full else 1)):

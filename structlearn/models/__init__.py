@@ -128,7 +128,7 @@ def build(
         check_choice(f"option of {name}", option, [*allowed, "norm"])
     if norm is not None and options.get("batch_norm", norm == "batch") != (norm == "batch"):
         raise ValueError(f"norm={norm!r} contradicts batch_norm={options['batch_norm']}; leave batch_norm out")
-    if binarize is not None and builder in {vit, gpt, llama, lstm}:
+    if binarize is not None and name in {"vit", "gpt", "llama", "lstm"}:
         raise ValueError(f"binarize: it is for mlp and the convolutional networks, not for {name}; leave it out")
     net = builder(input_shape, outputs, **options)
     if norm is not None:

@@ -1,5 +1,7 @@
 """Recurrent networks for text."""
 
+from typing import cast
+
 from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_choice, check_count
@@ -35,7 +37,7 @@ class Recurrent(nn.Module):
         else:
             y, (h, c) = self.lstm(x, self.before or None)
             self.after = h.detach(), c.detach()
-        return y
+        return cast("Tensor", y)
 
 
 def lstm(

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from math import comb
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from numpy.polynomial import polynomial
@@ -37,7 +37,7 @@ class Polynomial:
 
     def __call__(self, mu: ArrayLike, variance: float | None = None) -> "Array":
         """Return r(mu), or r(mu, variance)."""
-        return polynomial.polyval(np.asarray(mu, dtype=np.float64), self.at(variance))
+        return cast("Array", polynomial.polyval(np.asarray(mu, dtype=np.float64), self.at(variance)))
 
     def __repr__(self) -> str:
         if any(map(callable, self.coefficients)):

@@ -54,7 +54,7 @@ def negative_log_density(
         basis: V, [D, r]; constant. None: the identity.
         mixture: Whether to fit two modes. Otherwise q is one Gaussian: mode 0, while mode 1 has share 0.
     """
-    loss, *modes = _Density.apply(x, noise, basis, mixture)  # type: ignore[no-untyped-call]
+    loss, *modes = _Density.apply(x, noise, basis, mixture)
     return loss, Modes(*modes)
 
 

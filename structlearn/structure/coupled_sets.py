@@ -225,7 +225,8 @@ class Layout:
 
     def units_of(self, labels: Labels) -> Labels:
         """Return the unit of each label; -1 for one that is never pruned."""
-        return self._unit_of_root[self.traced.same.find(labels)]
+        units: Labels = self._unit_of_root[self.traced.same.find(labels)]
+        return units
 
     def sets_of(self, labels: Labels) -> list[str]:
         """Return the sets that have units among these labels."""

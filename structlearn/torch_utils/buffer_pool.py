@@ -74,7 +74,7 @@ def _counts_in_list() -> tuple[int, ...] | None:
 def _counts_in_autograd() -> tuple[int, ...] | None:
     with torch.enable_grad():
         y = torch.ones(1, requires_grad=True, device="cpu")
-        (2 * _CountReferences.apply(y)).backward()  # type: ignore[no-untyped-call]
+        (2 * _CountReferences.apply(y)).backward()
     return _CountReferences.held
 
 

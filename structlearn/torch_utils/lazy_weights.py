@@ -194,7 +194,7 @@ def _run_on_values(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
         return func(table, args[1].to(table.device), *args[2:], **kwargs).to(args[0].device)
     if name in {"aten.mm", "aten.addmm"} and isinstance(args[-1], LazyWeight) and not kwargs:
         return _product(func, *args)
-    written = [kwargs, args[0]] if name.endswith("_") else [kwargs]  # outputs are keyword arguments
+    written: list[Any] = [kwargs, args[0]] if name.endswith("_") else [kwargs]  # outputs are keyword arguments
     if func.namespace != "aten":  # its name does not tell
         written.append(args)
     for tensor in tree_leaves(written):

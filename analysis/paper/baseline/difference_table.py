@@ -113,7 +113,8 @@ def _difference_cells(score: _ComparedScore) -> list[dict[str, object]]:
 
 def _gain_cells(scores: Sequence[_ComparedScore], rows: list[str]) -> tuple[list[dict[str, object]], list[str]]:
     """Return the geometric mean of each row's ratios to the baseline, less 1, and notes on the rows without one."""
-    cells, lacking = [], []
+    cells: list[dict[str, object]] = []
+    lacking = []
     baseline = name_baseline([score.column for score in scores])
     for row in rows:
         against = [score for score in scores if score.column.baseline != row]

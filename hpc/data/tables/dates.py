@@ -77,7 +77,7 @@ def parse_dates(cells: TextColumn, first: str) -> Floats:
                 "where a date like those of the other rows is needed; fix it, list it in data.missing if it means a "
                 "missing cell, or name the column in data.columns.categorical or data.columns.ignore",
             )
-    return np.append(found, np.nan)[cells.codes]
+    return np.asarray(np.append(found, np.nan)[cells.codes])
 
 
 def _date_fields(text: str) -> dict[str, str]:

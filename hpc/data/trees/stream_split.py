@@ -187,7 +187,7 @@ def _hold_out(
     ended, keys = len(keys) <= SCANNED_SAMPLES, keys[:SCANNED_SAMPLES]
     distinct = np.sort(np.unique(np.array(keys, np.uint64), return_index=True)[1])
     by_hash = len(distinct) >= min(MIN_DISTINCT_SAMPLES, len(keys))
-    free = [index for index in (distinct if by_hash else range(len(keys))) if keys[index] not in taken]
+    free = [index for index in (distinct.tolist() if by_hash else range(len(keys))) if keys[index] not in taken]
     pool = make_generator(seed, "split").permutation(free)
     given = [None if part is None else 0 for part in (source.valid, source.test)]
     _, valid, test = split_sizes(replace(config, train_size=None), len(pool), *given)

@@ -173,7 +173,7 @@ def _stored_classes(dataset: Any) -> Indices | None:
 
     A transform or a collate function may still change them, so the caller compares them with a batch.
     """
-    column = None
+    column: Any = None
     with suppress(KeyError, TypeError, ValueError):  # they are read with the samples instead
         if is_subset(dataset):
             inner = _stored_classes(dataset.dataset)

@@ -165,7 +165,7 @@ class MailboxTransport(Transport):
         """Deliver the messages that were sent so far, and return the number of all ranks' replies."""
         counted, expected = self._sent.copy(), np.zeros(1, np.int64)
         self._poll_until(self._channel.count_incoming(counted, expected).done, apply_received, label)
-        self._poll_until(lambda: self.mailbox.num_received >= expected[0], apply_received, label)
+        self._poll_until(lambda: self.mailbox.num_received >= int(expected[0]), apply_received, label)
         apply_received()
         replies = (self._sent - counted).sum(keepdims=True)
         self._poll_until(self._channel.all_reduce_(replies).done, apply_received, label)

@@ -99,7 +99,7 @@ class GossipTransport(Transport):
         expected = np.zeros(1, np.int64)
         request = self._channel.count_incoming(self._sent, expected)
         self._poll_until(request.done, apply_received, "count gossip messages")
-        self._poll_until(lambda: self._received >= expected[0], apply_received, "receive the last gossip messages")
+        self._poll_until(lambda: self._received >= int(expected[0]), apply_received, "receive the last gossip messages")
         apply_received()
         self._poll_until(self.agreement.is_quiescent, apply_received, "sum the consensus sketches")
         request = self._channel.barrier()

@@ -53,7 +53,7 @@ def write_state(path: Path, state: Any) -> dict[str, Any]:
     """
     skeleton, arrays, dtypes, links = state if isinstance(state, Snapshot) else view_state(state)
     text = json.dumps(skeleton, check_circular=False).encode()
-    datasets, entries = {}, dict[str, Any]()
+    datasets, entries = dict[str, Any](), dict[str, Any]()
     with ThreadPoolExecutor(1) as pool, path.open("xb", buffering=1 << 16) as file:
         file.seek(ARRAYS_OFFSET)
         for name, array in arrays:

@@ -57,7 +57,7 @@ class GradientGraph:
         """Give each `grad` the graph, and keep its value."""
         parameters = [parameter for parameter in self._parameters if parameter.grad is not None]
         with torch.enable_grad():
-            gradients = _Gradients.apply(self, *parameters)  # type: ignore[no-untyped-call]
+            gradients = _Gradients.apply(self, *parameters)
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
 

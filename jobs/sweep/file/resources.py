@@ -306,7 +306,8 @@ def apply_site_preset(
         options = {name: value for name, value in options.items() if name not in _MEMORY_OPTIONS}
     options |= resources.sbatch_options
     rest = {key: value for key, value in values.items() if key not in given}
-    return replace(resources, **rest | {"sbatch": options, "site": str(path)})
+    rest |= {"sbatch": options, "site": str(path)}
+    return replace(resources, **rest)
 
 
 def _default_preset_path() -> str:

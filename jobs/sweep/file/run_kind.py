@@ -156,7 +156,7 @@ def typed_key(values: Any) -> Hashable:
         return dict, *((typed_key(key), typed_key(value)) for key, value in values.items())
     if isinstance(values, list | tuple):
         return type(values), *map(typed_key, values)
-    return type(values), repr(values)
+    return type(values), repr(values)  # type: ignore[return-value]  # classes are hashable
 
 
 class RunKind[RunT: Run](Protocol):

@@ -83,7 +83,7 @@ def latent_variance(
         overwritten: Whether the next operation changes y in place. Then a copy of y is kept for the backward pass.
         room: Pool for the gradient's memory: on a CPU, allocating it costs as much as everything else here.
     """
-    found = _LatentVariance.apply(y, axis % y.dim(), mean0, mean1, scale, overwritten, room or BufferPool())  # type: ignore[no-untyped-call]
+    found = _LatentVariance.apply(y, axis % y.dim(), mean0, mean1, scale, overwritten, room or BufferPool())
     loss, p0, p0_y, p1_y = found[:4]
     return LatentVarianceResult(y if overwritten else found[4], loss, Moments(p0, p0_y, p1_y))
 

@@ -80,7 +80,8 @@ class Cell(StoredCell):
         """Return a copy with all that has followed from results in a cell with the same `inputs`."""
         from_file = {each.name for each in fields(CellDefinition)} - {"objective", "mode", "starts"}
         results = {name: value for name, value in vars(stored).items() if name not in from_file}
-        return replace(self, **results | {"trials": list(map(copy, stored.trials)), "waits_for": self.waits_for})
+        results |= {"trials": list(map(copy, stored.trials)), "waits_for": self.waits_for}
+        return replace(self, **results)
 
     def recall(self, run: str, scores: Mapping[str, RunScore]) -> RunScore | None:
         """Return the remembered score of a run, if it was read under this cell's rule."""
