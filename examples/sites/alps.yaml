@@ -1,7 +1,8 @@
 # Daint on Alps (CSCS), with the Container Engine. NOT TRIED THERE.
 # Sources: docs.cscs.ch (2026-08): PyTorch, Slurm, Daint and OpenMPI.
 #
-# Import an NGC PyTorch image as the page PyTorch describes, name it in alps.toml, and copy that file to the path below.
+# Import a PyTorch image with Python 3.14 and torch 2.16, as the page PyTorch describes for those of NGC.
+# Name it in alps.toml, and copy that file to the path below.
 # Then install from your clone, which must be in a mounted folder. pins.txt replaces the image's stricter pins:
 #   srun -A PROJECT --environment=$SCRATCH/alps.toml python -m venv --system-site-packages $SCRATCH/structlearn
 #   srun -A PROJECT --environment=$SCRATCH/alps.toml pip list --format=freeze | grep -E '^(torch|numpy)==' > pins.txt

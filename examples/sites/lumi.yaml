@@ -17,7 +17,7 @@ setup:
   - module use /appl/local/laifs/modules
   - module load lumi-aif-singularity-bindings
   - export PACKAGES=/project/project_NUMBER/structlearn.sqsh   # change it
-  - RELEASE=u24r70f21m50t210-20260415_130625
+  - RELEASE=NAME             # change it to one with Python 3.14 and torch 2.16
   - export SIF=/appl/local/laifs/containers/lumi-multitorch-$RELEASE/lumi-multitorch-full-$RELEASE.sif
   - export TMPDIR=/tmp       # it is in RAM, so a staged file counts toward the job's memory
   - MIOPEN=/tmp/miopen-$USER-$SLURM_JOB_ID
