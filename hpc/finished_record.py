@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.runtime.io_retry import is_file_system_error, retry_reads
+from structlearn.hpc.runtime.path_checks import is_existing_file
 
 PACKED_MAGIC: Final = b"SLPACK1\n"
 """The first bytes of the copy that may follow a record's HDF5 part; see `files/record_packed_copy.py`."""
@@ -34,7 +35,7 @@ def read_finished_record(path: Path) -> FinishedRecord | None:
         UnreadableFileError: the file system fails, so the record may be complete.
     """
     try:
-        if not path.is_file():
+        if not is_existing_file(path):
             return None
         with open_unlocked(path) as file:
             attributes = {name: _plain(value) for name, value in file.attrs.items()}

@@ -58,6 +58,7 @@ from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.locks.lease import Lease, has_live_owner, watch_owner
 from structlearn.hpc.runtime.io_retry import UnreadableFileError
+from structlearn.hpc.runtime.path_checks import path_exists
 
 CONFIG_FILE: Final = "config.yaml"
 CHECKPOINTS_DIR: Final = "checkpoints"
@@ -111,7 +112,7 @@ MODEL_REPLACED: Final = "it has started from a model that has trained again sinc
 
 def has_results(run_dir: Path) -> bool:
     """Return whether a run has saved a checkpoint or a record in a folder."""
-    return is_resumable(run_dir) or (run_dir / RECORD_FILE).exists()
+    return is_resumable(run_dir) or path_exists(run_dir / RECORD_FILE)
 
 
 def is_locked(run_dir: Path, name: str = LOCK_FILE) -> bool:
@@ -290,8 +291,16 @@ def is_resumable(run_dir: Path) -> bool:
 
 
 def complete_checkpoints(run_dir: Path) -> Iterator[Path]:
-    """Return the folders of a run's complete checkpoints, which are named by their step."""
-    return (path.parent for path in (run_dir / CHECKPOINTS_DIR).glob(f"step-*/{MANIFEST_FILE}"))
+    """Yield the folders of a run's complete checkpoints, which are named by their step.
+
+    Raises:
+        OSError: the file system fails. `glob` would hide that, and the run would seem to have no checkpoint.
+    """
+    # `status` and the reports also show the runs of others, whose checkpoints may be private.
+    with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+        for folder in (run_dir / CHECKPOINTS_DIR).iterdir():
+            if folder.name.startswith("step-") and path_exists(folder / MANIFEST_FILE):
+                yield folder
 
 
 def last_saved_epoch(run_dir: Path) -> int:

@@ -27,6 +27,7 @@ from structlearn.hpc.run_folder import (
     read_status,
 )
 from structlearn.hpc.runtime.errors import DISK_FULL_ERRNOS, ConfigError, RunError
+from structlearn.hpc.runtime.path_checks import is_existing_folder, path_exists
 
 
 def load_frozen_config(run_dir: Path) -> Config | None:
@@ -43,7 +44,7 @@ def load_previous_config(run_dir: Path, identifier: str) -> Config | None:
 
 
 def _load_stored_config(path: Path, text: str | None = None) -> Config | None:
-    if not path.exists():
+    if not path_exists(path):
         return None
     try:
         values = yaml_io.load_yaml(path) if text is None else yaml_io.parse_yaml(text, str(path))
@@ -82,11 +83,11 @@ def check_run_folder(config: Config) -> None:
     """
     run_dir = Path(config.run_dir)
     try:
-        nearest = next(path for path in (run_dir, *run_dir.absolute().parents) if path.exists())
+        nearest = next(path for path in (run_dir, *run_dir.absolute().parents) if path_exists(path))
     except OSError as error:  # a name that no file system takes
         given = config.run_dir if len(config.run_dir) <= 60 else f"{config.run_dir[:57]}..."
         raise ConfigError(f"run_dir: got {given!r}: {error.strerror}; choose another run_dir") from None
-    if not nearest.is_dir():
+    if not is_existing_folder(nearest):
         raise ConfigError(f"run_dir: {nearest} is a file, but a folder is needed; choose another run_dir")
     if not os.access(nearest, os.W_OK | os.X_OK):
         raise ConfigError(f"run_dir: {nearest} cannot be written to; choose another run_dir or fix its permissions")
@@ -183,7 +184,7 @@ def freeze_config(config: Config) -> Path:
     try:
         for folder in (run_dir, run_dir / CHECKPOINTS_DIR, run_dir / LOGS_DIR):
             folder.mkdir(parents=True, exist_ok=True)
-        if (before := load_frozen_config(run_dir)) != config or not (run_dir / CONFIG_FILE).exists():
+        if (before := load_frozen_config(run_dir)) != config or not path_exists(run_dir / CONFIG_FILE):
             if (
                 before is not None
                 and is_resumable(run_dir)

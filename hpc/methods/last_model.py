@@ -20,6 +20,7 @@ from structlearn.hpc.methods.build_optimizer import build_optimizer
 from structlearn.hpc.methods.torch_state import load_model_state
 from structlearn.hpc.run_folder import RECORD_FILE, RULE_FILE
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.torch_utils.averaging_rules import load_average
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
@@ -44,7 +45,7 @@ def stored_and_reported_epochs(run_dir: Path, shared: Mapping[str, Any], size_in
         stored = int(shared["record"].get("answer", {}).get("epoch", 0)) or shared["place"]["epoch"]
     else:
         stored = int(shared["record"]["sizes"]["answer_epoch"][size_index])
-    if not (run_dir / RULE_FILE).exists():
+    if not path_exists(run_dir / RULE_FILE):
         return stored, stored
     try:
         with open_unlocked(run_dir / RECORD_FILE) as file:

@@ -25,6 +25,7 @@ from structlearn.hpc.engine import Engine
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.recovery.code_change import has_other_model_code
 from structlearn.hpc.recovery.resume import restore_checkpoint
+from structlearn.hpc.runtime.path_checks import is_existing_file
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.training_state import LAZY_PARTS
 from structlearn.methods.optimizer_method import find_optimizer_method
@@ -100,7 +101,7 @@ def _has_same_code(run_dir: Path, shorter: Path) -> bool:
             return False
         root, copies = (Path(snapshot.root), snapshot.copies) if snapshot else (Path.cwd(), {})
         for file, versions in code.files.items():
-            if file in copies and (store.path / copies[file]).is_file():
+            if file in copies and is_existing_file(store.path / copies[file]):
                 checksum = code_checksum(file, (store.path / copies[file]).read_bytes())
             else:
                 checksum = file_checksum(root / file)

@@ -24,6 +24,7 @@ from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.path_checks import is_existing_folder
 from structlearn.hpc.script.ranks import ScriptRanks
 from structlearn.torch_utils.leaf_values import LEAF_DECODERS, encode_leaf
 from structlearn.torch_utils.state_tree import unflatten_state
@@ -79,7 +80,10 @@ def _manager(run_dir: Path, ranks: ScriptRanks) -> CheckpointManager:
 
 
 def _next_number(run_dir: Path) -> int:
-    numbers = (re.match(r"step-(\d+)", path.name) for path in (run_dir / CHECKPOINTS_DIR).glob("step-*"))
+    # Not `glob`, which hides errors: the new checkpoint would get the number 1, and pass for the oldest.
+    folder = run_dir / CHECKPOINTS_DIR
+    paths = folder.iterdir() if is_existing_folder(folder) else ()
+    numbers = (re.match(r"step-(\d+)", path.name) for path in paths)
     return 1 + max((int(found[1]) for found in numbers if found), default=0)
 
 

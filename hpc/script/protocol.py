@@ -42,6 +42,7 @@ from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, RUNG_VARIABLE
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE, LOGS_DIR, MESSAGES_DIR, METRICS_LOG, STOP_FILE
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.hpc.runtime.stop_signals import ENDED_BY_SIGNAL
 from structlearn.hpc.script.epoch_numbers import separate_first_test
 from structlearn.hpc.script.joined_rows import JoinedRows
@@ -68,7 +69,7 @@ _BEFORE_ALL_ROWS: Final = {"epoch": 0, "step": -1}
 def begin_attempt(run_dir: Path, rung: int = 0) -> dict[str, str]:
     """Prepare a locked run folder for a start of its script; return the variables to add to its environment."""
     (run_dir / LOGS_DIR).mkdir(exist_ok=True)
-    if not (run_dir / CONFIG_COPY).exists():  # many scripts write a config.yaml of their own into their folder
+    if not path_exists(run_dir / CONFIG_COPY):  # many scripts write a config.yaml of their own into their folder
         write_atomically(run_dir / CONFIG_COPY, (run_dir / CONFIG_FILE).read_bytes())
     (run_dir / STOP_FILE).unlink(missing_ok=True)
     shutil.rmtree(run_dir / MESSAGES_DIR, ignore_errors=True)

@@ -21,6 +21,7 @@ from structlearn.hpc.data import BatchLoader, DataSet, constant_baseline
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.run_folder import SAMPLES_FILE, is_resumable
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction, detect_reduction, preserve_loss_state, trial_targets
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -100,7 +101,7 @@ def _began_as_mean(config: Config) -> bool:
     step size.
     """
     run_dir = Path(config.run_dir)
-    return is_resumable(run_dir) and not (run_dir / SAMPLES_FILE).exists()
+    return is_resumable(run_dir) and not path_exists(run_dir / SAMPLES_FILE)
 
 
 def _sample_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Tensor:

@@ -11,6 +11,7 @@ from typing import Final
 from structlearn.hpc.run_folder import RECORD_FILE
 from structlearn.hpc.runtime.console import format_bytes, format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import is_existing_file, is_existing_folder, path_exists
 from structlearn.jobs.artifact.archive import ArtifactSummary, check_artifact_path, write_artifact
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.sweep.planning.plan import Plan
@@ -104,9 +105,9 @@ def _choose_output(path: Path, out: Path | None, artifact: Path | None) -> Path:
         check_artifact_path(artifact)
         return artifact
     file = _default_output(path) if out is None else out
-    if file.is_dir():
+    if is_existing_folder(file):
         raise ConfigError(f"--out: {file} is a folder; give the name of a file, such as {file / 'records.h5'}")
-    if file.exists() and not (file.is_file() and is_collected(file)):
+    if path_exists(file) and not (is_existing_file(file) and is_collected(file)):
         raise ConfigError(f"--out: {file} exists and was not written by collect; choose another name, or remove it")
     return file
 

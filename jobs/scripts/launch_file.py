@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, Self
 from structlearn.arguments.selected_epoch import Rule
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.path_checks import path_exists
 
 LAUNCH_FILE: Final = "launch.json"
 
@@ -65,4 +66,4 @@ class ScriptLaunch:
 
 def is_script_run(run_dir: Path) -> bool:
     """Return whether a folder is that of a script run."""
-    return (run_dir / LAUNCH_FILE).exists()
+    return path_exists(run_dir / LAUNCH_FILE)

@@ -48,6 +48,7 @@ from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.run_folder import CHECKPOINT_NAME, MANIFEST_FILE, is_in_sweep_job
 from structlearn.hpc.runtime.errors import NEEDED_ROOM, RunError
 from structlearn.hpc.runtime.io_retry import UnreadableFileError, is_file_system_error, retry_reads
+from structlearn.hpc.runtime.path_checks import path_exists
 
 SHARED_FILE: Final = "shared.h5"
 MAX_COPIED_BYTES: Final = 64 << 20
@@ -387,7 +388,7 @@ class CheckpointManager:
             return tensorfile.write_state(temporary, state)
 
     def _commit(self, folder: Path, step: int, files: dict[str, Any]) -> None:
-        if missing := sorted(name for name in files if not (folder / name).exists()):
+        if missing := sorted(name for name in files if not path_exists(folder / name)):
             raise OSError(f"does not see {missing} there, which other ranks wrote")
         shard_markers.remove_markers(folder, self._comm.size)
         tensorfile.resolve_links(files)
@@ -434,7 +435,7 @@ class CheckpointManager:
         return LoadedCheckpoint(manifest["step"], shared, own, before, read, run_id=manifest["run_id"]), None
 
     def _check_run_id(self, manifest: dict[str, Any], folder: Path) -> None:
-        if manifest["run_id"] != self._run_id and not (self._folder / f"{manifest['run_id']}.yaml").exists():
+        if manifest["run_id"] != self._run_id and not path_exists(self._folder / f"{manifest['run_id']}.yaml"):
             raise RunError(
                 f"{folder}: belongs to run {manifest['run_id']}, but this is run {self._run_id}; "
                 f"each run needs a run_dir of its own"
@@ -537,4 +538,4 @@ def _describe_os_error(error: OSError, folder: Path) -> str:
 
 def _unused_path(path: Path) -> Path:
     candidates = (path, *(path.with_name(f"{path.name}.{count}") for count in range(1, 1000)))
-    return next(candidate for candidate in candidates if not candidate.exists())
+    return next(candidate for candidate in candidates if not path_exists(candidate))

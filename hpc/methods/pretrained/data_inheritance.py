@@ -26,6 +26,7 @@ from structlearn.hpc.locks.atomic_write import open_atomically
 from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights
 from structlearn.hpc.run_folder import INHERITED_FILE, SAMPLES_FILE
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.path_checks import path_exists
 
 _CONTINUES: Final = "model.weights: the order of {} continues, after {} (data.continue_order)"
 _UNKNOWN_END: Final = (
@@ -64,7 +65,7 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
         old: the configuration of their run, if there is a folder.
         new: the data that the weights are now used on.
     """
-    if old is not None and (source / SAMPLES_FILE).exists():
+    if old is not None and path_exists(source / SAMPLES_FILE):
         return load_history(source)
     split = stored_split(about)
     if split is None:
@@ -173,7 +174,7 @@ def load_identity(run_dir: Path) -> DataIdentity | None:
 
 def load_inheritance(run_dir: Path) -> PretrainedData | None:
     """Return what a run inherited at its start, or None. Raises RunError if the file is damaged."""
-    if not (path := run_dir / INHERITED_FILE).exists():
+    if not path_exists(path := run_dir / INHERITED_FILE):
         return None
     with _open_npz(path) as arrays:
         facts = json.loads(arrays["facts"].tobytes())

@@ -15,6 +15,7 @@ from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, first_units, pretrained_path
 from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights, without_added_norms
 from structlearn.hpc.run_folder import WIDTHS_FILE
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.models.layer_matching import LayerMatching
 from structlearn.structure import Structure
 from structlearn.structure.residual_blocks import is_inside
@@ -46,7 +47,7 @@ def inherit_widths(
         trained = without_added_norms(model.state_dict(), LayerMatching(model, saved_weights).rename(saved_weights))
         widths = _narrower_widths(trace(), trained)
     elif pretrained is None and pretrained_path(config.model) is not None:
-        saved = json.loads(path.read_bytes()) if comm.rank == 0 and path.exists() else {}
+        saved = json.loads(path.read_bytes()) if comm.rank == 0 and path_exists(path) else {}
         widths = comm.all_gather(saved, "hear the widths to start from")[0]
     if pretrained is not None and comm.rank == 0:
         path.unlink(missing_ok=True)  # of a start that failed before its first checkpoint

@@ -20,6 +20,7 @@ from safetensors import SafetensorError
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape.point_evaluator import InterruptedPointError, PointEvaluator
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult, Point
@@ -44,7 +45,7 @@ def train_path(
     """
     bend, path = evaluator.bend, folder / BEND_FILE
     assert bend is not None
-    if comm.rank == 0 and path.exists():
+    if comm.rank == 0 and path_exists(path):
         _load_path(bend, path)
     batches = evaluator.training_batches(bend.made) if comm.rank == 0 and bend.made < bend.steps else None
     made, stopped, saved = 0, False, time.monotonic()

@@ -18,6 +18,7 @@ from structlearn.hpc.config.sections.evaluation import SAMPLES_KEY
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.run_folder import CONFIG_FILE, VARIANT_FILE
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import is_existing_folder
 from structlearn.jobs.sweep.file.defaults import load_default_samples, load_defaults_version
 from structlearn.jobs.sweep.file.run_kind import variant_name
 from structlearn.jobs.sweep.file.training_runs import SweepRun
@@ -71,7 +72,7 @@ def _smallest_default(runs: Iterable[SweepRun]) -> int | None:
 
 
 def _has_begun(folder: Path, runs: Iterable[SweepRun]) -> bool:
-    return any((folder / run.id).is_dir() for run in runs)
+    return any(is_existing_folder(folder / run.id) for run in runs)
 
 
 def _has_other_variants(folder: Path, runs: Iterable[SweepRun]) -> bool:

@@ -10,13 +10,14 @@ from structlearn.hpc.files.model_files import list_checkpoints, remove_path
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, try_lock_folder
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.planning.needed_files import NeededFiles
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 
 def drop_trial_models(folder: SweepFolder) -> None:
     """Remove the models of the trials that may drop theirs. A failure is only reported, as `clean` can repeat this."""
-    if not folder.tuning_file.exists():
+    if not path_exists(folder.tuning_file):
         return
     try:
         needed = NeededFiles(folder)
@@ -33,7 +34,7 @@ def drop_trial_models(folder: SweepFolder) -> None:
 
 def _has_model_files(run_dir: Path, needed: NeededFiles) -> bool:
     checkpoints = run_dir / CHECKPOINTS_DIR
-    if not checkpoints.exists() or checkpoints.is_symlink() or run_dir.is_symlink():
+    if not path_exists(checkpoints) or checkpoints.is_symlink() or run_dir.is_symlink():
         return False
     return bool(list_checkpoints(run_dir) or needed.list_dropped_files(run_dir))
 

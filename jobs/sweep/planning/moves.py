@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.path_checks import is_existing_folder
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.sweep.planning.plan import Plan
 from structlearn.jobs.sweep.state.submitted_code import follow_moved_code
@@ -57,7 +58,7 @@ def _find_moved_directory(directory: str, old_sweep: str, new_sweep: str) -> str
     try:
         if not (new / way).samefile(new_sweep):
             return directory
-        if not old.is_dir():
+        if not is_existing_folder(old):
             return str(new)
         shared = {path.name for path in old.iterdir()} & {path.name for path in new.iterdir()}
     except OSError:

@@ -19,6 +19,7 @@ from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import VARIANT_FILE
 from structlearn.hpc.run_warnings import save_warnings
 from structlearn.hpc.runtime.console import format_count, print_notice
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.code_section import Code
 from structlearn.jobs.sweep.file.run_kind import Run, RunKind, Variant
 from structlearn.jobs.sweep.state.restarts import OUTDATED_DIR
@@ -139,7 +140,7 @@ class CodeReview:
         replaced = list(self._outdated_replaced_runs()) if self.retrain else []
         if not self.restarted and not replaced:
             return
-        while (aside := self._folder.metadata / OUTDATED_DIR / time.strftime("%Y%m%d-%H%M%S")).exists():
+        while path_exists(aside := self._folder.metadata / OUTDATED_DIR / time.strftime("%Y%m%d-%H%M%S")):
             time.sleep(0.2)
         aside.mkdir(parents=True)
         if replaced:

@@ -21,6 +21,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.resources import Resources, group_by_resources
 from structlearn.jobs.sweep.planning.shared_beginnings import SharedBeginnings
 from structlearn.jobs.sweep.search.interface import Outstanding, Room
@@ -46,7 +47,7 @@ class Plan:
     @staticmethod
     def is_dynamic(folder: SweepFolder) -> bool:
         """Return whether a sweep's jobs may take other runs than those that they were submitted with."""
-        return has_search(folder) or folder.waiting_file.exists()
+        return has_search(folder) or path_exists(folder.waiting_file)
 
     @staticmethod
     def version(folder: SweepFolder) -> object:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_LOST
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.defaults import save_defaults_version
 from structlearn.jobs.sweep.file.exchange_in_label import show_changed_exchanges
 from structlearn.jobs.sweep.file.run_kind import Run, variant_name
@@ -184,7 +185,7 @@ class Revision:
             self._draft.listed[run.id] = replace(self._draft.listed[run.id], training=training)
             run = run.in_folder(run.id, training)
             run.check(starts_over=True)
-        elif (self._file.folder.run_dir(run.id) / CONFIG_FILE).exists():
+        elif path_exists(self._file.folder.run_dir(run.id) / CONFIG_FILE):
             run.check(starts_over=False)
         return run
 

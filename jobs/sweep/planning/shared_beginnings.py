@@ -13,6 +13,7 @@ from structlearn.hpc.config.rehearsal_log import is_rehearsal
 from structlearn.hpc.config.shared_beginning import SHORTER_RUNS_VARIABLE
 from structlearn.hpc.run_folder import has_results
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 
@@ -28,7 +29,8 @@ class SharedBeginnings:
         self._folder, self._listed = folder, listed
         self._lengths: dict[str, dict[str, float]] = {}
         """For each run that can share its beginning, the lengths of all runs with that beginning, shortest first."""
-        if folder.halving_file.exists() or folder.search_file.exists():  # these count epochs, and place their own runs
+        # These count epochs, and place their own runs.
+        if path_exists(folder.halving_file) or path_exists(folder.search_file):
             return
         groups = defaultdict[str, dict[str, float]](dict)
         trainings = [(run.training, run.id) for run in listed.values() if run.training and run.training.beginning]

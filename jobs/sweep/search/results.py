@@ -15,6 +15,7 @@ from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, RECORD_LOST, read_status
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import is_existing_file, path_exists
 from structlearn.jobs.sweep.file.expansion import ExpandedSweep
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.script_runs import ScriptRun
@@ -43,7 +44,7 @@ class Progress(NamedTuple):
     @property
     def lacks_record(self) -> bool:
         """Whether its record is missing or damaged. A search then keeps what it has read from that."""
-        return self.status.get("error") == RECORD_LOST or not (self.run_dir / RECORD_FILE).is_file()
+        return self.status.get("error") == RECORD_LOST or not is_existing_file(self.run_dir / RECORD_FILE)
 
 
 ReadRun = Callable[[str], Progress]
@@ -72,7 +73,7 @@ def _read_state(run_dir: Path, status: Mapping[str, Any]) -> State:
     attempts = read_attempts(run_dir)
     if is_cancelled_by_name(attempts):
         return "cancelled"
-    if is_cancelled(attempts) or not (run_dir / CONFIG_FILE).exists():
+    if is_cancelled(attempts) or not path_exists(run_dir / CONFIG_FILE):
         return "interrupted"
     if needs_manual_retry(attempts):
         return "failed"

@@ -2,8 +2,8 @@
 
 import contextlib
 from importlib import import_module
-from pathlib import Path
 
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.search.halving.planning import HalvingProposal
 from structlearn.jobs.sweep.search.halving.search import HalvingSearch
 from structlearn.jobs.sweep.search.halving.state import HalvingState
@@ -36,18 +36,18 @@ def propose_searches(file: Submitted) -> list[SearchProposal]:
 
 def has_search(folder: SweepFolder) -> bool:
     """Return whether a folder has a search, without reading it."""
-    return any(map(Path.exists, folder.search_files))
+    return any(map(path_exists, folder.search_files))
 
 
 def has_rungs(folder: SweepFolder) -> bool:
     """Return whether a folder's search pauses runs, so that a job must ask it even before its first one."""
-    return folder.halving_file.exists()
+    return path_exists(folder.halving_file)
 
 
 def import_libraries(folder: SweepFolder) -> None:
     """Import what a folder's search needs to advance. On a network file system, that is too slow under the lock."""
     if has_search(folder):
         import_module("h5py")
-    if folder.search_file.exists():
+    if path_exists(folder.search_file):
         with contextlib.suppress(ImportError):  # the search reports it
             import_module("optuna")

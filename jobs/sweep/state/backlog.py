@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 
 REQUEST_INTERVAL_S: Final = 300.0
@@ -39,7 +40,7 @@ class Backlog:
     @classmethod
     def read(cls, folder: SweepFolder) -> Backlog:
         """Load a sweep's backlog. A damaged one is empty: its runs then count as new, and `retry` submits them."""
-        backlog = cls(folder, _is_stored=folder.waiting_file.exists())
+        backlog = cls(folder, _is_stored=path_exists(folder.waiting_file))
         try:
             values = json.loads(folder.waiting_file.read_bytes())
             backlog.requested_at = float(values["requested_at"])

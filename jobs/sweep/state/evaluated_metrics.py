@@ -12,6 +12,7 @@ from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import SCORES_FILE, has_finished, is_resumable
 from structlearn.hpc.runtime.console import format_count
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.run_kind import Run, Training
 from structlearn.jobs.sweep.file.training_runs import parse_metrics, write_metric
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
@@ -55,7 +56,7 @@ def describe_missing_metrics(
         is_trial, run_dir = run.variant is not None and run.variant.stage == "tuning", folder.run_dir(run.id)
         if is_trial and has_finished(run_dir) and not is_resumable(run_dir):  # it has no model to evaluate
             continue
-        has_scores = run.id not in reselected and (folder.run_dir(run.id) / SCORES_FILE).exists()
+        has_scores = run.id not in reselected and path_exists(folder.run_dir(run.id) / SCORES_FILE)
         if not (has_scores and all(each in evaluated for each in metrics)):
             counts[",".join(metrics) if all(isinstance(each, str) for each in metrics) else json.dumps(metrics)] += 1
     return [

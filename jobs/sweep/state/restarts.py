@@ -17,6 +17,7 @@ from structlearn.hpc.run_folder import (
 )
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
+from structlearn.hpc.runtime.path_checks import is_existing_folder, path_exists
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.state.attempts import (
     AS_OBSOLETE,
@@ -50,7 +51,7 @@ def set_damaged_files_aside(run_dir: Path) -> None:
         return
     for checkpoint in checkpoints:
         aside, number = checkpoint.with_name(f"damaged-{checkpoint.name}"), 0
-        while aside.exists():
+        while path_exists(aside):
             number += 1
             aside = checkpoint.with_name(f"damaged-{checkpoint.name}.{number}")
         checkpoint.rename(aside)
@@ -59,7 +60,7 @@ def set_damaged_files_aside(run_dir: Path) -> None:
 def is_paused_without_record(run_dir: Path) -> bool:
     """Return whether a run has paused at a rung, and lost its record since. A failing file system is no evidence."""
     try:
-        return not (run_dir / RECORD_FILE).exists() and bool(paused_epoch(read_status(run_dir)))
+        return not path_exists(run_dir / RECORD_FILE) and bool(paused_epoch(read_status(run_dir)))
     except OSError:
         return False
 
@@ -76,16 +77,16 @@ def lacks_files(checkpoint: Path) -> bool:
 def stop_obsolete_runs(folder: SweepFolder, runs: Iterable[str]) -> None:
     """Cancel the unfinished ones of these runs: their jobs stop them at a checkpoint, or do not start them."""
     for run_dir in map(folder.run_dir, runs):
-        is_unfinished = run_dir.is_dir() and read_status(run_dir).get("state") != "done"
+        is_unfinished = is_existing_folder(run_dir) and read_status(run_dir).get("state") != "done"
         if is_unfinished and not needs_manual_retry(read_attempts(run_dir)):
             append_mark(run_dir, CANCELLED, AS_OBSOLETE)
 
 
 def pass_over_if_purged(run_dir: Path) -> bool:
     """Take a run from its job if it has lost what starts it, and return whether it has. `submit` restarts it."""
-    if can_start(run_dir) or not (SweepFolder(run_dir.parent).metadata / RUNS_FILE).exists():
+    if can_start(run_dir) or not path_exists(SweepFolder(run_dir.parent).metadata / RUNS_FILE):
         return False
-    if run_dir.is_dir():
+    if is_existing_folder(run_dir):
         append_mark(run_dir, CANCELLED, WITHOUT_CONFIG)
     print_notice(f"{run_dir} has lost its configuration, and is passed over; submit the sweep's file again")
     return True

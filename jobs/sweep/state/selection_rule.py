@@ -36,6 +36,7 @@ from structlearn.hpc.run_folder import (
 from structlearn.hpc.run_warnings import replace_warning
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.path_checks import is_existing_folder, path_exists
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.sweep.file.run_kind import DEFAULT_MONITOR
 
@@ -53,7 +54,7 @@ def request_rule(rule: Rule, run_dir: Path) -> bool:
         False if the folder cannot be written, so that the run keeps its rule.
     """
     try:
-        if run_dir.is_dir() and rule != read_request(run_dir):
+        if is_existing_folder(run_dir) and rule != read_request(run_dir):
             write_atomically(run_dir / RULE_FILE, json.dumps(to_json(rule)) + "\n")
         if has_result(read_status(run_dir)):
             apply_requested_rule(run_dir)
@@ -143,7 +144,7 @@ def _store_rule(run_dir: Path, rule: Rule) -> None:
         launch = ScriptLaunch.read(run_dir)
         if launch.rule != rule:
             replace(launch, answer=rule.answer, monitor=rule.monitor, mode=rule.mode).write(run_dir)
-    elif (run_dir / CONFIG_FILE).exists():
+    elif path_exists(run_dir / CONFIG_FILE):
         from structlearn.jobs.sweep.state.reselection import config_with_rule  # loads numpy
 
         config = yaml_io.load_yaml(run_dir / CONFIG_FILE)

@@ -11,6 +11,7 @@ from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.expansion import SweepSource, parse_sweep
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.script_runs import ScriptKind
@@ -66,7 +67,7 @@ class StoredFile(NamedTuple):
     def save(self, folder: SweepFolder) -> str:
         """Keep it in the sweep's folder, once for each content, and return its hash."""
         path = folder.stored_files / f"{self.hash}.json"
-        if not path.exists():
+        if not path_exists(path):
             folder.stored_files.mkdir(parents=True, exist_ok=True)
             write_atomically(path, self._text())
         return path.stem

@@ -63,6 +63,7 @@ from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import LOCK_FILE, SWEEP_DIR, VARIANT_FILE
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.path_checks import is_existing_folder, path_exists
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.run_kind import Run, Training, Variant
 
@@ -179,9 +180,9 @@ class SweepFolder:
     def existing(cls, path: Path) -> SweepFolder:
         """Return the folder of a submitted sweep. Raises ConfigError if there is none."""
         folder = cls(path)
-        if (folder.metadata / RUNS_FILE).exists():
+        if path_exists(folder.metadata / RUNS_FILE):
             return folder
-        if folder.stored_files.exists() or (folder.metadata / SUBMISSIONS_FILE).exists():
+        if path_exists(folder.stored_files) or path_exists(folder.metadata / SUBMISSIONS_FILE):
             raise ConfigError(_describe_lost_file(folder.metadata / RUNS_FILE))
         raise ConfigError(f"{path}: contains no sweep; give the run_dir of a sweep file that was submitted")
 
@@ -191,7 +192,7 @@ class SweepFolder:
         return [self.halving_file, self.search_file, self.tuning_file]
 
     def _present_searches(self) -> list[str]:
-        return [file.name for file in self.search_files if file.exists()]
+        return [file.name for file in self.search_files if path_exists(file)]
 
     def _noted_searches(self) -> list[str]:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # `runs` reports a damaged list
@@ -216,7 +217,7 @@ class SweepFolder:
     @property
     def is_halted(self) -> bool:
         """Whether the whole sweep is cancelled, so that no job takes or creates further runs."""
-        return self.halted_file.exists()
+        return path_exists(self.halted_file)
 
     def is_at(self, path: str) -> bool:
         """Return whether an absolute path leads to this folder."""
@@ -295,7 +296,7 @@ class SweepFolder:
 
     def replace_unlisted_runs(self, is_unwanted: Callable[[str], bool], names: Collection[str]) -> None:
         """If the list is gone, take the unwanted results of these variants out of the tables."""
-        if (self.metadata / RUNS_FILE).exists():
+        if path_exists(self.metadata / RUNS_FILE):
             return
         for file in self.path.glob(f"*/{VARIANT_FILE}"):
             with contextlib.suppress(ValueError, TypeError):  # tables cannot read it either
@@ -309,7 +310,7 @@ class SweepFolder:
 
     def has_removed(self, identifier: str) -> bool:
         """Return whether a run's folder is gone, as after ``submit --outdated`` or a purge. `submit` creates it."""
-        return not self.run_dir(identifier).exists() and self.metadata.is_dir()
+        return not path_exists(self.run_dir(identifier)) and is_existing_folder(self.metadata)
 
     def _save_variant(self, run: PlannedRun) -> None:
         """Note a run's variant in its own folder, which loggers and reports read, and which may be copied alone."""
@@ -322,7 +323,7 @@ class SweepFolder:
         with contextlib.suppress(OSError):
             if path.read_bytes() == text.encode():
                 return
-        if not run.obsolete or path.parent.is_dir():
+        if not run.obsolete or is_existing_folder(path.parent):
             path.parent.mkdir(exist_ok=True)
             write_atomically(path, text, durable=False)
 

@@ -19,6 +19,7 @@ from structlearn.hpc.config.sections.metrics import DEFAULT_REGRESSION_METRICS, 
 from structlearn.hpc.run_folder import CONFIG_FILE, has_results, process_state, read_status
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.file.defaults import keep_begun_defaults
 from structlearn.jobs.sweep.file.expansion import SweepSource
@@ -122,7 +123,7 @@ class Trainings:
     def _training_in(self, identifier: str, run: Run) -> Training:
         """Return a run's training as it would be in a folder, which keeps its metrics and its own defaults."""
         stored, training, run_dir = self._stored[identifier], run.training, self._folder.run_dir(identifier)
-        if stored.recorded != training.recorded and (run_dir / CONFIG_FILE).exists():
+        if stored.recorded != training.recorded and path_exists(run_dir / CONFIG_FILE):
             training = training._replace(recorded=stored.recorded)
         if isinstance(run, SweepRun) and stored.rule.answer != training.rule.answer:
             with suppress(ConfigError):  # freezing the run reports its damaged folder

@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from structlearn.hpc.run_folder import CONFIG_FILE
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.state import HalvingState, resources_key
 from structlearn.jobs.sweep.search.halving.summary import summarize_halving
@@ -25,7 +26,7 @@ class HalvingSearch(Search):
             # A promoted run whose folder is gone waits for `submit`, which alone can write its configuration.
             trials, due = self._state.trials, self._state.decide().due
             at_rest = (run for run in due if trials[run].is_at_rest)
-            gone = {run for run in at_rest if not (self._state.folder.run_dir(run) / CONFIG_FILE).exists()}
+            gone = {run for run in at_rest if not path_exists(self._state.folder.run_dir(run) / CONFIG_FILE)}
             self._due = {run: rung for run, rung in due.items() if run not in gone}
         return self._due
 

@@ -17,6 +17,7 @@ from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import RECORD_FILE
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.run_kind import Run
@@ -155,7 +156,7 @@ class HalvingState:
                 return state
             if state.id in due:
                 return replace(state, kind="pending" if live else "stopped", job="")
-            if (self.folder.run_dir(state.id) / RECORD_FILE).exists():
+            if path_exists(self.folder.run_dir(state.id) / RECORD_FILE):
                 return replace(state, kind="paused", error="")
             return replace(state, kind="lost") if trial.unread else state.as_purged("paused")
 

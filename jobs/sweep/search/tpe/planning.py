@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.expansion import (
     AllExcludedError,
     ExpandedSweep,
@@ -89,7 +90,7 @@ class TpeProposal(SearchProposal):
         """Write ``search.json``, or move it away."""
         if self._state:
             self._state.save()
-        elif self.file.folder.search_file.exists():
+        elif path_exists(self.file.folder.search_file):
             SearchState.end(self.file.folder)
             print_notice("this file has no sweep.sampler: tpe, so the folder's search draws no more settings")
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.halving_rule import Halving
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.search import HalvingSearch
@@ -55,7 +56,7 @@ class TpeSearch(HalvingSearch):
     def needing_jobs(self) -> list[str]:
         """Return the waiting runs for which the pool has too few jobs. A purged one waits for `submit`."""
         runs = runs_needing_workers(self._search, self._halving)
-        return [run for run in runs if (self._search.folder.run_dir(run) / CONFIG_FILE).exists()]
+        return [run for run in runs if path_exists(self._search.folder.run_dir(run) / CONFIG_FILE)]
 
     @property
     def can_advance(self) -> bool:

@@ -13,6 +13,7 @@ from structlearn.arguments.selected_epoch import Rule
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.search.halving.promotion import Trial
 from structlearn.jobs.sweep.search.interface import Room
@@ -90,7 +91,7 @@ class SearchState:
     @classmethod
     def read(cls, folder: SweepFolder, *, even_ended: bool = False) -> SearchState | None:
         """Load a sweep's search; None if it has none. Raises ConfigError if the file is damaged."""
-        ended = even_ended and not folder.search_file.exists()
+        ended = even_ended and not path_exists(folder.search_file)
         path = folder.metadata / _ENDED_FILE if ended else folder.search_file
         try:
             values = json.loads(path.read_bytes(), object_hook=decode_object)

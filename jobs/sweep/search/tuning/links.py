@@ -14,6 +14,7 @@ from structlearn.hpc.config.moved_inputs import VARIANT_MODEL_PREFIX
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.combinations import Combination
 from structlearn.jobs.sweep.file.expansion import SweepSource
 from structlearn.jobs.sweep.file.run_kind import EXPLICIT_NULL, Run
@@ -190,7 +191,7 @@ class LinkFinder:
 def redirect_model(run_dir: Path, origin: Path) -> None:
     """Let a run find the model that it starts from in another folder. Its identity stays."""
     with contextlib.suppress(ConfigError):  # the run's start reports a damaged folder
-        config = load_frozen_config(run_dir) if (run_dir / CONFIG_FILE).exists() else None
+        config = load_frozen_config(run_dir) if path_exists(run_dir / CONFIG_FILE) else None
         if config is None:
             return
         old = {path for path, name in config.original_paths if name.startswith(VARIANT_MODEL_PREFIX)}

@@ -24,6 +24,7 @@ from structlearn.hpc.config.loading import config_to_yaml
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import MODEL_LOST, MODEL_REPLACED, read_status
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import is_existing_folder, path_exists
 from structlearn.jobs.sweep.search.tuning.cell import Cell
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.attempts import ATTEMPTS_FILE, is_cancelled_by_name, read_attempts
@@ -63,7 +64,7 @@ class SourceModels:
                 checksum = _read_checksum(run_dir, status.get("epoch", 0)) if has_ended else ""
             except OSError:  # a failing file system is no evidence
                 checksum = model.checksum
-            files = [name for name in _FILES_BESIDE if (run_dir / name).exists()]
+            files = [name for name in _FILES_BESIDE if path_exists(run_dir / name)]
             if checksum and checksum != model.checksum:
                 model.checksum, model.files = checksum, files
             elif not is_done and not run_folder.is_resumable(run_dir):  # it will train from the beginning
@@ -140,7 +141,7 @@ class SourceModels:
     def apply(self) -> None:
         """Set the results of the runs that start over aside. The caller must hold the sweep's lock."""
         aside = self._folder.metadata / OUTDATED_DIR / datetime.now().astimezone().strftime("%Y%m%d-%H%M%S.%f")
-        for run_dir in filter(Path.is_dir, map(self._folder.run_dir, self.restarted)):
+        for run_dir in filter(is_existing_folder, map(self._folder.run_dir, self.restarted)):
             aside.mkdir(parents=True, exist_ok=True)
             old = run_dir.rename(aside / run_dir.name)
             run_dir.mkdir()

@@ -10,6 +10,7 @@ from structlearn.arguments.stored_json import to_json
 from structlearn.hpc.run_folder import MODEL_LOST, MODEL_REPLACED, read_status
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.run_filter import RunFilter
 from structlearn.jobs.sweep.file.run_kind import Run, variant_name
 from structlearn.jobs.sweep.file.variant_links import order_variants
@@ -92,7 +93,7 @@ class TuningProposal(SearchProposal):
         """Choose the winners that are known, and drop the rows that the file no longer needs."""
         file, sweep = self.file, self.file.source.file.sweep
         has_stages = any(state.stage in {"tuning", "final"} for state in draft.states.values())
-        if not (self._cells or has_stages or file.folder.tuning_file.exists()):  # its cells may have no runs yet
+        if not (self._cells or has_stages or path_exists(file.folder.tuning_file)):  # its cells may have no runs yet
             return
         found = {_row(run): in_folder for run, in_folder in draft.found}
         named = set(map(_row, [*draft.expanded.runs, *draft.other_runs]))
@@ -121,7 +122,7 @@ class TuningProposal(SearchProposal):
             if not (cell.variant in renamed if cell.runs else cell.definition in definitions):
                 kept = _keep_deleted_cell(cell, earlier, study, is_partial=file.is_partial)
                 wanted.update((run, cell.variant) for run in kept)
-        if study.cells and (sweep.halving or folder.halving_file.exists() or sweep.sampler != "random"):
+        if study.cells and (sweep.halving or path_exists(folder.halving_file) or sweep.sampler != "random"):
             raise ConfigError(
                 f"run_dir: {file.source.folder} cannot hold both tune and halving or tpe; choose another folder"
             )
