@@ -73,9 +73,7 @@ class DistributedTraining(Training):
     - An uncaught exception on one rank ends all of them. So does a rank that hangs, after ``deadline_s``. A rank whose
       script ends without :meth:`finish` says so and leaves. When a rank leaves, ``peers="matrix"`` becomes uniform.
     - A rank that exits with a status other than 0 or 75 ends the ranks that still train. Under gossip, slower ranks
-      first get up to 30 seconds to reach its step. In Python 3.11, `sys.exit`, `exit` and `quit` are wrapped for that
-      until the training is finished. That version does not reveal the status of ``raise SystemExit(1)`` or
-      ``sys.exit(main())``, so such a rank only leaves.
+      first get up to 30 seconds to reach its step.
     - DistributedDataParallel and transformers' Trainer are refused.
 
     With :func:`~structlearn.optimizer` there are no such calls:

@@ -3,7 +3,6 @@
 Inspecting the stack after the fact adds no cost to a training step.
 """
 
-import gc
 import sys
 import sysconfig
 import traceback
@@ -68,19 +67,9 @@ _ACTIVITY_RULES: Final = (
 
 
 def thread_stacks() -> dict[int, Stack]:
-    """Return the stack of each thread.
-
-    Python 3.11 may collect garbage while it creates the object for a frame. Freeing a tensor releases the GIL, the
-    frame's thread returns from it, and the process crashes. So the collector is off meanwhile.
-    """
-    collecting = gc.isenabled()
-    gc.disable()
-    try:
-        frames = sys._current_frames()  # noqa: SLF001 - documented, in spite of its name
-        return {thread: [*traceback.walk_stack(frame)][::-1] for thread, frame in frames.items()}
-    finally:
-        if collecting:
-            gc.enable()
+    """Return the stack of each thread."""
+    frames = sys._current_frames()  # noqa: SLF001 - documented, in spite of its name
+    return {thread: [*traceback.walk_stack(frame)][::-1] for thread, frame in frames.items()}
 
 
 def classify_stack(stack: Stack) -> Activity:

@@ -44,8 +44,7 @@ def unpack(release, folder):
     """Fill a folder as the release left it."""
     shutil.copytree(release, folder, dirs_exist_ok=True)
     with tarfile.open(release / ARCHIVE) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
-        archive.extractall(folder)
+        archive.extractall(folder, filter="data")
 
 
 def relocate(folder):

@@ -15,7 +15,6 @@ watch = runpy.run_path({exit_status.__file__!r})["ExitWatch"]()
 watch.start()
 atexit.register(lambda: print(watch.status))
 """
-NEEDS_MONITORING = pytest.mark.skipif(sys.version_info < (3, 12), reason="Python 3.11 does not reveal this exit")
 
 
 @pytest.mark.parametrize(
@@ -27,8 +26,8 @@ NEEDS_MONITORING = pytest.mark.skipif(sys.version_info < (3, 12), reason="Python
         ("sys.exit()", 0),
         ("try: sys.exit(3)\nexcept SystemExit as caught: assert caught.code == 3", None),
         ("import threading; threading.Thread(target=sys.exit, args=[3]).start()", None),
-        pytest.param("raise SystemExit(2)", 2, marks=NEEDS_MONITORING),
-        pytest.param("watch.stop(); sys.exit(watch.start() or 4)", 4, marks=NEEDS_MONITORING),
+        ("raise SystemExit(2)", 2),
+        ("watch.stop(); sys.exit(watch.start() or 4)", 4),
     ],
 )
 def test_only_an_exit_that_ends_the_script_counts(end, status):
@@ -42,12 +41,15 @@ def test_only_an_exit_that_ends_the_script_counts(end, status):
     assert (done.returncode, done.stdout) == (status or 0, f"{status}\n"), done.stderr
 
 
-def test_the_last_watch_puts_the_functions_back(monkeypatch):
-    monkeypatch.delattr(sys, "monitoring", raising=False)
-    original, first, second = sys.exit, exit_status.ExitWatch(), exit_status.ExitWatch()
+def test_the_last_watch_ends_the_monitoring():
+    def tools():
+        return [tool for tool in range(6) if sys.monitoring.get_tool(tool) == "structlearn"]
+
+    first, second = exit_status.ExitWatch(), exit_status.ExitWatch()
     first.start()
     second.start()
     first.stop()
-    assert sys.exit is not original
+    (tool,) = tools()
     second.stop()
-    assert sys.exit is original
+    assert tools() == []
+    assert sys.monitoring.get_events(tool) == 0
