@@ -72,9 +72,10 @@ class Job:
       change the last bits.
     - A script has one resumable loop. Sharded tensors (FSDP) cannot be saved.
 
-    In a sweep, the workers of a DataLoader survive a SIGTERM that reaches all processes. Those that began before
-    :func:`job` was called, or by the start method `forkserver` (the default of Python 3.14), do not. The script can
-    then still save after its current step, but cannot finish its epoch.
+    In a sweep, the workers of a DataLoader survive a SIGTERM that reaches all processes. Call :func:`job` before the
+    script starts any worker, also one of a Pool: under `forkserver`, Python's default start method, the first worker
+    starts the parent of all later ones. Otherwise the script can still save after its current step, but cannot finish
+    its epoch. As outside a sweep, a script with workers needs ``if __name__ == "__main__":`` around its training.
 
     Attributes:
         run_dir: the run's folder, also for the script's own files; None outside a sweep.

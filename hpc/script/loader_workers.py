@@ -2,9 +2,12 @@
 
 A worker would die of it, and torch would then raise an error in the script, before that has saved. torch installs its
 handler in each worker, so only a `worker_init_fn` can replace it. The script then ends its workers with SIGKILL.
+
+Under `forkserver`, Python's default start method, the workers' parent must survive too: see `protected_forkserver.py`.
 """
 
 import atexit
+import multiprocessing.forkserver
 import multiprocessing.util
 import signal
 import sys
@@ -18,10 +21,12 @@ from typing import Any, Final
 
 _SIGNAL_SPREAD_S: Final = 1.0
 """Seconds by which a scheduler's signal may reach a worker before it reaches the script."""
+_SERVER_MODULE: Final = "structlearn.hpc.script.protected_forkserver"
 
 
 def protect_loader_workers(is_stopping: Callable[[], bool]) -> None:
     """Let new workers survive SIGTERM, and let the script outlive the others. It may be called after every step."""
+    _protect_fork_server()
     data = sys.modules.get("torch.utils.data")
     if data is None or threading.current_thread() is not threading.main_thread():
         return
@@ -29,6 +34,14 @@ def protect_loader_workers(is_stopping: Callable[[], bool]) -> None:
     handler = signal.getsignal(signal.SIGCHLD)
     if callable(handler) and getattr(handler, "__module__", "").startswith("torch."):
         signal.signal(signal.SIGCHLD, partial(_on_child_exit, handler, is_stopping))
+
+
+def _protect_fork_server() -> None:
+    """Add to the modules that a new fork server imports. `set_forkserver_preload` would replace the script's own."""
+    server = vars(multiprocessing.forkserver)["_forkserver"]
+    modules = vars(server)["_preload_modules"]
+    if _SERVER_MODULE not in modules:
+        vars(server)["_preload_modules"] = [*modules, _SERVER_MODULE]
 
 
 @cache
@@ -39,6 +52,7 @@ def _wrap_iteration(loader_class: Any) -> None:
     def iterate_protected(loader: Any) -> Any:
         if not loader.num_workers:
             return iterate(loader)
+        _protect_fork_server()  # the script may have set its own modules since
         own_init, earlier = loader.worker_init_fn, set(multiprocessing.active_children())
         loader.worker_init_fn = partial(_init_worker, own_init)
         try:
