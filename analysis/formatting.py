@@ -75,13 +75,13 @@ def format_number(value: float) -> str:
     return f"{value:.4g}"
 
 
-def describe_seeds(counts: pd.Series[int]) -> str:
+def describe_seeds(counts: "pd.Series[int]") -> str:
     """Describe the number of seeds of some settings: "3 seeds", "2 to 5 seeds"."""
     least, most = counts.min(), counts.max()
     return f"{least} to {most} seeds" if least < most else f"{most} seed{'s' * int(most != 1)}"
 
 
-def describe_spread(counts: pd.Series[int]) -> str:
+def describe_spread(counts: "pd.Series[int]") -> str:
     """Describe what ±, bands and error bars mean, in the same words for all tables and figures."""
     return (
         f"mean ± standard deviation over {describe_seeds(counts[counts > 0])}" if (counts > 1).any() else "1 seed each"

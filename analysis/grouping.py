@@ -94,7 +94,7 @@ def summarize_sections(runs: pd.DataFrame, columns: Iterable[str] | None = None)
     return runs.copy().assign(**filled) if filled else runs  # pandas warns of a new column in a fragmented frame
 
 
-def has_any_key(runs: pd.DataFrame, columns: Sequence[str]) -> pd.Series[bool]:
+def has_any_key(runs: pd.DataFrame, columns: Sequence[str]) -> "pd.Series[bool]":
     """Return a mask of the runs that have a value in any of these columns, which the frame may lack."""
     found = np.zeros(len(runs), dtype=bool)
     for name in columns:
@@ -154,7 +154,7 @@ def varied_columns(runs: pd.DataFrame) -> list[str]:
     return list(dict.fromkeys([*method_keys, *(name for name in chosen if name == "world_size"), *others]))
 
 
-def differs(values: pd.Series[Any]) -> bool:
+def differs(values: "pd.Series[Any]") -> bool:
     """Return whether a column has several values. A missing value counts as one."""
     return len(values.unique()) > 1
 
@@ -169,7 +169,7 @@ def varies_within(runs: pd.DataFrame, name: str, within: Sequence[str]) -> bool:
     return len(set(row_identities(runs, [*within, name]))) > max(1, len(set(row_identities(runs, within))))
 
 
-def is_trial(runs: pd.DataFrame) -> pd.Series[bool]:
+def is_trial(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs that have tried values for a variant's `tune`."""
     return runs[STAGE].isin([TUNING]) if STAGE in runs else pd.Series(False, index=runs.index)
 
@@ -202,7 +202,7 @@ def hide_variant_models(runs: pd.DataFrame) -> pd.DataFrame:
     return runs.assign(**{WEIGHTS_COLUMN: runs[WEIGHTS_COLUMN].mask(_has_variant_model(runs), VARIANT_MODEL)})
 
 
-def _has_variant_model(runs: pd.DataFrame) -> pd.Series[bool]:
+def _has_variant_model(runs: pd.DataFrame) -> "pd.Series[bool]":
     return runs[WEIGHTS_COLUMN].astype(str).str.startswith(("variant:", VARIANT_MODEL), na=False)
 
 
@@ -248,7 +248,7 @@ def distinct_trainings(runs: pd.DataFrame) -> pd.DataFrame:
     return runs.drop_duplicates("path")
 
 
-def positions_by_value(column: pd.Series[str]) -> dict[str, np.ndarray]:
+def positions_by_value(column: "pd.Series[str]") -> dict[str, np.ndarray]:
     """Return the row positions of each value of a column, in order of first occurrence."""
     codes, values = column.factorize()  # a million rows by step make no Python strings this way
     order = np.argsort(codes, kind="stable")
@@ -256,27 +256,27 @@ def positions_by_value(column: pd.Series[str]) -> dict[str, np.ndarray]:
     return {value: order[starts[code] : starts[code + 1]] for code, value in enumerate(values)}
 
 
-def is_averaged(runs: pd.DataFrame) -> pd.Series[bool]:
+def is_averaged(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs that enter averages: those that are done, unless they failed to learn."""
     return (runs["state"] == "done") & runs["averaged"]
 
 
-def has_failed(runs: pd.DataFrame) -> pd.Series[bool]:
+def has_failed(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs that crashed or failed to learn."""
     return (runs["state"] == "failed") | (runs["failed"] != "")
 
 
-def has_diverged(runs: pd.DataFrame) -> pd.Series[bool]:
+def has_diverged(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs that ended because their loss was no longer finite."""
     return runs["failed"] == "diverged"
 
 
-def is_excluded(runs: pd.DataFrame) -> pd.Series[bool]:
+def is_excluded(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs that are excluded from averages because they failed to learn."""
     return (runs["failed"] != "") & ~runs["averaged"]
 
 
-def is_paused_at_rung(runs: pd.DataFrame) -> pd.Series[bool]:
+def is_paused_at_rung(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs that successive halving has paused at a rung."""
     return (runs["state"] == "stopped") & (runs["ended_by"] == "rung")
 
@@ -286,7 +286,7 @@ def rung_epochs(runs: pd.DataFrame) -> list[int]:
     return sorted(set(runs.loc[is_paused_at_rung(runs), "epochs"].tolist()))
 
 
-def run_outcomes(runs: pd.DataFrame) -> pd.Series[str]:
+def run_outcomes(runs: pd.DataFrame) -> "pd.Series[str]":
     """Return each run's outcome or current state: one of `OUTCOMES`."""
     states = runs["state"].mask(is_paused_at_rung(runs), "paused")
     return states.where(runs["failed"] == "", runs["failed"].replace("chance", "at chance"))

@@ -12,7 +12,7 @@ CONSENSUS_DISTANCE: Final = "consensus distance"
 """The column that `consensus_points` adds. It is also the title of its axis."""
 
 
-def has_one_model(records: Records, runs: pd.DataFrame) -> pd.Series[bool]:
+def has_one_model(records: Records, runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs whose ranks have all ended with the same model, as under all-reduce.
 
     The name of a custom exchange or of `auto` does not tell. But with different models, a run that is done has rows in
@@ -25,7 +25,7 @@ def has_one_model(records: Records, runs: pd.DataFrame) -> pd.Series[bool]:
     return is_alike & ~runs["run"].isin(records.ranks["run"]) & ~is_script(runs)
 
 
-def _has_dedicated_server(runs: pd.DataFrame) -> pd.Series[bool]:
+def _has_dedicated_server(runs: pd.DataFrame) -> "pd.Series[bool]":
     return runs.reindex(columns=["config.exchange.master"])["config.exchange.master"].isin(["own"])
 
 
@@ -43,11 +43,11 @@ def consensus_points(records: Records, runs: pd.DataFrame) -> pd.DataFrame:
     return rows.assign(epoch=rows["step"], **{CONSENSUS_DISTANCE: distance.where(distance > 0)})
 
 
-def _have_ranks_changed(records: Records, runs: pd.DataFrame) -> pd.Series[bool]:
+def _have_ranks_changed(records: Records, runs: pd.DataFrame) -> "pd.Series[bool]":
     return runs["run"].isin([*records.resized["run"], *records.lost["run"]])
 
 
-def find_undrawn_runs(records: Records, runs: pd.DataFrame) -> tuple[pd.Series[bool], pd.Series[bool]]:
+def find_undrawn_runs(records: Records, runs: pd.DataFrame) -> "tuple[pd.Series[bool], pd.Series[bool]]":
     """Return masks of the runs without `consensus_points`: as their distance is zero, and as their ranks changed."""
     largest = runs["run"].map(records.consensus.groupby("run")["error"].max())
     is_zero = (largest == 0) | (largest.isna() & has_one_model(records, runs))

@@ -57,7 +57,7 @@ class Estimate(NamedTuple):
     runs: list[str]
 
 
-def total_spent(records: CostRecords, cost: str) -> pd.Series[float]:
+def total_spent(records: CostRecords, cost: str) -> "pd.Series[float]":
     """Return a cost of each whole run, by its name: as it was counted or logged, or else estimated, or else NaN."""
     runs = records.runs.set_index("run")
     totals = _bytes_of_ranks(records) if cost == "bytes_sent" else runs.reindex(columns=[cost])[cost].astype("float64")
@@ -72,19 +72,19 @@ def total_spent(records: CostRecords, cost: str) -> pd.Series[float]:
     return totals
 
 
-def _bytes_of_ranks(records: CostRecords) -> pd.Series[float]:
+def _bytes_of_ranks(records: CostRecords) -> "pd.Series[float]":
     """Return what all ranks of each run have sent; NaN if its ranks changed, which loses counts."""
     names = pd.Index(records.runs["run"])
     totals = records.exchange.groupby("run")["bytes_sent"].sum().reindex(names).astype("float64")
     return totals.mask(names.isin(records.resized["run"]))
 
 
-def samples_per_step(runs: pd.DataFrame) -> pd.Series[float]:
+def samples_per_step(runs: pd.DataFrame) -> "pd.Series[float]":
     """Return the mean number of samples in a step of each run, on all of its ranks; NaN if it is unknown."""
     return (runs["samples_per_second"] * runs["seconds"] / runs["steps"]).round()
 
 
-def spent(records: CostRecords, table: Table, cost: str) -> pd.Series[float]:
+def spent(records: CostRecords, table: Table, cost: str) -> "pd.Series[float]":
     """Return a cost up to each row of a table: as it was counted or logged, or else estimated, or else NaN."""
     points: pd.DataFrame = getattr(records, table)
     if cost == "steps":  # a script that logs only epochs has no step above 0
@@ -99,7 +99,7 @@ def spent(records: CostRecords, table: Table, cost: str) -> pd.Series[float]:
     return recorded.fillna(estimated.set_axis(points.index))
 
 
-def _recorded(points: pd.DataFrame, cost: str) -> pd.Series[float]:
+def _recorded(points: pd.DataFrame, cost: str) -> "pd.Series[float]":
     """Return the values that records have. In a study of runs and scripts, those of the scripts may be renamed."""
     values = pd.Series(np.nan, index=points.index)
     for name in (logged_column(points.columns, cost), cost):
@@ -108,7 +108,7 @@ def _recorded(points: pd.DataFrame, cost: str) -> pd.Series[float]:
     return values
 
 
-def _interpolate_by_step(records: CostRecords, table: Table, cost: str) -> pd.Series[float]:
+def _interpolate_by_step(records: CostRecords, table: Table, cost: str) -> "pd.Series[float]":
     """Return a cost for the rows of a table by step, for each run that has it only at the ends of its epochs."""
     steps: pd.DataFrame = getattr(records, table)
     values = np.full(len(steps), np.nan)

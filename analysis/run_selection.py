@@ -322,7 +322,7 @@ def resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
 
 
 def _match_positions(
-    column: pd.Series[Any], text: str, what: str, also: Sequence[str] = (), runs: pd.DataFrame | None = None
+    column: "pd.Series[Any]", text: str, what: str, also: Sequence[str] = (), runs: pd.DataFrame | None = None
 ) -> np.ndarray:
     """Return for each value the position of the first item of "A,B" that matches it; infinity if none does.
 

@@ -26,7 +26,7 @@ def mean_and_std(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return mean[()], std[()]
 
 
-def summarize_by_setting(values: pd.Series[float], settings: pd.Series[str]) -> pd.DataFrame:
+def summarize_by_setting(values: "pd.Series[float]", settings: "pd.Series[str]") -> pd.DataFrame:
     """Return the `count`, `mean` and `std` of each setting's values, ignoring NaN.
 
     Args:

@@ -152,7 +152,7 @@ def _time_columns(runs: pd.DataFrame) -> list[str]:
     return [name for name in ("seconds", total_column("seconds")) if name in runs]
 
 
-def _series_keeping_none(values: list[Any]) -> pd.Series[Any]:
+def _series_keeping_none(values: list[Any]) -> "pd.Series[Any]":
     return pd.Series(values, dtype=object if None in values else None)
 
 

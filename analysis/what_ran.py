@@ -72,7 +72,7 @@ def has_simple_loss(runs: pd.DataFrame) -> bool:
     return not differs(losses) and not any(":" in loss for loss in losses.unique())
 
 
-def _loss_names(runs: pd.DataFrame) -> pd.Series[str]:
+def _loss_names(runs: pd.DataFrame) -> "pd.Series[str]":
     """Return each run's loss in words; empty for that of a classification, a script, a task or a model."""
     custom = _column(runs, "config.loss.name")
     has_own_task = _column(runs, "config.task.name").notna()
@@ -81,7 +81,7 @@ def _loss_names(runs: pd.DataFrame) -> pd.Series[str]:
     return names.mask(is_script(runs), "").astype(str)
 
 
-def _is_regression(runs: pd.DataFrame) -> pd.Series[bool]:
+def _is_regression(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the regressions, except those whose model may compute a loss of its own."""
     has_rmse = _column(runs, "valid_rmse").notna() | _column(runs, "test_rmse").notna()
     is_custom_model = _column(runs, "config.model.name").astype(str).str.contains(":", na=False)
@@ -92,7 +92,7 @@ def _with_loss(runs: pd.DataFrame) -> pd.DataFrame:
     return runs[runs["valid_loss"].notna() | runs["test_loss"].notna()]
 
 
-def is_script(runs: pd.DataFrame) -> pd.Series[bool]:
+def is_script(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs of scripts, whose keys may mean anything."""
     logged = _column(runs, LOGGED)
     return (logged.notna() & (logged != "")) | _column(runs, "config.command").notna()
@@ -116,7 +116,7 @@ def has_token_budget(runs: pd.DataFrame) -> bool:
     return len(runs) > 0 and bool((budgets & ~is_script(runs)).all())
 
 
-def _column(runs: pd.DataFrame, name: str) -> pd.Series[Any]:
+def _column(runs: pd.DataFrame, name: str) -> "pd.Series[Any]":
     """Return a column, or missing values if no run has it."""
     return runs[name] if name in runs else pd.Series(None, index=runs.index, dtype=object)
 
@@ -236,7 +236,7 @@ def find_irregular_runs(records: Records, runs: pd.DataFrame) -> list[tuple[str,
     return [(f"Runs that {text}", doubt, runs.loc[mask, "group"].tolist()) for text, doubt, mask in found if mask.any()]
 
 
-def _has_minimized(runs: pd.DataFrame) -> pd.Series[bool]:
+def _has_minimized(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs that have minimized a monitor which other runs have maximized."""
     monitors = _column(runs, MONITOR).fillna("")
     modes = pd.Series("", index=runs.index, dtype=object)

@@ -116,7 +116,7 @@ def describe_unranked(task: ComparableRuns) -> str:
     return f"Not ranked, for lack of a {metric_name(task.chosen_by)}: {list_names(task.unranked)}."
 
 
-def has_user_root(runs: pd.DataFrame) -> pd.Series[bool]:
+def has_user_root(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs whose `data.root` names the user's files. That of others is only where a copy lies."""
     is_old_kind = runs.filter(["config.data.name"]).isin(USER_FILE_DATASETS).any(axis=1)
     return grouping.has_any_key(runs, [HAS_USER_ROOT]) | is_old_kind

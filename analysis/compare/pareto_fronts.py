@@ -132,7 +132,7 @@ def _method_labels(settings: pd.DataFrame, names: SettingLabels) -> list[str]:
     return variants
 
 
-def _is_far_worse(table: pd.DataFrame, task: ComparableRuns) -> pd.Series[bool]:
+def _is_far_worse(table: pd.DataFrame, task: ComparableRuns) -> "pd.Series[bool]":
     """Return which of many settings are so much worse than the front and the median that they would flatten both."""
     gains = table[task.chosen_by] * (1 if task.high else -1)
     least = min(gains[table["front"]].min(), gains.median())

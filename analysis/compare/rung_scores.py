@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.compare.comparable_runs import ComparableRuns
 
 
-def scores_at_epoch(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoch: int) -> pd.Series[float]:
+def scores_at_epoch(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoch: int) -> "pd.Series[float]":
     """Return each run's score at an epoch; NaN if the run has not reached it, or has diverged by then.
 
     As in halving itself, a run that finished earlier counts with its final score.

@@ -114,7 +114,9 @@ def effect_figure(found: SearchResults, title: str, width: float = PAGE_WIDTH) -
         return figure
 
 
-def _draw_key_panel(axes: Axes, column: pd.Series[str], scores: np.ndarray, outside: np.ndarray, inches: float) -> None:
+def _draw_key_panel(
+    axes: Axes, column: "pd.Series[str]", scores: np.ndarray, outside: np.ndarray, inches: float
+) -> None:
     """Plot the scores against one key, with the median of each category or numeric range."""
     values = column.tolist()
     smooth = is_continuous(values)

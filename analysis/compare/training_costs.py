@@ -45,7 +45,7 @@ def _mixes_all_reduces_and_messages(runs: pd.DataFrame) -> bool:
 
 
 def against_cost(
-    runs: pd.DataFrame, points: pd.DataFrame, costs: pd.Series[float], cost: str, *, with_first_training: bool = False
+    runs: pd.DataFrame, points: pd.DataFrame, costs: "pd.Series[float]", cost: str, *, with_first_training: bool = False
 ) -> tuple[pd.DataFrame, list[str]]:
     """Return some points with a cost as their `epoch`, and sentences on the runs that have none.
 

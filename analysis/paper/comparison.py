@@ -116,7 +116,7 @@ class Comparison:
         return [str(label) for label, rows in self.finished.groupby(COLUMN, sort=False)[ROW] if grouping.differs(rows)]
 
     @property
-    def seeds(self) -> pd.Series[int]:
+    def seeds(self) -> "pd.Series[int]":
         """The number of finished runs in each cell that has any."""
         return self.finished.groupby([ROW, COLUMN])["run"].count()
 
@@ -317,7 +317,7 @@ def find_row_keys(runs: pd.DataFrame, names: SettingLabels, given: Sequence[str]
 
 
 def _keep_best_settings(
-    runs: pd.DataFrame, is_contested: pd.Series[bool], tasks: dict[str, ComparableRuns]
+    runs: pd.DataFrame, is_contested: "pd.Series[bool]", tasks: dict[str, ComparableRuns]
 ) -> tuple[pd.DataFrame, list[Note]]:
     """Return the runs of the best setting in each cell, and notes on the choices. Raises OptionError."""
     kept: list[str] = runs.loc[~is_contested, "group"].tolist()
@@ -377,5 +377,5 @@ def _count_outcomes(runs: pd.DataFrame) -> str:
     return _count_values(grouping.run_outcomes(runs))
 
 
-def _count_values(values: pd.Series[str]) -> str:
+def _count_values(values: "pd.Series[str]") -> str:
     return ", ".join(f"{count} {value}" for value, count in values.value_counts().items())

@@ -88,7 +88,7 @@ def check_panel_count(count: int) -> None:
         )
 
 
-def _positions(values: pd.Series[Any]) -> pd.Series[float]:
+def _positions(values: "pd.Series[Any]") -> "pd.Series[float]":
     """Return each value as a number, or NaN. Lists such as [64, N] or [N, N] stand for N."""
     lists = {index: json.loads(text) for index, text in values.items() if re.fullmatch(r"\[\d+(, \d+)*\]", str(text))}
     varying = {entries for entries in zip(*lists.values(), strict=False) if len(set(entries)) > 1}
@@ -125,7 +125,9 @@ def draw_scores(axes: Axes, points: pd.DataFrame, score: str, styles: dict[str, 
     axes.set_ylabel(drawing.escape_math(drawing.metric_title(score)))
 
 
-def scale_x_axis(axes: Axes, positions: pd.Series[float], write: Callable[[float], str], *, log: bool = False) -> None:
+def scale_x_axis(
+    axes: Axes, positions: "pd.Series[float]", write: Callable[[float], str], *, log: bool = False
+) -> None:
     """Make the axis logarithmic if asked, or if the positions span a wide range. A few positions are then its ticks."""
     ticks = sorted(positions.dropna().unique())
     if ticks and ticks[0] > 0 and (log or _LOG_X_RATIO * ticks[0] <= ticks[-1]):

@@ -80,7 +80,7 @@ def build_compute_figure(
     return CurveFigure(figure, [*notes, *_describe_caveats(comparison, numbers, "compute", flops)], numbers)
 
 
-def _place_means(comparison: Comparison, means: pd.DataFrame, positions: pd.Series[float]) -> pd.DataFrame:
+def _place_means(comparison: Comparison, means: pd.DataFrame, positions: "pd.Series[float]") -> pd.DataFrame:
     """Return the table's numbers with the columns of `against.csv`. `x` is the mean position of a cell's runs."""
     runs = comparison.finished
     cells = pd.DataFrame({"setting": runs[ROW], "column": runs[COLUMN], "line": runs[ROW], "x": positions})
@@ -98,7 +98,7 @@ def _name_size(axes: Axes, size: str, points: pd.DataFrame, score: str) -> None:
 
 
 def _describe_caveats(
-    comparison: Comparison, numbers: pd.DataFrame, cost: str, costs: pd.Series[float] | None = None
+    comparison: Comparison, numbers: pd.DataFrame, cost: str, costs: "pd.Series[float] | None" = None
 ) -> list[Note]:
     """Return the notes that both figures share. Runs whose `costs` are unknown are named."""
     named, notes = group_by_cell(comparison.finished), []

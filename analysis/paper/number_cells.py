@@ -24,7 +24,7 @@ def format_means(
     direction: str,
     *,
     is_count: bool,
-    rivals: pd.Series[bool] | None = None,
+    rivals: "pd.Series[bool] | None" = None,
     least_decimals: int = 0,
 ) -> tuple[list[str], list[int]]:
     """Format the `mean` and `std` of each row, and return the bold rows, which are the best of the `rivals`.

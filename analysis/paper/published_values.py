@@ -70,7 +70,7 @@ def _label(comparison: Comparison, variant: str, values: Mapping[str, Any]) -> s
     return ", ".join(comparison.names.phrase(key, value) for key, value in {VARIANT: variant, **values}.items())
 
 
-def _has_values(runs: pd.DataFrame, values: Mapping[str, Any]) -> pd.Series[bool]:
+def _has_values(runs: pd.DataFrame, values: Mapping[str, Any]) -> "pd.Series[bool]":
     mask = pd.Series(True, index=runs.index)
     for key, value in values.items():
         named = name_adamw(runs) if value == "adamw" else runs

@@ -10,7 +10,7 @@ from structlearn.analysis.run_costs import total_spent
 from structlearn.analysis.what_ran import is_script
 
 
-def read_lengths(comparison: Comparison, cost: str) -> tuple[pd.Series[float], bool]:
+def read_lengths(comparison: Comparison, cost: str) -> "tuple[pd.Series[float], bool]":
     """Return a cost of each finished run with any first training, and whether it was counted. Raises OptionError.
 
     Unless all scripts have logged it, their key of that name stands in for it. The two may have different units.
@@ -24,6 +24,6 @@ def read_lengths(comparison: Comparison, cost: str) -> tuple[pd.Series[float], b
     return with_first_training(runs, counted.where(counted > 0), cost), True
 
 
-def with_first_training(runs: pd.DataFrame, totals: pd.Series[float], cost: str) -> pd.Series[float]:
+def with_first_training(runs: pd.DataFrame, totals: "pd.Series[float]", cost: str) -> "pd.Series[float]":
     """Add to a cost of some runs that of the models from which they start."""
     return totals + runs[FIRST_TRAINING_COLUMNS[cost]] if has_first_training(runs) else totals

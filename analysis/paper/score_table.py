@@ -198,7 +198,7 @@ def _table_rows(comparison: Comparison, placed: Sequence[PlacedValues]) -> list[
     return list(dict.fromkeys([*comparison.rows, *waiting, *(values.row for values in placed)]))
 
 
-def _summarize_rows(values: pd.Series[float], runs: pd.DataFrame, rows: list[str]) -> pd.DataFrame:
+def _summarize_rows(values: "pd.Series[float]", runs: pd.DataFrame, rows: list[str]) -> pd.DataFrame:
     return summarize_by_setting(values, runs[ROW]).reindex(rows).assign(setting=rows)
 
 
@@ -381,7 +381,7 @@ def compared_scores(comparison: Comparison, label: str, table: ScoreTable) -> li
     return scores or [comparison.tasks[label].tested]
 
 
-def heading_and_factor(comparison: Comparison, block: str, score: str, values: pd.Series[float]) -> tuple[str, float]:
+def heading_and_factor(comparison: Comparison, block: str, score: str, values: "pd.Series[float]") -> tuple[str, float]:
     """Return a score's heading with its unit, and the factor that converts to that unit."""
     headings = _HEADINGS | loss_headings(comparison.tasks[block].runs)
     if score in headings:
@@ -393,7 +393,7 @@ def heading_and_factor(comparison: Comparison, block: str, score: str, values: p
     return shown.heading, 100 if shown.write is formatting.format_percent else 1
 
 
-def heading_with_unit(column: Column, values: pd.Series[float]) -> tuple[str, float]:
+def heading_with_unit(column: Column, values: "pd.Series[float]") -> tuple[str, float]:
     """Return the heading of an entry of `COLUMNS` in a unit that suits its values, and the factor to that unit."""
     suffix = {"bytes": "B", "s": "s"}.get(column.unit, "")
     if _is_scaled(column):
@@ -443,7 +443,7 @@ def _describe_ranks(comparison: Comparison) -> list[Note]:
     return list(map(Note.detail, sentences))
 
 
-def _describe_values(runs: pd.DataFrame, values: pd.Series[str]) -> str:
+def _describe_values(runs: pd.DataFrame, values: "pd.Series[str]") -> str:
     """List the distinct values, each with the rows, the columns or else the cells that have it."""
     if not grouping.differs(values):
         return str(values.iloc[0])

@@ -80,7 +80,7 @@ def table_of_goal(records: Records, goal: Goal) -> Table:
     return "steps" if in_steps and not in_epochs else "epochs"
 
 
-def spent_until(comparison: Comparison, column: str, goal: Goal, cost: str, direction: str) -> pd.Series[float]:
+def spent_until(comparison: Comparison, column: str, goal: Goal, cost: str, direction: str) -> "pd.Series[float]":
     """Return the cost of a goal for each finished run of a column: infinite if it never got there, NaN if unknown.
 
     Raises:

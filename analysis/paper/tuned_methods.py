@@ -149,7 +149,7 @@ def _place_method(
     return Method(row, "; ".join(name_columns(comparison, runs[COLUMN].tolist(), of_row)), cell, scores)
 
 
-def _label_rows(runs: pd.DataFrame, names: SettingLabels, cells: Sequence[TunedCell]) -> pd.Series[str]:
+def _label_rows(runs: pd.DataFrame, names: SettingLabels, cells: Sequence[TunedCell]) -> "pd.Series[str]":
     """Return each run's row. A trial on a proxy lacks the values of its cell, so they cannot label it."""
     on_proxy = runs["run"].isin([run for cell in cells if cell.proxy for run in cell.trial_runs])
     labels = pd.Series("", index=runs.index, dtype=object)

@@ -107,7 +107,7 @@ def _sum_over_trials(study: TunedMethods, cost: str) -> tuple[pd.DataFrame, list
     return sums, notes
 
 
-def _format_cost(cost: str, sums: pd.Series[float], *, is_total: bool) -> TableColumn:
+def _format_cost(cost: str, sums: "pd.Series[float]", *, is_total: bool) -> TableColumn:
     heading, factor = heading_with_unit(COLUMNS[cost], sums)
     values = factor * sums.to_numpy()
     style = number_style(values, values, is_count=True)

@@ -64,7 +64,7 @@ def count_runs(count: int, *, kind: str = "", of: Iterable[str] = ()) -> str:
     return " ".join(filter(None, words))
 
 
-def count_seeds(seeds: pd.Series[int]) -> str:
+def count_seeds(seeds: "pd.Series[int]") -> str:
     """Return the seeds of some cells: "3 seeds", "2 or 3 seeds", "2 to 5 seeds"."""
     return describe_seeds(seeds).replace(" to ", " or " if seeds.max() == seeds.min() + 1 else " to ")
 
@@ -93,7 +93,7 @@ def size_heading(names: SettingLabels) -> str:
     return "Size" if names.size_keys or names.column_key.startswith("config.model.") else "Task"
 
 
-def note_means(seeds: pd.Series[int], item: str, spread: str = "") -> Note:
+def note_means(seeds: "pd.Series[int]", item: str, spread: str = "") -> Note:
     """Say what a cell, a line or a point is, given the seeds of each. `spread` says what a figure draws around it."""
     if not (seeds > 1).any():
         return Note.legend(f"Each {item} shows a single run.")

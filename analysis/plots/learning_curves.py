@@ -244,7 +244,7 @@ def _shared_scales(names: list[str], epochs: pd.DataFrame, runs: pd.DataFrame) -
     return scales
 
 
-def _share_y_scales(cells: dict[str, Axes], scales: list[_SharedScale], epoch: pd.Series[int]) -> None:
+def _share_y_scales(cells: dict[str, Axes], scales: list[_SharedScale], epoch: "pd.Series[int]") -> None:
     """Give the panels their y axes."""
     for metrics, values, explodes in scales:
         first = cells[metrics[0]]

@@ -22,7 +22,7 @@ from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.config.user_code import describe_user_error
-from structlearn.hpc.data import BatchLoader
+from structlearn.hpc.data import BatchLoader, ReadLimits
 from structlearn.hpc.data.dataset import DataSet, Samples
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, sample_shape
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
@@ -176,9 +176,9 @@ class TrainedModel:
             ) from error
 
     @property
-    def read_limits(self) -> data.ReadLimits:
+    def read_limits(self) -> ReadLimits:
         """The run's limits on reading trees and streams."""
-        return data.ReadLimits(self.config.compute.deadline_s, self.config.evaluation.samples)
+        return ReadLimits(self.config.compute.deadline_s, self.config.evaluation.samples)
 
     @property
     def evaluation_batch_size(self) -> int | None:

@@ -68,7 +68,7 @@ def find_baselines(comparison: Comparison, conditions: Sequence[str]) -> list[Ba
     return columns
 
 
-def _match_runs(comparison: Comparison, conditions: Sequence[str]) -> pd.Series[bool]:
+def _match_runs(comparison: Comparison, conditions: Sequence[str]) -> "pd.Series[bool]":
     """Return a mask of the baseline's runs. A variant that is only published, or still tuned, is no misspelling."""
     study, runs = comparison.loaded.study, comparison.runs
     known = {row.variant for row in study.published} | {cell.variant for cell in study.cells}

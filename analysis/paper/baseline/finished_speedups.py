@@ -151,7 +151,7 @@ def _find_column(comparison: Comparison, label: str, of_size: Sequence[BaselineC
 
 
 def _read_baselines(
-    of_size: Sequence[BaselineColumn], lengths: pd.Series[float], score: str, sign: int
+    of_size: Sequence[BaselineColumn], lengths: "pd.Series[float]", score: str, sign: int
 ) -> dict[int, FinishedRuns]:
     """Return the baseline's finished runs of one size, by their seed."""
     points: dict[int, list[tuple[float, float]]] = {}
@@ -164,7 +164,7 @@ def _read_baselines(
 
 
 def _compare_runs(
-    column: BaselineColumn, baselines: Mapping[int, FinishedRuns], lengths: pd.Series[float], score: str, sign: int
+    column: BaselineColumn, baselines: Mapping[int, FinishedRuns], lengths: "pd.Series[float]", score: str, sign: int
 ) -> dict[str, _Cell]:
     """Return the cell of each row that shares a seed with the baseline."""
     runs = column.runs[(column.runs["state"] == "done") & column.runs["seed"].isin(list(baselines))]

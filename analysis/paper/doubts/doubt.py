@@ -78,7 +78,7 @@ def doubt_for(
     return [Doubt(kind, text, clause, "", dict.fromkeys(favored, 1), dict.fromkeys(harmed, 1), measures)]
 
 
-def favor_larger(doubt: Doubt, amounts: pd.Series[float], others: pd.Series[float] | None = None) -> list[Doubt]:
+def favor_larger(doubt: Doubt, amounts: "pd.Series[float]", others: "pd.Series[float] | None" = None) -> list[Doubt]:
     """Return a doubt with the rows whose amounts differ by its ratio, and with a list of these; else nothing.
 
     `others` is what counts for a row that is behind, if that is not its amount. A row with NaN is not compared.
@@ -94,7 +94,7 @@ def favor_larger(doubt: Doubt, amounts: pd.Series[float], others: pd.Series[floa
     return [replace(doubt, text=text, favored=ahead, harmed=behind)]
 
 
-def _list_amounts(amounts: pd.Series[float]) -> str:
+def _list_amounts(amounts: "pd.Series[float]") -> str:
     """List the amount of each row, or else the least and the most."""
     rows = {amount: found.index.tolist() for amount, found in amounts.groupby(amounts.round())}
     if len(rows) > _MAX_VALUES:

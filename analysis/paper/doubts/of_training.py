@@ -65,17 +65,17 @@ def find_training_doubts(records: Records, runs: pd.DataFrame, *, rows_name_size
     return doubts
 
 
-def _has_value(runs: pd.DataFrame, columns: list[str]) -> pd.Series[bool]:
+def _has_value(runs: pd.DataFrame, columns: list[str]) -> "pd.Series[bool]":
     values = runs.reindex(columns=columns)
     return (values.notna() & ~values.isin([False, "", "none", "None", "scratch"])).any(axis="columns")
 
 
-def _script_sets(runs: pd.DataFrame, key: re.Pattern[str]) -> pd.Series[bool]:
+def _script_sets(runs: pd.DataFrame, key: re.Pattern[str]) -> "pd.Series[bool]":
     """Return a mask of the runs of scripts that have a value for such a key."""
     return is_script(runs) & _has_value(runs, list(filter(key.fullmatch, map(str, runs.columns))))
 
 
-def _is_on(records: Records, runs: pd.DataFrame, key: str) -> pd.Series[bool]:
+def _is_on(records: Records, runs: pd.DataFrame, key: str) -> "pd.Series[bool]":
     """Return a mask of the runs that have a flag set, or have chosen to set it."""
     texts = runs["run"].map(records.sources.set_index("run")[USED_VALUES])
     chosen = [text for text in texts.unique() if text and json.loads(text).get(key, {}).get("value") is True]

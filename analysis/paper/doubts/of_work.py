@@ -40,7 +40,7 @@ _LEAST_PATIENCE: Final = 2  # evaluations after a script's best one, from which 
 
 
 def find_work_doubts(
-    records: Records, runs: pd.DataFrame, *, is_pretrained: pd.Series[bool], rows_name_size: bool
+    records: Records, runs: pd.DataFrame, *, is_pretrained: "pd.Series[bool]", rows_name_size: bool
 ) -> list[Doubt]:
     """Return the doubts of one column.
 
@@ -70,11 +70,11 @@ def _unequal(topic: str, clause: str, measures: Collection[str], kind: Kind = Ki
     return Doubt(kind, f"{topic} differ", clause, measures=measures, least_ratio=_UNEQUAL)
 
 
-def _by_row(runs: pd.DataFrame, values: pd.Series[float]) -> pd.Series[float]:
+def _by_row(runs: pd.DataFrame, values: "pd.Series[float]") -> "pd.Series[float]":
     return values.groupby(runs["group"], sort=False).mean()
 
 
-def _is_known(runs: pd.DataFrame, values: pd.Series[float]) -> bool:
+def _is_known(runs: pd.DataFrame, values: "pd.Series[float]") -> bool:
     return bool(_by_row(runs, values).notna().all())
 
 
@@ -98,7 +98,7 @@ def _read_counts(records: Records, runs: pd.DataFrame) -> tuple[pd.DataFrame, pd
     return counts.where(counts > 0), per_step
 
 
-def _has_stopped_early(records: Records, runs: pd.DataFrame, counts: pd.DataFrame) -> pd.Series[bool]:
+def _has_stopped_early(records: Records, runs: pd.DataFrame, counts: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs that have ended because they no longer improved, and so lacked no training.
 
     A script does not say why it has ended. It has stopped early if its best score lies before its last evaluations,
@@ -120,14 +120,14 @@ def _has_stopped_early(records: Records, runs: pd.DataFrame, counts: pd.DataFram
     return is_early
 
 
-def _keyed_batches(runs: pd.DataFrame) -> tuple[list[str], pd.Series[float]]:
+def _keyed_batches(runs: pd.DataFrame) -> "tuple[list[str], pd.Series[float]]":
     """Return the keys of the batch in which a script's runs differ, and their product."""
     keys = list(filter(_WORK_KEY.fullmatch, grouping.differing_columns(runs)))
     factors = runs[keys].apply(pd.to_numeric, errors="coerce")
     return keys, factors.prod(axis="columns", skipna=False).astype("float64")
 
 
-def _compare_totals(runs: pd.DataFrame, counts: pd.DataFrame, is_capped: pd.Series[bool]) -> list[Doubt]:
+def _compare_totals(runs: pd.DataFrame, counts: pd.DataFrame, is_capped: "pd.Series[bool]") -> list[Doubt]:
     """Compare the tokens of the whole trainings, or else their samples, or else a script's steps or epochs."""
     cost = "tokens" if _is_known(runs, counts["tokens"]) else "samples"
     totals, topic, deed = counts[cost], f"Training {cost}", f"trained on {{factor}} as many {cost}"

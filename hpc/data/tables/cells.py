@@ -75,7 +75,7 @@ def missing_cells(configured: Sequence[str] | None) -> frozenset[str]:
     return _MISSING if configured is None else frozenset(["", *configured])
 
 
-def cells_from_series(series: pd.Series[Any], missing: Sequence[str] | None) -> ColumnCells:
+def cells_from_series(series: "pd.Series[Any]", missing: Sequence[str] | None) -> ColumnCells:
     """Convert a pandas column to numbers (dates as days since 1970) or to factorized strings."""
     kind = series.dtype.kind
     if kind == "M":
@@ -94,7 +94,7 @@ def cells_from_series(series: pd.Series[Any], missing: Sequence[str] | None) -> 
     return TextColumn(codes if len(kept) == len(found) else np.array([*again, -1])[codes], list(kept))
 
 
-def days_since_1970(times: pd.Series[Any]) -> Floats:
+def days_since_1970(times: "pd.Series[Any]") -> Floats:
     """Convert pandas timestamps to days since 1970."""
     return np.asarray((times.to_numpy("datetime64[us]") - np.datetime64(0, "us")) / np.timedelta64(1, "D"), np.float64)
 
