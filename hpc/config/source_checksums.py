@@ -1,10 +1,11 @@
 """Checksums of the modules that define custom functions, computed without importing them."""
 
+import codecs
 import io
 import sys
 import tokenize
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final
@@ -60,5 +61,25 @@ def source_checksum(path: Path) -> str:
         tokens = list(tokenize.tokenize(io.BytesIO(content).readline))
     except tokenize.TokenError, SyntaxError:  # the import will report it
         return f"{zlib.crc32(content):08x}"
-    text = "".join(token.string for token in tokens if token.type not in _IGNORED_TOKENS)
+    encoding = tokens[0].string
+    lines = [line.decode(encoding) for line in io.BytesIO(content.removeprefix(codecs.BOM_UTF8))]
+    text = "".join(_token_texts(tokens, lines))
     return f"{zlib.crc32(text.encode()):08x}"
+
+
+def _token_texts(tokens: Iterable[tokenize.TokenInfo], lines: list[str]) -> Iterator[str]:
+    """Yield the text of the tokens that count, and each f-string or t-string whole.
+
+    Its parts would lack spaces and doubled braces. Both can change the string, and stored checksums include them.
+    """
+    open_strings = []
+    for token in tokens:
+        if token.type in {tokenize.FSTRING_START, tokenize.TSTRING_START}:
+            open_strings.append(token.start)
+        elif token.type in {tokenize.FSTRING_END, tokenize.TSTRING_END}:
+            (first_row, first_column), (last_row, last_column) = open_strings.pop(), token.end
+            if not open_strings:
+                text = "".join(lines[first_row - 1 : last_row - 1]) + lines[last_row - 1][:last_column]
+                yield text[first_column:]
+        elif not open_strings and token.type not in _IGNORED_TOKENS:
+            yield token.string
