@@ -9,7 +9,6 @@ import contextlib
 import os
 import re
 import sys
-import warnings
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ from string import Template
 from typing import Final
 
 from structlearn._compat.settings_in_code import is_settings_path
+from structlearn.arguments.python_source import parse_python
 from structlearn.hpc.code_copy.names import DATA, ENVIRONMENT, SEARCH_PATH, names_in_text
 from structlearn.hpc.code_copy.overlay import effective_path
 from structlearn.hpc.code_copy.overlay.files import (
@@ -168,9 +168,9 @@ class CodeScanner:
         if len(content) > MAX_TEXT_BYTES or b"\0" in content:
             return _References()
         if file.suffix not in SETTINGS_SUFFIXES:
-            with contextlib.suppress(SyntaxError, RecursionError), warnings.catch_warnings(action="ignore"):
+            with contextlib.suppress(SyntaxError, RecursionError):
                 if file.suffix == ".py" or b"import " in content:
-                    return self._parse_python(file, ast.parse(content))
+                    return self._parse_python(file, parse_python(content))
         names = list(names_in_text(content.decode(errors="replace")))
         if file.suffix in SETTINGS_SUFFIXES:  # the JSON and text files that settings name are mostly data
             names = [name for name in names if not name.endswith((".json", ".txt", ".xml"))]

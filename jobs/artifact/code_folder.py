@@ -2,12 +2,12 @@
 
 import ast
 import os
-import warnings
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path, PurePath
 
+from structlearn.arguments.python_source import parse_python
 from structlearn.hpc.code_copy.overlay.files import MAX_TEXT_BYTES, SETTINGS_SUFFIXES, SOURCE_SUFFIXES, YAML_SUFFIXES
 from structlearn.hpc.code_copy.project_files import ProjectFiles, has_data_suffix, is_in_secret_folder, is_secret
 from structlearn.hpc.config.yaml_io import load_yaml
@@ -138,8 +138,8 @@ def find_search_path(version: CodeVersion, kept: Mapping[str, Path]) -> list[str
 
 def _imported_packages(file: Path) -> set[str]:
     names = set()
-    with suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings(action="ignore"):
-        for node in ast.walk(ast.parse(file.read_bytes())):
+    with suppress(SyntaxError, ValueError, RecursionError):
+        for node in ast.walk(parse_python(file.read_bytes())):
             if isinstance(node, ast.Import):
                 names |= {alias.name for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and node.module and not node.level:

@@ -5,7 +5,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from structlearn.jobs.scripts.script_source import last_name, parse_python
+from structlearn.arguments.python_source import parse_python
+from structlearn.jobs.scripts.script_source import last_name
 
 _GROUP_MAKERS: Final = frozenset({"add_argument_group", "add_mutually_exclusive_group"})
 _FLAG_ACTIONS: Final = frozenset({"store_true", "store_false", "store_const", "count", "BooleanOptionalAction"})

@@ -3,12 +3,12 @@
 import ast
 import contextlib
 import re
-import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from structlearn.arguments.python_source import parse_python
 from structlearn.hpc.code_copy.overlay import effective_path
 from structlearn.jobs.scripts.program_check import find_module, find_script
 
@@ -50,12 +50,6 @@ def read_source(words: Sequence[str]) -> ScriptSource:
     text = text or " ".join(words)
     named = [Path(name) for name in _PYTHON_FILE.findall(text)]
     return ScriptSource(_parse_with_imports(named, named[0].parent if named else Path()), text)
-
-
-def parse_python(source: bytes) -> ast.Module:
-    """Parse a script without warnings about its code. Raises SyntaxError, or ValueError for null bytes."""
-    with warnings.catch_warnings(action="ignore"):
-        return ast.parse(source)
 
 
 def last_name(node: ast.AST | None) -> str:

@@ -561,7 +561,7 @@ def test_an_ignored_module_is_recorded_as_it_was_imported(project):
         ("sh run.sh", "export PYTHONPATH=$PWD/../lib:$PYTHONPATH\npython train.py"),
         ("sh run.sh", 'PYTHONPATH="${PYTHONPATH}:${PWD}/../lib" python train.py'),
         ("sh run.sh", ". ../env/bin/activate\npython train.py"),
-        ("../env/bin/python train.py", ""),
+        ("../env/bin/python -Wignore:Unexpected train.py", ""),  # Python warns of the dots in its own prefix
     ],
     ids=["path", "quoted", "activated", "editable"],
 )
@@ -633,3 +633,43 @@ def test_a_spawned_worker_does_not_count_as_a_read_of_the_edited_script(project)
     project.write({"train.py": "1 / 0"})
     run = project.run()
     assert (run.files, run.warnings) == (expected, "")
+
+
+def test_the_workers_of_a_fork_server_run_the_submitted_code(project):
+    train = """
+import multiprocessing
+def read():
+    import model
+    return 1, model.V, open("config.json").read()
+if __name__ == "__main__":
+    with multiprocessing.get_context("forkserver").Pool(1) as pool:
+        print(*pool.apply(read))
+"""
+    project.write(MODEL | {"train.py": train, "config.json": "1"})
+    expected = checksums("train.py", "model.py", "config.json")
+    project.submit("python train.py")
+    project.write(NEW_MODEL | {"train.py": "1 / 0", "config.json": "99"})
+    run = project.run()
+    assert (run.printed, run.files, run.warnings) == ("1 1 1", expected, "")
+
+
+def test_pathlib_finds_and_copies_settings_that_are_gone(project):
+    train = """
+from pathlib import Path
+file = Path("conf/a.yaml")
+found = [file.exists(), file.is_file(), [*Path().glob("*/*.yaml")] == [*Path("conf").iterdir()] == [file]]
+found += [[*Path().glob("conf/a.yaml")] == [*Path("conf").rglob("a.yaml")] == [file]]
+if hasattr(file, "copy"):  # OLD_PYTHON lacks both
+    found += [file.info.is_file(), file.copy("../copied.txt").read_text() == "1"]
+    found += [(Path("conf").copy("../copied", preserve_metadata=True) / "a.yaml").read_text() == "1"]
+print(all(found) or found)
+"""
+    project.write({"train.py": train, "conf/a.yaml": "1"})
+    project.submit("python train.py")
+    project.write({"conf/a.yaml": None})
+    assert project.run().printed == "True"
+
+
+def test_a_module_that_a_script_imports_lazily_is_copied(project):
+    project.write({"train.py": "lazy import sys\nlazy from lab import model", "../lib/lab/model.py": "V = 1\n"})
+    assert "../lib/lab/model.py" in project.submit("env PYTHONPATH=../lib python train.py").copies
