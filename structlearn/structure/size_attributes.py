@@ -83,8 +83,9 @@ def unshare_holders(model: nn.Module, places: Iterable[AttributePlace]) -> None:
 @cache
 def names_in_code(bases: tuple[type, ...], method: str | None = None) -> frozenset[object]:
     """Return the attribute names and the strings in one method of classes, or in all but their constructors."""
+    skipped = {"__init__", "__annotate_func__"}  # Python makes the latter, and it names every annotated attribute
     methods = [
-        each for base in bases for key, each in vars(base).items() if key != "__init__" and method in {None, key}
+        each for base in bases for key, each in vars(base).items() if key not in skipped and method in {None, key}
     ]
     getters = [each.fget if isinstance(each, property) else each for each in methods]
     functions = [unwrap(each) for each in getters if isinstance(each, FunctionType)]

@@ -1,6 +1,6 @@
 """What the kinds of the section ``data`` share: their facts, batch size, splits, placement and ``normalize``."""
 
-import inspect
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from typing import Annotated, Any, Final, Literal, NamedTuple, Self
@@ -99,7 +99,7 @@ class DataSection:
         return self
 
     def __init_subclass__(cls) -> None:
-        if "name" in inspect.get_annotations(cls) and cls.facts is DataSection.facts:
+        if "name" in get_annotations(cls, format=Format.FORWARDREF) and cls.facts is DataSection.facts:
             raise TypeError(f"{cls.__name__} lacks the property `facts`, a DataFacts of {', '.join(DataFacts._fields)}")
 
 

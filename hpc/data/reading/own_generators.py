@@ -115,6 +115,8 @@ def _members(kind: type, without: Sequence[str] = ()) -> Iterator[Any]:
     for base in kind.__mro__:
         is_users = _is_users(sys.modules.get(base.__module__))
         for name, member in list(vars(base).items()):
+            if name == "__annotate_func__":  # Python makes it, and its closure would lead to the constructor
+                continue
             if name not in without and (is_users or issubclass(type(member), OwnGenerator)):
                 yield member
 
@@ -154,7 +156,15 @@ def _with_inner_code(code: CodeType) -> Iterator[CodeType]:
 
 
 def _named(variables: Mapping[str, Any], names: Iterable[str]) -> list[Any]:
-    return [variables[name] for name in names if name in variables]
+    return [_resolve_lazy_import(variables[name]) for name in names if name in variables]
+
+
+def _resolve_lazy_import(value: Any) -> Any:
+    """Return what a ``lazy import`` of Python 3.15 stands for. Until its first use, the module holds a placeholder."""
+    if type(value).__name__ == "lazy_import":
+        with suppress(Exception):  # the code may never use it, and otherwise gets the error itself
+            return value.resolve()
+    return value
 
 
 def _is_users(module: ModuleType | None) -> bool:

@@ -49,6 +49,8 @@ def _leads_to_generators(value: Any) -> bool:
         imported = [each.argval for each in dis.get_instructions(value) if each.opname == "IMPORT_NAME"]
         names = {word for name in value.co_names for word in name.split(".")}
         return not _NAMES.isdisjoint(names) or not all(map(_is_library, imported))
+    if kind.__name__ == "lazy_import":  # of Python 3.15: what it will import cannot be searched yet
+        return True
     if kind is BuiltinFunctionType:  # in numpy 1, `sample` and `ranf` do not hold their generator
         return str(value.__module__).startswith("numpy.random.")
     return issubclass(kind, random.Random | np.random.RandomState)

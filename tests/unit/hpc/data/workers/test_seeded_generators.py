@@ -177,3 +177,20 @@ def test_a_stored_run_leaves_the_generator_to_itself(write_module, open_loader):
     generator = random.Random(7)
     sequence = torch.tensor([np.float32(0.5) + np.float32(generator.random()) for _ in range(500)])
     assert any(torch.equal(window, drawn) for window in sequence.unfold(0, 16, 1))
+
+
+def test_annotations_do_not_lead_to_the_generators_of_a_constructor():
+    class Annotated:
+        value: float
+
+        def __init__(self):
+            self.value = OF_MODULE.random()
+
+    assert not find_own_generators(Annotated())
+
+
+def test_a_generator_behind_a_lazy_import_is_found(monkeypatch):
+    generator = OF_MODULE
+    placeholder = type("lazy_import", (), {"__module__": "builtins", "resolve": lambda _: generator})  # as in 3.15
+    monkeypatch.setitem(globals(), "OF_MODULE", placeholder())
+    assert find_own_generators(Slotted.draw) == (generator,)

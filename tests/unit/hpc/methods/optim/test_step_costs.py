@@ -99,6 +99,11 @@ def test_a_draw_is_found_in_what_an_optimizer_holds(late_class):
     assert may_draw_from_python(hooked)
 
 
+def test_a_lazy_import_may_hide_a_draw(late_class):
+    head = "helper = type('lazy_import', (), {'__module__': 'builtins'})()"  # as Python 3.15 binds it
+    assert may_draw_from_python(late_class("helper.noise()", head)(parameters()))
+
+
 def test_other_code_in_the_same_file_does_not_count(late_class):
     head = "import random, numpy as np\ndef load_data():\n    return random.random(), np.random.rand()"
     assert not may_draw_from_python(late_class("np.sqrt(2) * torch.rand(())", head)(parameters()))
