@@ -57,6 +57,19 @@ def test_it_refuses_what_cuda_refuses(fault, message):
         fault()
 
 
+NOT_SIMULATED = {
+    "a function": lambda: torch._C._distributed_c10d._hash_tensors([ones(1)]),
+    "the allocator": lambda: torch._C.StorageBase.__new__(torch.UntypedStorage, 4, device="cuda"),
+}
+
+
+@pytest.mark.skipif(not torch.version.cuda, reason="the CPU build has no bindings for GPU libraries")
+@pytest.mark.parametrize("call", NOT_SIMULATED.values(), ids=NOT_SIMULATED)
+def test_a_call_into_the_replaced_gpu_libraries_raises_an_error(call):
+    with pytest.raises(NotImplementedError, match="is not simulated"):
+        call()
+
+
 LAYERS = {
     "convolution": (nn.Sequential(nn.Conv2d(2, 4, 3), nn.BatchNorm2d(4), nn.MaxPool2d(2)), torch.randn(3, 2, 6, 6)),
     "attention": (nn.TransformerEncoderLayer(8, 2, 16, dropout=0.0), torch.randn(4, 3, 8)),
@@ -190,13 +203,14 @@ WAITS = {
     "accelerator": (1, lambda _: torch.accelerator.synchronize()),
     "stream": (1, lambda _: torch.cuda.current_stream().synchronize()),
     "event": (1, lambda _: torch.cuda.current_stream().record_event().synchronize()),
-    "a CPU value at indices": (1, lambda x: x.__setitem__(x.long(), 1.0)),
+    "a CPU value at indices": (1, lambda x: x.__setitem__(x.long(), torch.tensor(1.0))),
     "copy to the host": (1, lambda x: x.cpu()),
     "copy to pageable memory": (1, lambda x: torch.empty(4).copy_(x, non_blocking=True)),
     "copy to the device": (1, lambda _: torch.tensor([1.0], device="cuda")),
     "mask": (1, lambda x: x[x > 0]),
     "CPU indices": (1, lambda x: x[torch.arange(2)]),
     "backward pass": (1, lambda x: torch.ones(4, requires_grad=True).cuda(non_blocking=True).backward(x)),
+    "a number at indices": (0, lambda x: x.__setitem__(x.long(), 1.0)),  # torch calls index_fill_
     "CPU scalar": (0, lambda x: x * torch.tensor(2.0)),
     "non-blocking copies": (0, lambda x: x.to("cpu", non_blocking=True).cuda(non_blocking=True)),
 }

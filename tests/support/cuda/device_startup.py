@@ -40,6 +40,7 @@ def prepare_process():
     if simulated_cuda.LIBRARY_VARIABLE in os.environ:
         sys.meta_path[:0] = [
             ImportHook("torch", lambda _: simulated_cuda.install(), before=simulated_cuda.load_library),
+            ImportHook("torch._C", simulated_cuda.hide_cuda_bindings),
             ImportHook("torch._dynamo", _compile_without_triton),
             ImportHook("structlearn.hpc.machine.gpus", _count_simulated_devices),
         ]

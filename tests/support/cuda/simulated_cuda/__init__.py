@@ -1,10 +1,11 @@
-"""Eight CUDA devices for a CPU build of torch. It depends on torch's internals.
+"""Eight CUDA devices for a machine that has none. It depends on torch's internals.
 
 Their tensors carry the CUDA dispatch key and are computed by the CPU's kernels, so torch and the libraries on top of it
 take their CUDA paths. Tests use them through ``torch.cuda``, as they would a GPU. docs/guides/gpu.md lists what is
 simulated, and tests/cuda/test_simulation.py shows that each check can fail.
 
-- ``build``: compiles ``csrc/``, which has the memory, streams, generators and kernels.
+- ``build``: compiles ``csrc/``, which has the memory, streams, generators and kernels. In torch's CUDA
+  build, the result takes the place of the GPU libraries.
 - ``operators``: says which kernel each operator gets.
 - ``runtime``: the functions behind ``torch.cuda``.
 - ``collectives``: NCCL, and gloo for device tensors.
@@ -38,6 +39,17 @@ def load_library():
     import ctypes
 
     return ctypes.PyDLL(os.environ[LIBRARY_VARIABLE])
+
+
+def hide_cuda_bindings(bindings):
+    """Make ``torch._C`` look like that of the CPU build, before the rest of torch reads it.
+
+    The CUDA build's bindings would call the libraries that the simulation replaces. ``runtime`` adds its own.
+    """
+    bindings._has_cuda = bindings._has_cudnn = bindings._has_cusparselt = False
+    for name in list(vars(bindings)):
+        if name.startswith(("_cuda_", "_Cuda", "_MemPool", "_HostMemPool")):
+            delattr(bindings, name)
 
 
 def install():

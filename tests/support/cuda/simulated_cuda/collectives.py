@@ -97,6 +97,8 @@ def install():
     for name in _COLLECTIVES:
         setattr(_Gloo, name, _on_host_views(getattr(_Gloo, name)))
     distributed.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's statistics need CUDA's timer
+    # The CUDA build calls NVSHMEM when it destroys any group.
+    torch._C._distributed_c10d._release_nvshmem_team_pool = lambda _group_name: None
     # DDP and the functions of torch.distributed call operators.
     with warnings.catch_warnings(action="ignore"):  # about replacing a kernel
         for name in (*_OPERATORS, *_FSDP_OPERATORS):

@@ -124,7 +124,7 @@ def _properties(index):
 
 
 def _new_storage(cls, *arguments, **options):
-    """Allocate a storage; the CPU build's constructor knows no CUDA."""
+    """Allocate a storage; torch's constructor would ask CUDA's own allocator."""
     device = options.get("device")
     if device is not None and torch.device(device).type == "cuda":
         with _C._DisableTorchDispatch():

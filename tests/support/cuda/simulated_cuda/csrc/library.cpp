@@ -4,6 +4,7 @@
 #include <torch/library.h>
 
 #include "kernels.h"
+#include "stubs.h"
 
 using namespace simulated;
 

@@ -111,7 +111,7 @@ inline bool host_waits(const Call& call) {
   bool waits = kWaiting.contains(call.name);
   for (size_t place = 0; place < call.arguments.size(); place++) {
     if (!call.are_indices(place)) continue;
-    // `tensor[mask] = number` is a masked fill. Otherwise masks go through nonzero, and CPU indices or values are copied.
+    // A CPU scalar at a mask is a masked fill. Otherwise masks go through nonzero, and CPU indices or values are copied.
     bool fills = call.name == "_index_put_impl_" && call.arguments[2].toTensor().is_cpu();
     for_each_tensor(call.arguments[place], [&](const Tensor& index) {
       waits |= index.is_cpu() || (index.scalar_type() == kBool ? !fills : fills);
