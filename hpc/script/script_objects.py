@@ -294,7 +294,8 @@ def _set_state(owner: Any, state: Any) -> None:
         if isinstance(owner, kind):
             set_state(owner, state)
             return
-    owner.load_state_dict(state)
+    with torch.optim.preserve_state_dtype_on_load():  # as an uninterrupted script has it
+        owner.load_state_dict(state)
 
 
 def _children(item: Any) -> dict[Any, Any]:

@@ -210,3 +210,11 @@ def test_tensors_in_containers_stay_on_the_gpu_and_train_on(tmp_path, default_de
     with torch.device(default_device):
         resumed, whole = resumed_and_whole(tmp_path, script)
     assert resumed == whole
+
+
+def test_an_optimizers_state_keeps_a_dtype_that_its_weights_do_not_have(tmp_path):
+    weight = nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
+    saved, resumed = torch.optim.SGD([weight]), torch.optim.SGD([weight])
+    saved.state[weight]["master"] = torch.full((3,), 1.001)
+    round_trip(tmp_path, {"optimizer": saved}, {"optimizer": resumed})
+    torch.testing.assert_close(resumed.state[weight]["master"], saved.state[weight]["master"], rtol=0, atol=0)
