@@ -169,8 +169,7 @@ openmpi-shm openmpi-tcp: openmpi-%: $(OPENMPI)/.installed
 openmpi-device: $(OPENMPI)/.installed
 	$(OPENMPI)/bin/python -m pytest $(ON_DEVICE) $(SELECTION) '$(SURVIVAL)::test_the_others_go_on[1!Engine._evaluate:3-1]' $(NONE)
 
-# With the lowest versions that pyproject.toml allows, whose warnings of each other are not ours. A test that asks more
-# than these give has the mark `skip_before` of tests/support/versions.py.
+# With the lowest versions that pyproject.toml allows, whose warnings of each other are not ours.
 lowest: $(LOWEST)/.installed
 	$(LOWEST)/bin/pytest $(WORKERS) -W ignore::DeprecationWarning -W ignore::FutureWarning $(VERSION_TESTS) $(PYTEST)
 

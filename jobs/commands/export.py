@@ -1,5 +1,6 @@
 """``structlearn export``: write the final model of a run to one file, or to a folder for transformers."""
 
+import sys
 from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -45,6 +46,11 @@ def export_command(
         raise ConfigError(f"--int8: got the format {kind}, but only ONNX files are quantized; give --out FILE.onnx")
     if kind == "transformers":
         return _export_transformers(run_dir, out, size)
+    if int8 and sys.version_info >= (3, 15) and find_spec("onnxruntime") is None:
+        raise RunError(
+            "export --int8 needs onnxruntime, which the extra `export` installs only on Python 3.14, because it has "
+            "no build for later versions; export in an environment of Python 3.14"
+        )
     packages = (*REQUIRED_PACKAGES[kind], *["onnxruntime"] * int8)
     check_run_and_packages(run_dir, f"export --format {kind}{' --int8' * int8}", "export", *packages)
     if out.is_dir():

@@ -14,7 +14,6 @@ import pytest
 
 from structlearn.analysis.__main__ import main
 from structlearn.analysis.report import report
-from tests.support.versions import skip_before
 
 if TYPE_CHECKING:
     Make = Callable[..., Any]
@@ -262,7 +261,6 @@ def test_a_place_that_cannot_be_written_is_told_in_one_line(
     assert error.count("\n") == 1
 
 
-@skip_before("matplotlib", "3.9", "warns when it is imported")
 def test_a_report_needs_neither_torch_nor_mpi_nor_the_packages_that_train(sweep: Path, tmp_path: Path) -> None:
     program = """
 import sys

@@ -22,7 +22,6 @@ from structlearn.hpc.images.open_dataset import open_images
 from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.packing import PackResult, Recoding, pack_images
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from tests.support.versions import skip_before
 
 PROGRAM = """
 import sys, time
@@ -141,7 +140,6 @@ def test_a_quality_alone_is_for_all_images_that_it_makes_smaller(images: Path, t
     assert open_images(again.file).listing.changed == "quality=20;size=20,quality=90"
 
 
-@skip_before("h5py", "3.15", "writes the time into a file")
 def test_killed_at_any_moment_it_goes_on(images: Path, tmp_path: Path) -> None:
     whole = packed(images, tmp_path / "whole.h5").file.read_bytes()
     out, command = tmp_path / "x.h5", [sys.executable, "-c", PROGRAM, str(images), str(tmp_path / "x.h5")]

@@ -19,9 +19,7 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import export_formats
 from structlearn.hpc.trained.export_model import export_run, load_exportable
-from tests.support.versions import skip_before
 
-onnxruntime = pytest.importorskip("onnxruntime")
 pytest.importorskip("onnxscript")
 
 
@@ -172,7 +170,6 @@ def test_what_eval_merges_into_weights_is_merged_once(run):
     torch.testing.assert_close(adapted[-1].bias - usual[-1].bias, torch.eye(10)[0])
 
 
-@skip_before("safetensors", "0.7", "cannot write uint32")
 def test_uncommon_state_is_resumed_exported_and_loaded(run, tmp_path):
     keys = {"answer": "last", "optimizer": {"name": "adam"}}
     run("Uncommon", folder="resumed", **keys)
@@ -230,7 +227,7 @@ def test_large_onnx_weights_go_to_a_file_beside_the_graph(run, tmp_path, monkeyp
     assert sorted(each.name for each in out.parent.iterdir()) == ["net.onnx", "net.onnx.data"]
     assert done.bytes == sum(each.stat().st_size for each in out.parent.iterdir())
     assert done.notes == (f"the weights are in {out}.data; keep that file beside net.onnx",)
-    session = onnxruntime.InferenceSession(out)
+    session = pytest.importorskip("onnxruntime").InferenceSession(out)
     assert session.get_inputs()[0].shape[0] == "batch"
     np.testing.assert_allclose(session.run(None, {"input": x.numpy()})[0], run_outputs(folder, x), atol=1e-5)
     network = load_exportable(folder)

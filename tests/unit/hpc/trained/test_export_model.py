@@ -30,7 +30,6 @@ from structlearn.shrinknets import adopt as switch
 from structlearn.training import plain
 
 pytest.importorskip("onnxscript")
-pytest.importorskip("onnxruntime")
 pytest.importorskip("safetensors")
 pytestmark = pytest.mark.usefixtures("onnx_registry_once")
 
@@ -221,6 +220,7 @@ def test_a_pruned_run_is_exported_as_small_as_it_has_become(name, run_of) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_files_compute_what_the_run_ended_with(name, run_of, file_of, in_a_fresh_interpreter) -> None:
+    pytest.importorskip("onnxruntime")
     run = run_of(name)
     (folder,) = {file_of(name, kind)[0].parent for kind in LOADERS}
     batches = {str(size): inputs(run, size) for size in (1, 7)}

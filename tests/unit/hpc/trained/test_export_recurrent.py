@@ -1,7 +1,6 @@
 """Exports of recurrent models take any length, and a message says what stays fixed."""
 
 import numpy as np
-import onnxruntime
 import pytest
 import torch
 from torch import nn
@@ -25,7 +24,7 @@ def load(path):
         program = torch.export.load(path)
         assert "structlearn" not in program.graph_module.code
         return program.module()
-    session = onnxruntime.InferenceSession(path)
+    session = pytest.importorskip("onnxruntime").InferenceSession(path)
 
     def run(*inputs):
         feed = {one.name: tensor.numpy() for one, tensor in zip(session.get_inputs(), inputs, strict=True)}

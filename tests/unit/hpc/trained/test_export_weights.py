@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 import numpy as np
-import onnxruntime
 import peft
 import pytest
 import torch
@@ -205,7 +204,7 @@ def test_a_tokenizer_beside_the_users_function_keeps_its_added_tokens(tmp_path, 
 @pytest.mark.usefixtures("onnx_registry_once")
 def test_an_onnx_file_of_an_adapted_model_has_its_classes_and_its_tokenizer_beside_it(tmp_path):
     export("lora head", tmp_path / "model.onnx")
-    session = onnxruntime.InferenceSession(tmp_path / "model.onnx")
+    session = pytest.importorskip("onnxruntime").InferenceSession(tmp_path / "model.onnx")
     (logits,) = session.run(None, {name: tensor.numpy() for name, tensor in INPUTS.items()})
     expected = load_finished_run(trained("lora head")).model(**INPUTS).logits.detach()
     np.testing.assert_allclose(logits, expected, atol=1e-4)

@@ -5,7 +5,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import onnxruntime
 import pytest
 import tiny_transformers
 import torch
@@ -28,16 +27,12 @@ from structlearn.hpc.trained.pruned_folder import PRUNED_FILE, PRUNED_KEY
 from structlearn.structure import Plan, Structure
 from structlearn.structure.residual_blocks import is_removed
 from structlearn.tasks.batch_tree import map_tensors
-from tests.support.versions import skip_before
 from tests.support.with_sgd import resolve_with_sgd
 
 pytestmark = pytest.mark.placed
 
 transformers = pytest.importorskip("transformers")
 GROUPED = TEXT_SIZES | {"num_key_value_heads": 2}
-UNIFORM_T5 = pytest.param(  # it fails with 5.12.1; we have not tried the releases in between
-    "t5", marks=skip_before("transformers", "5.27", "has a T5 whose decoder keeps its heads, so no configuration fits")
-)
 STACK = {"layers": 2, "attention_heads": 4, "ffn_dim": 128}
 OTHERS = {
     "distilbert": (
@@ -106,7 +101,7 @@ def assert_same_outputs(loaded, model, example, **tolerance):
         torch.testing.assert_close(generated(loaded, cache=True).logits, generated(model, cache=False).logits)
 
 
-@pytest.mark.parametrize("name", ["bert", "gpt2", "llama", "one key", UNIFORM_T5, "vit", "swin", *OTHERS])
+@pytest.mark.parametrize("name", ["bert", "gpt2", "llama", "one key", "t5", "vit", "swin", *OTHERS])
 def test_a_uniform_model_loads_by_from_pretrained(name, tmp_path):
     model, example = pruned(name)
     before, random = {key: each.clone() for key, each in model.state_dict().items()}, rng_state()
@@ -144,7 +139,6 @@ def test_bfloat16_is_kept_and_gets_no_rounded_scales(name, is_stock, tmp_path):
     torch.testing.assert_close(logits(loaded.to(DEVICE), example), logits(model, example), rtol=0, atol=0.01 * is_stock)
 
 
-@skip_before("transformers", "5.27", "may have no such constant: the default attention of 5.0.0 ignores the option")
 def test_a_constant_that_depends_on_the_layers_number_is_noticed(tmp_path, caplog):
     config = transformers.GPT2Config(**FAMILIES["gpt2"][1], scale_attn_by_inverse_layer_idx=True, initializer_range=0.3)
     structure = Structure(transformers.GPT2LMHeadModel(config), TEXT)
@@ -315,7 +309,7 @@ def test_a_pruned_run_exports_in_all_formats(uniform, tmp_path, monkeypatch):
         export_run(run, "pt2", tmp_path / "small.pt2")
         torch.testing.assert_close(torch.export.load(tmp_path / "small.pt2").module()(**inputs), expected)
         export_run(run, "onnx", tmp_path / "small.onnx")
-        session = onnxruntime.InferenceSession(tmp_path / "small.onnx")
+        session = pytest.importorskip("onnxruntime").InferenceSession(tmp_path / "small.onnx")
         found = session.run(None, {key: each.numpy() for key, each in inputs.items()})[0]
         torch.testing.assert_close(torch.from_numpy(found), expected)
     else:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import h5py
 import numpy as np
-import onnxruntime
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -214,7 +213,7 @@ def test_an_export_takes_named_inputs_of_any_batch_and_length_and_returns_the_lo
     if kind == "pt2":
         program = torch.export.load(out).module()
     else:
-        session = onnxruntime.InferenceSession(out)
+        session = pytest.importorskip("onnxruntime").InferenceSession(out)
         assert [each.shape for each in session.get_inputs()] == [["batch", "length"]] * 2
 
         def program(**inputs):

@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -487,6 +488,17 @@ def test_what_no_network_can_do_is_told(line: str, words: str, structlearn: Call
     code, out, err = structlearn(*line.split())
     assert (code, out) == (2, "")
     assert err.startswith(f"structlearn: {words}")
+
+
+def test_int8_names_the_python_that_has_onnxruntime(structlearn: Called, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("run").mkdir()
+    monkeypatch.setitem(sys.modules, "onnxruntime", None)
+    monkeypatch.setattr("structlearn.jobs.commands.export.sys", SimpleNamespace(version_info=(3, 15, 0)))
+    code, _, err = structlearn("export", "run", "--int8", "--out", "net.onnx")
+    assert code == 1
+    assert "onnxruntime" in err
+    assert "Python 3.14" in err
+    assert "pip install" not in err
 
 
 def test_what_is_missing_is_said_before_torch_is_loaded(structlearn: Called, monkeypatch: pytest.MonkeyPatch) -> None:
