@@ -55,10 +55,8 @@ def preload_torch(threads: int) -> None:
         return
     files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
     found = {file: _modification_time(file) for file in files if isinstance(file, str)}
-    new = {file for file, when in found.items() if began <= (when or 0) <= time.time_ns()}
-    if not any("structlearn" in file for file in new):  # otherwise it may have changed since its import
-        # torch 2.6 writes a module as it loads, and the first fork that ends removes it.
-        _module_mtimes.update({file: when for file, when in found.items() if file not in new})
+    if not any(began <= (when or 0) <= time.time_ns() for when in found.values()):  # else it may be outdated
+        _module_mtimes.update(found)
 
 
 class ForkedProcess:

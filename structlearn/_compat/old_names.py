@@ -804,7 +804,6 @@ RENAMED_ATTRIBUTES: Final = {
     "structlearn.analysis.exports.tensorboard_files": {"PATTERN": "FILE_PATTERN", "files": "export_files"},
     "structlearn.analysis.exports.wandb_files": {"PATTERN": "FILE_PATTERN", "files": "export_files"},
     "structlearn.analysis.formatting": {
-        "Column": "ColumnFormat",
         "KNOWN": "KNOWN_COLUMNS",
         "cell": "format_cell",
         "column": "column_format",
