@@ -21,6 +21,11 @@ def preempt():
     if sys.argv[1] == "forkserver":
         pids.insert(0, multiprocessing.forkserver._forkserver._forkserver_pid)
     os.system(f"kill -TERM {' '.join(map(str, pids))}")
+    if sys.argv[1] == "forkserver":
+        # A server takes longer to die than the epoch does to end, so wait for its answer.
+        witness = multiprocessing.Process(target=int)
+        witness.start()
+        witness.join()
 
 if __name__ == "__main__":
     early = iter(torch.utils.data.DataLoader(range(9), num_workers=1, multiprocessing_context="fork"))
