@@ -5,11 +5,10 @@
 
 import copy
 import warnings
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import torch
-from deep_q_learning import Settings
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
@@ -17,6 +16,9 @@ from structlearn import alrao
 from structlearn.arguments.checks import check_count
 from structlearn.models import mlp
 from structlearn.torch_utils.seeding import seed_for
+
+if TYPE_CHECKING:
+    from deep_q_learning import Settings
 
 GAMES: Final = {"pendulum": "Pendulum-v1", "lunar_lander": "LunarLander-v3"}
 SCALES: Final = {"pendulum": 0.1, "lunar_lander": 0.01}
@@ -75,7 +77,7 @@ def soft_update(target: nn.Module, online: nn.Module, tau: float) -> None:
 class Learner:
     """A Q-network, its target and its optimiser. All methods start from the same weights for the same seed."""
 
-    def __init__(self, settings: Settings, inputs: int, actions: int) -> None:
+    def __init__(self, settings: "Settings", inputs: int, actions: int) -> None:
         self.settings = settings
         self.scale = settings.reward_scale or SCALES[settings.environment]
         seed = seed_for(settings.seed, "init")

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import yaml
 
-from structlearn.hpc.config.yaml_limits import MAX_BYTES, YamlStructureError, verify_structure
+from structlearn.hpc.config.yaml_limits import MAX_BYTES, TOO_DEEP, YamlStructureError, verify_structure
 from structlearn.hpc.runtime.errors import ConfigError
 
 
@@ -69,6 +69,8 @@ def parse_yaml(text: str, source: str) -> Any:
         mark = getattr(error, "problem_mark", None)
         where = f"{source}, line {mark.line + 1}, column {mark.column + 1}" if mark else source
         problem = getattr(error, "problem", None) or str(error)
+        if mark and problem == "exceeded maximum nesting depth":  # libyaml reads ahead, up to its own limit
+            raise ConfigError(f"{source}, line {mark.line + 1}: {TOO_DEEP}") from None
         if mark and (slip := _diagnose_mistake(text, mark.line)):
             raise ConfigError(f"{source}, {slip}") from None
         raise ConfigError(f"{where}: not valid YAML ({problem})") from None

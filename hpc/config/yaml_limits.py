@@ -18,6 +18,7 @@ MAX_VALUES: Final = 200_000
 """Limits on a file's size, nesting depth and number of values. What is behind an alias counts each time it is used."""
 MAX_KEY_LENGTH: Final = 1024
 """Characters of a key together with the keys above it. YAML has this limit for a single key in its usual form."""
+TOO_DEEP: Final = f"more than {MAX_DEPTH} levels of lists and mappings; write it flatter"
 
 
 class YamlStructureError(Exception):
@@ -86,7 +87,7 @@ def _verify_size(levels: list[_OpenCollection], event: Any) -> None:
     """Raise YamlStructureError if the innermost of the open collections exceeds a limit."""
     innermost = levels[-1]
     if len(levels) + innermost.depth > MAX_DEPTH + 1:
-        raise YamlStructureError(f"more than {MAX_DEPTH} levels of lists and mappings; write it flatter", event)
+        raise YamlStructureError(TOO_DEEP, event)
     if innermost.size > MAX_VALUES:
         raise YamlStructureError(
             f"more than {MAX_VALUES:,} values, each alias as many as it stands for; use fewer", event

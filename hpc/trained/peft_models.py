@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from torch import nn
 
@@ -56,8 +56,6 @@ def without_adapters(model: Any, *, merge: bool) -> nn.Module:
     memo: dict[int, nn.Parameter] = {}
     move_to_disk(model, memo)
     other = deep_copy(model, model, memo)
-    base: nn.Module
-    base: nn.Module
     try:
         if is_peft_model(other) and not is_prompt:
             base = other.merge_and_unload() if merge else other.unload()
@@ -66,7 +64,7 @@ def without_adapters(model: Any, *, merge: bool) -> nn.Module:
             _unload_layers(base, merge=merge)
     except Exception as error:
         raise ValueError(f"peft cannot {'merge' if merge else 'unload'} the adapters ({error})") from error
-    return base.eval()
+    return cast("nn.Module", base).eval()
 
 
 def _unload_layers(module: nn.Module, *, merge: bool) -> None:

@@ -100,9 +100,11 @@ def score_other_models(run_dir: Path) -> list[str]:
         OSError: the scores cannot be written.
     """
     status, scored = read_status(run_dir), read_stored_results(run_dir)
-    models: list[tuple[Any, Any]] = [(size["size"], size["answer_epoch"]) for size in status.get("sizes", ())]
+    models = [(size["size"], size["answer_epoch"]) for size in status.get("sizes", ())]
+    if not models:
+        models = [(None, status.get("answer_epoch", status.get("epoch")))]
     names = []
-    for size, epoch in models or [(None, status.get("answer_epoch", status.get("epoch")))]:
+    for size, epoch in models:
         if not {"valid_loss", "test_loss"} & scored.get(epoch, {}).keys():
             names += _score_model(run_dir, size, None, lambda: None)
     return names

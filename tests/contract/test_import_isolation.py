@@ -15,6 +15,7 @@ OPTIONS = {
     for name in ("", ".auto_declarations", ".method_defaults", ".option_error", ".prior_data", ".sizes", ".spellings")
 }
 OPTIONS |= {"structlearn.interfaces", "structlearn.interfaces.step_hook", "structlearn.interfaces.weight_average"}
+OPTIONS |= {"structlearn.arguments.signatures"}
 LABELS = {
     "structlearn.arguments.code_versions",
     "structlearn.arguments.conditions",
@@ -26,7 +27,6 @@ LABELS = {
     "structlearn.arguments.script_result",
     "structlearn.arguments.secrets",
     "structlearn.arguments.selected_epoch",
-    "structlearn.arguments.signatures",
     "structlearn.arguments.stored_json",
     "structlearn.arguments.tuning_file",
     "structlearn.arguments.tuning_messages",

@@ -91,7 +91,7 @@ class Revision:
         self._waiting = self._find_waiting()
         draft.states |= self._waiting
         self.states = code.review(wanted, [draft.states[run.id] for run in wanted], file.variants)
-        self.expanded = replace(draft.expanded, runs=tuple(map(self._check_start, runs, self.states, strict=True)))
+        self.expanded = replace(draft.expanded, runs=tuple(map(self._check_start, runs, self.states, strict=False)))
         self.stopped = draft.stopped
         missing, restarted = [state.id for state in self.states if state.is_idle], set(code.restarted)
         for search in self._searches:

@@ -76,7 +76,7 @@ def test_no_gradient_is_kept_while_the_host_runs_ahead_of_the_device(request):
     def allreduce(tensors):
         return SimpleNamespace(outputs=tensors, wait=bool, is_completed=bool, get_future_result=torch.futures.Future)
 
-    group = TorchGroup(SimpleNamespace(size=lambda: 2, allreduce=allreduce), lambda: 600, on_device=True)
+    group = TorchGroup(SimpleNamespace(size=lambda: 2, allreduce=allreduce, shutdown=bool), lambda: 600, on_device=True)
     request.addfinalizer(group.close)
     group.watch(print)
     gradient = torch.ones(3)

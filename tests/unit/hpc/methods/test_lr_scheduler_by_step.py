@@ -95,7 +95,7 @@ def test_a_function_with_a_parameter_for_the_warm_up_gets_it_and_others_are_warm
         ({"name": f"{TORCH}:OneCycleLR"}, "OneCycleLR failed with the options .*max_lr"),
         ({"name": f"{TORCH}:OneCycleLR", "max_lr": 1, "total_steps": 30}, "30 steps in all, but the run takes 40"),
         ({"name": f"{TORCH}:OneCycleLR", "max_lr": [1, 2]}, "give one number, and the other groups keep the ratios"),
-        ({"name": f"{TORCH}:StepLR", "step_size": 0}, "ZeroDivisionError"),
+        ({"name": f"{TORCH}:StepLR", "step_size": 0}, "failed with the options {'step_size': 0}: ValueError"),
         ({"name": f"{TORCH}:ExponentialLR", "gamma": -1}, "gives the learning rate -0.3"),
         ({"name": f"{TORCH}:ReduceLROnPlateau"}, "take schedule.name: plateau"),
         ({"name": f"{TORCH}:Nothing"}, "cannot be loaded"),

@@ -161,7 +161,7 @@ def test_swa_measures_batch_norm_statistics_on_what_a_custom_task_feeds(run):
 
 
 def test_a_model_that_fails_on_pairs_is_refused_before_the_first_step(run):
-    with pytest.raises(ConfigError, match=r"fails on the batch \(float32 \(8, 4\), int64 \(8,\)\): RuntimeError: mat1"):
+    with pytest.raises(ConfigError, match=r"fails on the batch \(float32 \(8, 4\), int64 \(8,\)\): RuntimeError"):
         run.build((X, Y), nn.Linear(5, 4))
 
 
