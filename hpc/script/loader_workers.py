@@ -7,7 +7,6 @@ Under `forkserver`, Python's default start method, the workers' parent must surv
 """
 
 import atexit
-import multiprocessing.forkserver
 import multiprocessing.util
 import signal
 import sys
@@ -19,14 +18,15 @@ from functools import cache, partial, wraps
 from types import FrameType
 from typing import Any, Final
 
+from structlearn.hpc.script.protected_forkserver import protect_helper_processes
+
 _SIGNAL_SPREAD_S: Final = 1.0
 """Seconds by which a scheduler's signal may reach a worker before it reaches the script."""
-_SERVER_MODULE: Final = "structlearn.hpc.script.protected_forkserver"
 
 
 def protect_loader_workers(is_stopping: Callable[[], bool]) -> None:
     """Let new workers survive SIGTERM, and let the script outlive the others. It may be called after every step."""
-    _protect_fork_server()
+    protect_helper_processes()
     data = sys.modules.get("torch.utils.data")
     if data is None or threading.current_thread() is not threading.main_thread():
         return
@@ -34,14 +34,6 @@ def protect_loader_workers(is_stopping: Callable[[], bool]) -> None:
     handler = signal.getsignal(signal.SIGCHLD)
     if callable(handler) and getattr(handler, "__module__", "").startswith("torch."):
         signal.signal(signal.SIGCHLD, partial(_on_child_exit, handler, is_stopping))
-
-
-def _protect_fork_server() -> None:
-    """Add to the modules that a new fork server imports. `set_forkserver_preload` would replace the script's own."""
-    server = vars(multiprocessing.forkserver)["_forkserver"]
-    modules = vars(server)["_preload_modules"]
-    if _SERVER_MODULE not in modules:
-        vars(server)["_preload_modules"] = [*modules, _SERVER_MODULE]
 
 
 @cache
@@ -52,7 +44,6 @@ def _wrap_iteration(loader_class: Any) -> None:
     def iterate_protected(loader: Any) -> Any:
         if not loader.num_workers:
             return iterate(loader)
-        _protect_fork_server()  # the script may have set its own modules since
         own_init, earlier = loader.worker_init_fn, set(multiprocessing.active_children())
         loader.worker_init_fn = partial(_init_worker, own_init)
         try:

@@ -95,3 +95,28 @@ def test_the_fork_server_survives_the_signals_of_a_stop_and_sigterm_still_ends_i
         capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     assert (done.returncode, done.stdout) == (0, "forkserver True -15\n"), done.stderr
+
+
+EARLY_SIGNALS_SCRIPT = """
+import multiprocessing, os, signal, structlearn
+
+if __name__ == "__main__":
+    structlearn.job().should_stop()
+    with multiprocessing.Pool(1) as pool:
+        print(pool.apply(signal.pthread_sigmask, (signal.SIG_BLOCK, [])))
+else:  # the fork server imports the script
+    for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM):
+        os.killpg(0, number)
+"""
+
+
+def test_a_stop_while_the_fork_server_starts_ends_neither_it_nor_the_resource_tracker(tmp_path, environment):
+    (tmp_path / "logs").mkdir()
+    (tmp_path / CONFIG_COPY).write_text("{}")
+    (tmp_path / "script.py").write_text(EARLY_SIGNALS_SCRIPT)
+    done = subprocess.run(
+        [sys.executable, "-B", str(tmp_path / "script.py")], cwd=tmp_path,
+        env=environment | {RUN_DIR_VARIABLE: str(tmp_path)},
+        capture_output=True, text=True, timeout=60, check=False, start_new_session=True,
+    )  # fmt: skip
+    assert (done.returncode, done.stdout, done.stderr) == (0, "set()\n", "")
