@@ -109,9 +109,10 @@ def _checksum(content: bytes) -> str:
 
 def _back_up(file: Path, new: bytes) -> bool:
     """Copy a file unless it is missing or already has its new content; return whether there is a copy."""
-    if not file.is_file():
+    try:
+        old = file.read_bytes()
+    except FileNotFoundError, IsADirectoryError, NotADirectoryError:
         return False
-    old = file.read_bytes()
     if _checksum(old) == _checksum(new):
         return False
     backups = file.parent / BACKUP_FOLDER

@@ -101,7 +101,10 @@ class ResumableCsv:
 
     def _read_complete_lines(self) -> bytes:
         """Return the content of the file, after truncating an incomplete last line."""
-        found = self._path.read_bytes() if self._path.exists() else b""
+        try:
+            found = self._path.read_bytes()
+        except FileNotFoundError:
+            return b""
         whole = found[: found.rfind(b"\n") + 1]
         if whole != found:
             os.truncate(self._path, len(whole))

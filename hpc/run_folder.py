@@ -297,8 +297,12 @@ def complete_checkpoints(run_dir: Path) -> Iterator[Path]:
         OSError: the file system fails. `glob` would hide that, and the run would seem to have no checkpoint.
     """
     # `status` and the reports also show the runs of others, whose checkpoints may be private.
-    with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-        for folder in (run_dir / CHECKPOINTS_DIR).iterdir():
+    try:
+        folders = list((run_dir / CHECKPOINTS_DIR).iterdir())
+    except FileNotFoundError, NotADirectoryError, PermissionError:
+        return
+    for folder in folders:
+        with suppress(PermissionError):
             if folder.name.startswith("step-") and path_exists(folder / MANIFEST_FILE):
                 yield folder
 

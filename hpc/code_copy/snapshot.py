@@ -26,6 +26,7 @@ from structlearn.hpc.code_copy.overlay.journal import Journal
 from structlearn.hpc.code_copy.overlay.project import OUTPUTS_FILE
 from structlearn.hpc.locks.atomic_write import open_atomically, write_atomically
 from structlearn.hpc.run_folder import SWEEP_DIR
+from structlearn.hpc.runtime.path_checks import path_exists
 
 LATEST: Final = "latest"
 """In the index, in place of a run's id: the snapshot of the last submission."""
@@ -117,7 +118,7 @@ class CodeStore:
     def copy_of(self, snapshot: Snapshot, file: str) -> Path | None:
         """Return the copy of a file; None if it has none, or a purge has taken it."""
         copy = self.path / snapshot.copies[file] if file in snapshot.copies else None
-        return copy if copy and copy.exists() else None
+        return copy if copy and path_exists(copy) else None
 
     def outputs(self, root: Path) -> set[str]:
         """Return the files of a project whose last change a run has made."""

@@ -29,6 +29,7 @@ from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.locks.flock import acquire_flock
 from structlearn.hpc.runtime.errors import DISK_FULL_ERRNOS, ConfigError, RunError
+from structlearn.hpc.runtime.path_checks import path_exists
 
 IMAGES_OFFSET: Final = 4096
 """Offset of the first image in the file."""
@@ -64,7 +65,7 @@ def open_writer(out: Path, attributes: dict[str, Any], report: Callable[[str], N
     try:
         if not acquire_flock(descriptors[0]) or not is_same_file(descriptors[0], path):
             raise ConfigError(f"{out}: another process is packing it; wait for it, or choose another name")
-        if out.exists():
+        if path_exists(out):
             path.unlink()
             raise ConfigError(
                 f"{out}: another process has packed it in this moment; look at it, or choose another name"

@@ -20,6 +20,7 @@ from structlearn.hpc.images.pack_writer import IMAGES_OFFSET, PreparedImage, ope
 from structlearn.hpc.images.packed_file import FORMAT, VERSION, PackedFile
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.path_checks import path_exists
 
 DEFAULT_JPEG_QUALITY: Final = 90
 
@@ -126,7 +127,7 @@ def pack_images(
     }
     if out.is_dir():
         raise ConfigError(f"{out}: is a folder; give the name of a file, such as {out / 'images.h5'}")
-    if out.exists():
+    if path_exists(out):
         return _reuse_existing(out, attributes, source, recoding, report)
     out.parent.mkdir(parents=True, exist_ok=True)
     with open_writer(out, attributes, report) as writer:

@@ -11,6 +11,7 @@ from structlearn.hpc.files.safetensors_state import save_safetensors, to_flat_st
 from structlearn.hpc.methods.final_model import FinishedRun
 from structlearn.hpc.methods.pretrained.load_weights import METADATA_KEY, RECONFIGURED_KEY
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.hpc.trained.causal_lm_conversion import convert_causal_lm, is_llama_or_gpt
 from structlearn.hpc.trained.export_check import root_cause
 from structlearn.hpc.trained.export_formats import ExportableModel
@@ -39,7 +40,7 @@ def check_out_folder(folder: Path) -> None:
     if not _holds_export(folder):
         in_the_way += [CONFIG_FILE, STOCK_FILE]
     for name in in_the_way:
-        if (folder / name).exists():
+        if path_exists(folder / name):
             raise ConfigError(f"--out: {folder} has a {name} that is not from such an export; give another folder")
 
 

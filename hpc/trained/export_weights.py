@@ -11,6 +11,7 @@ from torch import nn
 
 from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.hpc.trained.disk_weights import move_to_disk
 from structlearn.hpc.trained.export_check import write_checked
 from structlearn.hpc.trained.export_formats import ExportableModel, layer_widths, write_safetensors
@@ -123,7 +124,7 @@ def write_stock(network: ExportableModel, staged: Path, folder: Path) -> Written
         _write_folder(network._replace(is_reconfigured=not is_same), stock, staged.parent), model, network.reference
     )
     notes = [f"{type(stock).__name__}.from_pretrained loads the folder {folder}"]
-    if (folder / GENERATION_FILE).exists() and not holds_other_kind(folder, stock):  # the user may have edited it
+    if path_exists(folder / GENERATION_FILE) and not holds_other_kind(folder, stock):  # the user may have edited it
         staged.with_name(GENERATION_FILE).unlink(missing_ok=True)
         notes.append(f"{folder} keeps its own {GENERATION_FILE}")
     return WrittenWeights(stock, notes, is_folder=True)

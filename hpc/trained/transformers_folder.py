@@ -8,6 +8,7 @@ from typing import Any, Final, cast
 from torch import nn
 
 from structlearn.folding.output_equivalence import ReferenceOutputs
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.hpc.trained.peft_models import has_adapters, without_adapters
 from structlearn.rebuild.transformers_models import building_quietly, dtype_key, inner_transformers
 
@@ -69,7 +70,7 @@ def name_outputs(model: nn.Module, task: str, names: list[str], count: int | Non
 def has_foreign_config(folder: Path) -> bool:
     """Return whether a folder has a config.json that is not of transformers, and must not be replaced."""
     path = folder / CONFIG_FILE
-    return path.exists() and b'"transformers_version"' not in path.read_bytes()
+    return path_exists(path) and b'"transformers_version"' not in path.read_bytes()
 
 
 def holds_other_kind(folder: Path, model: Any) -> bool:

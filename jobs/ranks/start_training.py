@@ -33,6 +33,7 @@ from structlearn.hpc.run_folder import (
 )
 from structlearn.hpc.runtime.console import message_stream, print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RANK_LOST_MESSAGE, ConfigError, RunError
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks.mpi_launch import RankMonitor, check_mpiexec, check_rank_count, launch_ranks
 
@@ -135,7 +136,7 @@ def _announce_start(config: Config, ranks: int, out: TextIO | None, *, defaults:
 def is_done_without_checkpoint(run_dir: Path) -> bool:
     """Return whether the run is done and has no checkpoint left. Restarting it would overwrite its record."""
     return (
-        read_status(run_dir).get("state") == "done" and (run_dir / RECORD_FILE).exists() and not is_resumable(run_dir)
+        read_status(run_dir).get("state") == "done" and path_exists(run_dir / RECORD_FILE) and not is_resumable(run_dir)
     )
 
 

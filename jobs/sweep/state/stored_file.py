@@ -11,7 +11,7 @@ from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.runtime.path_checks import path_exists
+from structlearn.hpc.runtime.path_checks import is_existing_folder, path_exists
 from structlearn.jobs.sweep.file.expansion import SweepSource, parse_sweep
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.script_runs import ScriptKind
@@ -77,7 +77,9 @@ class StoredFile(NamedTuple):
 
     def in_directory(self) -> contextlib.AbstractContextManager[None]:
         """Change to the directory from which it was submitted."""
-        return contextlib.chdir(self.directory) if Path(self.directory).is_dir() else contextlib.nullcontext()
+        if is_existing_folder(Path(self.directory)):
+            return contextlib.chdir(self.directory)
+        return contextlib.nullcontext()
 
     def parse(self, folder: Path, draws: Sequence[dict[str, Any]] | None = None) -> SweepSource:
         """Return the checked file, for the sweep's absolute `folder`. Call this `in_directory`. Raises ConfigError."""
