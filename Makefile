@@ -193,10 +193,12 @@ define require_python
   exit 1; } >&2
 endef
 
-# It may hold the user's own packages, so it is not replaced.
+# A newer Python will do once it has h5py, which has no wheel for it. An environment may hold the user's own packages,
+# so it is not replaced.
 define require_current_environment
-@$(call is_current,$(BIN)/python) || { \
-  echo "structlearn needs Python $(PYTHON_VERSION), but $(VENV) has an older one. Delete $(VENV), and run this command again."; \
+@$(call is_current,$(BIN)/python) && $(BIN)/python -c \
+  'import sys; "%d.%d" % sys.version_info[:2] == "$(PYTHON_VERSION)" or __import__("h5py")' 2>/dev/null || { \
+  echo "$(VENV) has another Python than $(PYTHON_VERSION). Delete $(VENV), and run this command again. docs/install.md says more."; \
   exit 1; } >&2
 endef
 

@@ -10,7 +10,7 @@ gpu_type: a100               # h100 on Fir, Nibi and Rorqual; a job without a mo
 cpus_per_rank: 12            # with 124 GB, the share of one GPU
 sbatch: {gpus-per-node: true, mem-per-cpu: 10G}
 setup:
-  - module load gcc python/3.14 mpi4py/4.1.0 opencv
+  - module load gcc python/3.14 mpi4py/VERSION opencv   # change it to one for this Python
   - source ~/structlearn/bin/activate
   - export TMPDIR=$SLURM_TMPDIR   # the node's own disk
   - export HF_HUB_OFFLINE=1  # the nodes have no internet

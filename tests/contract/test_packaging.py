@@ -131,9 +131,10 @@ def test_make_says_how_to_get_a_missing_python_and_installs_nothing(target: str,
     assert not list(tmp_path.glob(".venv*"))
 
 
-def test_make_leaves_an_environment_of_an_older_python_alone(tmp_path: Path) -> None:
-    older = f'exec {sys.executable} -c "import sys; sys.version_info = (3, 11, 7); $2"'
-    done = make_without_python("demo", tmp_path, {".venv/bin/python": older, ".venv/bin/pip": "true"})
+@pytest.mark.parametrize("version", [(3, 11, 7), (3, 99, 0)])
+def test_make_leaves_an_environment_of_another_python_alone(version: tuple[int, ...], tmp_path: Path) -> None:
+    other = f'exec {sys.executable} -S -c "import sys; sys.version_info = {version}; $2"'  # -S: it has no packages
+    done = make_without_python("demo", tmp_path, {".venv/bin/python": other, ".venv/bin/pip": "true"})
     assert done.returncode != 0
     assert "Delete .venv" in done.stderr
     assert "pip install" not in done.stdout

@@ -29,7 +29,7 @@ from doc_reader import Reader
 FIXTURES = Path(__file__).parent / "fixtures"
 LANGUAGES = ("bash", "python", "yaml", "text", "math")
 NUMBER = re.compile(r"\d[\d._]*")
-SETUP = re.compile(r"(make|pip install|uv|git clone|cd|python3? -m (venv|pip install)|\.|source|\.ci/run)( |$)")
+SETUP = re.compile(r"(make|pip install|uv|git clone|cd|python[\d.]* -m (venv|pip install)|\.|source|\.ci/run)( |$)")
 
 
 def shortened(found: list[Block], changes: dict[str, str]) -> list[Block]:
