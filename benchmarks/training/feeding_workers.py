@@ -76,7 +76,10 @@ class Side:
 def build_sides(folder: Path, packed: Path, stack: ExitStack) -> dict[str, Side]:
     """Start all sides. The DataLoader comes first, because it forks."""
     dataset = load_user_object("data.name", f"{CODE}:image_folder")(str(folder))
-    loader = DataLoader(dataset, BATCH, shuffle=True, drop_last=True, num_workers=WORKERS, persistent_workers=True)
+    loader = DataLoader(
+        dataset, BATCH, shuffle=True, drop_last=True, num_workers=WORKERS, persistent_workers=True,
+        multiprocessing_context="fork",  # its cheapest start, and the workers are children that `Side` can measure
+    )  # fmt: skip
     sides = {"DataLoader": Side(lambda _: loader)}
     keep_freed_memory()  # as a rank does
 

@@ -191,5 +191,9 @@ def _outermost_folders(folders: set[str]) -> dict[str, str]:
     """Return the first component of each folder below those that all share; the last one if there is one folder."""
     if len(folders) == 1:
         return {folder: folder.rpartition("/")[2] for folder in folders}
-    shared = len(os.path.commonprefix([folder.split("/") for folder in folders]))  # noqa: RUF071 - of components
+    shared = 0
+    for components in zip(*(folder.split("/") for folder in folders), strict=False):
+        if len(set(components)) > 1:
+            break
+        shared += 1
     return {folder: [*folder.split("/"), ""][shared] for folder in folders}

@@ -55,9 +55,11 @@ def write_checked(network: ExportableModel, kind: str, path: Path) -> CheckedFil
     if reference.is_random and kind == "onnx":
         notes.append("the network draws random numbers in evaluation mode, so the file's outputs could not be compared")
     elif difference > reference.tolerance:
+        checker = "".join(f". The fault may be the check's: {note}" for note in notes)
         raise RunError(
             f"as {kind} this network gives other outputs than the run's model (by {difference:.2g} of the largest "
             f"output; rounding explains {reference.tolerance:.2g}), so no file is written; take --format {others}"
+            f"{checker}"
         )
     elif kind != "safetensors":
         with export_context(), full_precision():

@@ -16,7 +16,6 @@ import numpy as np
 import numpy.typing as npt
 import onnx
 import torch
-from onnxruntime import quantization
 from torch import Tensor, nn
 
 from structlearn.hpc import data
@@ -153,7 +152,9 @@ def _as_model(session: Any, network: TrainedModel) -> ForwardFn:
     return forward
 
 
-class _CalibrationReader(quantization.CalibrationDataReader):  # type: ignore[misc]
+class _CalibrationReader:
+    """What ONNX Runtime's quantizer takes as a `CalibrationDataReader`."""
+
     def __init__(self, feeds: Iterable[Feed]) -> None:
         self._feeds = iter(feeds)
 
@@ -178,6 +179,8 @@ def _quantize(source: Path, target: Path, feeds: Iterable[Feed], model: nn.Modul
 
 def _quantize_layers(source: Path, target: Path, feeds: Iterable[Feed], kinds: set[str]) -> None:
     """Write a file in the QDQ format, given the kinds of its operators."""
+    from onnxruntime import quantization  # Python 3.15 lacks it
+
     # A residual sum stays in 8 bits. In attention a sum adds the mask, whose huge values would take the whole range.
     sums = ["Add"] if "Conv" in kinds and kinds.isdisjoint({"MatMul", "Softmax"}) else []
     with export_context(), _silenced():

@@ -9,7 +9,7 @@ import gc
 import random
 import sys
 from collections.abc import Iterator
-from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 import numpy as np
@@ -51,8 +51,6 @@ def _leads_to_generators(value: Any) -> bool:
         return not _NAMES.isdisjoint(names) or not all(map(_is_library, imported))
     if kind.__name__ == "lazy_import":  # of Python 3.15: what it will import cannot be searched yet
         return True
-    if kind is BuiltinFunctionType:  # in numpy 1, `sample` and `ranf` do not hold their generator
-        return str(value.__module__).startswith("numpy.random.")
     return issubclass(kind, random.Random | np.random.RandomState)
 
 

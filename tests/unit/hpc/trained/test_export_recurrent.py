@@ -1,5 +1,7 @@
 """Exports of recurrent models take any length, and a message says what stays fixed."""
 
+import sys
+
 import numpy as np
 import pytest
 import torch
@@ -9,6 +11,7 @@ from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_check import write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel
@@ -84,12 +87,19 @@ class Packed(nn.Module):
 
 @pytest.mark.parametrize(("keeps_length", "is_sorted"), [(False, False), (True, True)])
 def test_packed_sequences_take_any_lengths_in_onnx(keeps_length, is_sorted, tmp_path):
+    pytest.importorskip("onnxruntime")
     model, path = Packed(keeps_length, is_sorted), tmp_path / "model.onnx"
     written = export(model, (torch.randint(9, (2, 6)), torch.tensor([6, 3])), path)
     assert written == ("tokens int64 (batch, length), lengths int64 (batch)", [])
     for length, lengths in ((11, [2, 9, 1, 4]), (3, [3])):
         inputs = torch.randint(9, (len(lengths), length)), torch.tensor(sorted(lengths)[::-1] if is_sorted else lengths)
         torch.testing.assert_close(load(path)(*inputs), model(*inputs))
+
+
+def test_a_refusal_names_the_missing_runtime_whose_substitute_ignores_packed_lengths(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "onnxruntime", None)
+    with pytest.raises(RunError, match=r"onnxruntime.*onnx\.reference"):
+        export(Packed(True, True), (torch.randint(9, (2, 6)), torch.tensor([6, 3])), tmp_path / "model.onnx")
 
 
 class Stepping(nn.RNNCell):
@@ -119,6 +129,7 @@ class Squeezing(nn.Linear):
     ],
 )
 def test_what_a_trace_has_fixed_is_said(kind, inputs, note, tmp_path):
+    pytest.importorskip("onnxruntime")
     written = export(kind(3, 2), (torch.randn(2, 6, 3),), tmp_path / "model.onnx")
     assert written.inputs == f"input float32 {inputs}"
     assert note in "".join(written.notes)

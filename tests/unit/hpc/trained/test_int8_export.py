@@ -1,6 +1,5 @@
 """Quantized exports: the file against the numbers that are reported for it, and what it is calibrated on."""
 
-import importlib
 import json
 from pathlib import Path
 
@@ -14,13 +13,13 @@ import structlearn
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.trained import int8_export
 from structlearn.hpc.trained.export_formats import export_context
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.jobs.commands.export import export_command, int8_warnings
 from tests.support.with_sgd import resolve_with_sgd
 
 onnxruntime = pytest.importorskip("onnxruntime")
-int8_export = importlib.import_module("structlearn.hpc.trained.int8_export")  # it imports onnxruntime
 
 DIGITS = {"name": "digits", "train_size": 320}
 RUNS = {

@@ -80,7 +80,6 @@ def test_a_command_starts_anew_where_a_fork_would_be_wrong(before, after, kind, 
     assert "--nonsense" in (tmp_path / "said").read_text()
 
 
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # pytest's workers have threads
 def test_a_forked_command_has_only_the_environment_that_it_is_given(tmp_path, monkeypatch):
     def report_environment(_):
         os.write(1, json.dumps(sorted(os.environ)).encode())
