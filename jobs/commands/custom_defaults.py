@@ -14,10 +14,11 @@ from structlearn.jobs.sweep.file.training_runs import SweepRun
 
 _MARK: Final = "structlearn-defaults:"
 _PROGRAM: Final = f"""
-import inspect, json, pkgutil, sys
+import json, pkgutil, sys
 request, *sys.path[:] = sys.argv[1:]
 del sys.argv[1:]
 sys.dont_write_bytecode = True
+from structlearn.arguments.signatures import read_signature
 defaults = []
 for name, option in json.loads(request):
     try:
