@@ -18,6 +18,7 @@ import os, random, signal, zlib
 import numpy as np
 import torch
 
+torch.jit.interface = lambda cls: cls  # MONAI 1.6 needs it to be imported, and torch 2.16 has removed it
 SIZES = {"train": 16, "valid": 4, "test": 6}
 
 def images(split):

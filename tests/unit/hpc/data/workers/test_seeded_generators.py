@@ -2,6 +2,7 @@
 
 import random
 from functools import partial
+from importlib.util import find_spec
 from types import SimpleNamespace
 
 import numpy as np
@@ -30,6 +31,9 @@ class Photos:
             compose = A.Compose([A.RandomBrightnessContrast(p=1), A.GaussNoise(p=1)], seed=7)
             self.transform = lambda image: compose(image=image)["image"]
         elif library == "monai":
+            import torch
+
+            torch.jit.interface = lambda cls: cls  # MONAI 1.6 needs it, and torch 2.16 has removed it
             from monai.transforms import Compose, RandGaussianNoise
 
             self.transform = Compose([RandGaussianNoise(prob=1)]).set_random_state(seed=7)
@@ -114,8 +118,8 @@ def inputs(loader, epoch=0):
 @pytest.mark.parametrize(("library", "workers"), [("python", 0), ("albumentations", 2), ("monai", 2)])
 def test_a_constant_seed_repeats_on_no_rank_and_in_no_worker(write_module, open_loader, library, workers):
     write_module(LAB)
-    if workers:
-        pytest.importorskip(library)
+    if workers and find_spec(library) is None:
+        pytest.skip(f"{library} is not installed")
     first, second = (open_loader(section(library), rank=rank, world_size=2) for rank in (0, 1))
     drawn = torch.cat([inputs(first), inputs(second), inputs(first, 1)])
     assert len(drawn.unique(dim=0)) == 24
