@@ -11,6 +11,7 @@ import json
 import re
 import secrets
 import shutil
+import stat
 from collections.abc import Container, Mapping
 from pathlib import Path
 from typing import Final
@@ -110,9 +111,12 @@ def _checksum(content: bytes) -> str:
 def _back_up(file: Path, new: bytes) -> bool:
     """Copy a file unless it is missing or already has its new content; return whether there is a copy."""
     try:
-        old = file.read_bytes()
-    except FileNotFoundError, IsADirectoryError, NotADirectoryError:
+        is_file = stat.S_ISREG(file.stat().st_mode)  # `Path.is_file` would hide an error of the file system
+    except FileNotFoundError, NotADirectoryError:
         return False
+    if not is_file:
+        return False
+    old = file.read_bytes()
     if _checksum(old) == _checksum(new):
         return False
     backups = file.parent / BACKUP_FOLDER
