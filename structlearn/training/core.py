@@ -30,7 +30,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from structlearn._compat.earlier_layers import convert_again, method_of_state, replace_parameters
-from structlearn._compat.old_methods import adapt_step_hook
 from structlearn.budget import BudgetPruner, StepPruner
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
@@ -300,7 +299,6 @@ class TrainingCore:
         warning = method.optimizer_warning(optimizer)
         if warning:
             warn(warning)
-        adapt_step_hook(self.pruner)
         self.cuts = cuts_for_pruner(self.pruner, method, self._samples, optimizer, setting.steps)
 
     def _trace_structure(self, method: UnitRemoval, warn: Callable[[str], None]) -> Structure:
