@@ -17,7 +17,6 @@ import numpy as np
 import yaml
 
 from structlearn._compat.run_states import upgrade_outcome
-from structlearn._compat.unmarked_records import read_marks
 from structlearn.analysis.records.record_schema import (
     CODE_FILES,
     CUSTOM_METHODS,
@@ -49,6 +48,7 @@ from structlearn.analysis.records.storage import (
     read_packed_copy,
     to_python_value,
 )
+from structlearn.migrations.record_marks import read_marks
 
 Columns = dict[str, np.ndarray]
 _NUMPY_TYPES = {kind: (kinds, np.dtype(dtype)) for kind, (kinds, dtype) in DTYPES.items()}

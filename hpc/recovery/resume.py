@@ -7,7 +7,6 @@ from typing import Any
 
 from structlearn._compat.data.metadata import fingerprints_match
 from structlearn._compat.recorded_devices import earlier_devices
-from structlearn._compat.unmarked_records import read_marks
 from structlearn.hpc import exchange
 from structlearn.hpc.auto_exchange.choice import apply_choice
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -33,6 +32,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunProgress, RunState, build_schedule
 from structlearn.hpc.state.training_state import LAZY_PARTS, custom_regularizers, load_custom_hooks, load_training_state
+from structlearn.migrations.record_marks import read_marks
 from structlearn.torch_utils.state_tree import materialize
 
 

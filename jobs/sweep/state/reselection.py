@@ -10,7 +10,6 @@ import numpy as np
 
 from structlearn._compat.inherited_evaluations import has_uneven_evaluations
 from structlearn._compat.run_states import read_failure
-from structlearn._compat.unmarked_records import read_marks
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.arguments.selected_epoch import Rule, select_rows, training_rule
 from structlearn.hpc.config import yaml_io
@@ -20,6 +19,7 @@ from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.live_scores import finite_or_none, live_scores
 from structlearn.hpc.run_folder import RECORD_FILE, complete_checkpoints, last_saved_epoch
 from structlearn.jobs.sweep.file.run_kind import DEFAULT_MONITOR
+from structlearn.migrations.record_marks import read_marks
 
 if TYPE_CHECKING:
     from structlearn.hpc.files.record_file import RecordContents

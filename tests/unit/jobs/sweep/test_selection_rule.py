@@ -14,7 +14,6 @@ import torch
 
 import structlearn
 from structlearn import analysis
-from structlearn._compat.unmarked_records import read_marks
 from structlearn.analysis.html_report.figure_sections import ReportData
 from structlearn.analysis.html_report.page_content import template_context
 from structlearn.analysis.paper.comparison import load_comparison
@@ -31,6 +30,7 @@ from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.state import selection_rule
 from structlearn.jobs.sweep.state.reselection import read_record
+from structlearn.migrations.record_marks import read_marks
 from tests.support.note_texts import printed
 from tests.support.stepped_cluster import KilledError, SteppedCluster
 

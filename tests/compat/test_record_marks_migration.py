@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from structlearn._compat.unmarked_records import read_marks
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.arguments.selected_epoch import select_rows, training_rule
 from structlearn.jobs.sweep.state.reselection import read_record
+from structlearn.migrations.record_marks import read_marks
 from tests.compat.archive import RELEASES
 
 
