@@ -40,13 +40,14 @@ _STANDARDIZE_COLUMN = "config.data.standardize_targets"
 _PER_RUN_COLUMNS = {  # keys that may differ within a setting: the seed, and those without effect on training
     SEED_COLUMN,
     *(f"config.{key}" for key in ("run_dir", "answer", "defaults_version", "loggers", "original_paths")),
-    *(f"config.data.{key}" for key in ("legacy_reader", "placement", "prefetch", "stage", "threads", "workers")),
+    *(f"config.data.{key}" for key in ("encoding", "placement", "prefetch", "stage", "threads", "workers")),
     *(f"config.checkpoint.{key}" for key in ("every_epochs", "every_steps", "keep", "min_interval_s")),
     *(f"config.compute.{key}" for key in ("share_devices", "deadline_s", "backend", "device_pointers")),
 }
 _CONSENSUS_COLUMNS = {"config.record.consensus_every", "config.exchange.consensus_every"}
 """They change a run's id, but only its measurements. In a label, they would read as the period of its exchange."""
-_SCRIPTS_OWN_COLUMNS = {"config.data.workers"}  # a per-run key that a script's sweep may vary as a key of its own
+_SCRIPTS_OWN_COLUMNS = {"config.data.encoding", "config.data.workers"}
+"""Per-run keys that a script's sweep may vary as keys of its own."""
 
 
 def setting_columns(runs: pd.DataFrame) -> list[str]:

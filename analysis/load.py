@@ -43,6 +43,7 @@ from structlearn.analysis.records.record_schema import (
     PHASES,
     RECORD_FILE,
     REQUIRED_GROUPS,
+    SCRIPT_SECONDS,
     SELECTED_EPOCH,
     SERIES_COLUMN,
     SOURCE_ATTRIBUTES,
@@ -158,8 +159,9 @@ class Records:
         rates: One row for each run, layer and unit of Alrao: its rate at the start, before any cut. Unless
             `optimizer.clip_units` is null, a rate is an upper limit.
         sources: One row per run: file, size, hash and the versions it was written with. `devices`, `used_values`,
-            `split_sizes`, `scored_samples` and `score_code` are the record's attributes, as JSON; they are empty for
-            older records. `axis` is what the run's curves are drawn against: `tokens`, `steps` or `epochs`.
+            `split_sizes`, `scored_samples` and `score_code` are the record's attributes, as JSON; they are empty if
+            it lacks them. `axis` is what the run's curves are drawn against: `tokens`, `steps` or `epochs`.
+            `command_seconds` is the time of a script's whole command; NaN if that was not recorded.
         problems: The errors of records that could not be read.
         sparsity: One row for each run, level and layer of a sparse run: the level's first epoch, the layer's weights,
             how many are kept, lie between live units, and are kept by the guard alone, and the factor of rescaling.
@@ -177,9 +179,9 @@ class Records:
             its `value`. Those of a run's selected model are also in `runs`, like metrics, where they replace a final
             run's scores on `evaluation.samples`. If the run has been trained
             again since, the epoch is 0 and the value NaN. `samples`, `samples_checksum` and `code` (as JSON) say how it
-            was computed; they are 0 and empty for older scores.
+            was computed; they are 0 and empty if that was not stored.
         estimates: One row for each run and epoch, with the costs that tables and figures use where `epochs` has none:
-            `samples`, `tokens`, `train_seconds` and `network_bytes` of a run that began before version 0.5.0, and
+            `samples`, `tokens`, `train_seconds` and `network_bytes` of a run that has not counted them, and
             `bytes_sent`, of which every record has only the total. `compute` is the FLOPs of training: three times
             the forward `flops` of the row before, for each sample of an epoch. They are NaN where they are counted or
             unknown.
@@ -449,4 +451,5 @@ def _source_row(root: Path, name: str, run: RunRecord) -> dict[str, Any]:
         "versions": json.dumps(run.versions, sort_keys=True),
         **{name: run.attributes[name] for name in SOURCE_ATTRIBUTES},
         AXIS: run_axis(run),
+        "command_seconds": run.attributes[SCRIPT_SECONDS],
     }

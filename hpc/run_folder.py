@@ -52,13 +52,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Literal, TextIO, cast
 
-from structlearn._compat.run_states import upgrade_outcome
 from structlearn.hpc.finished_record import is_record_damaged, read_finished_record
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.locks.lease import Lease, has_live_owner, watch_owner
 from structlearn.hpc.runtime.io_retry import UnreadableFileError
 from structlearn.hpc.runtime.path_checks import path_exists
+from structlearn.migrations.status import upgrade_status
 
 CONFIG_FILE: Final = "config.yaml"
 CHECKPOINTS_DIR: Final = "checkpoints"
@@ -187,11 +187,12 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         status = None
     if not isinstance(status, dict):
         status = _status_from_record(run_dir)
+    status = upgrade_status(status)
     if status.get("state") == "done" and "ended_by" in status:
         with suppress(OSError):  # a failing file system is no evidence
             if _is_record_lost(run_dir):
                 return {**status, "state": "lost", "error": RECORD_LOST}
-    return upgrade_outcome(status)
+    return status
 
 
 def _is_record_lost(run_dir: Path) -> bool:

@@ -8,7 +8,6 @@ from typing import Final
 
 import pandas as pd
 
-from structlearn._compat.record_settings import USER_FILE_DATASETS
 from structlearn.analysis import grouping, tables
 from structlearn.analysis.metric_columns import (
     ACCURACIES,
@@ -118,8 +117,7 @@ def describe_unranked(task: ComparableRuns) -> str:
 
 def has_user_root(runs: pd.DataFrame) -> "pd.Series[bool]":
     """Return a mask of the runs whose `data.root` names the user's files. That of others is only where a copy lies."""
-    is_old_kind = runs.filter(["config.data.name"]).isin(USER_FILE_DATASETS).any(axis=1)
-    return grouping.has_any_key(runs, [HAS_USER_ROOT]) | is_old_kind
+    return grouping.has_any_key(runs, [HAS_USER_ROOT])
 
 
 def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:

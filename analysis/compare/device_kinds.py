@@ -14,11 +14,8 @@ UNKNOWN_DEVICE: Final = "not recorded"
 
 
 def devices_by_run(sources: "pd.DataFrame") -> list[list[str]]:
-    """Return the kinds of device of each row of `Records.sources`. An older record names only its last, or none."""
-    devices = []
-    for listed, versions in zip(sources[DEVICES], sources["versions"], strict=True):
-        devices.append(json.loads(listed or "[]") or [str(json.loads(versions).get("hardware", UNKNOWN_DEVICE))])
-    return devices
+    """Return the kinds of device of each row of `Records.sources`."""
+    return [json.loads(listed or "[]") or [UNKNOWN_DEVICE] for listed in sources[DEVICES]]
 
 
 def device_kinds(records: "Records", runs: "pd.DataFrame") -> list[str]:
@@ -26,7 +23,7 @@ def device_kinds(records: "Records", runs: "pd.DataFrame") -> list[str]:
     sources = records.sources[records.sources["run"].isin(runs["run"])]
     sources = sources.drop_duplicates([DEVICES, "versions"])
     models = [kind for kinds in devices_by_run(sources) for kind in kinds]
-    # Older records name no model, and that of a script names its whole node. These two can still tell them apart.
+    # A record may name no model, and that of a script names its whole node. These two can still tell them apart.
     asked = [device for device in runs.get("config.compute.device", ()) if device != "auto"]
     machines = [json.loads(text).get("machine") for text in sources["versions"]]
     for values in (models, asked, machines):

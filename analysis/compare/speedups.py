@@ -101,7 +101,7 @@ def compare_curves(seed: int, own: CostCurve, baseline: CostCurve) -> SeedSpeedu
     # Both curves stop short of their noise, but not before their first evaluations, where the cost is unknown.
     later_start = float(max(own.fitted[0], baseline.fitted[0]))
     shared = min(max(min(required, own.top - margin), later_start), final, baseline.top, own.top)
-    # Curves that never fall keep the straight lines, and so the numbers, of version 0.4.0.
+    # Curves that never fall have no margin, and are interpolated by straight lines.
     own_cost, baseline_cost = own.cost_to(shared, cubic=margin > 0), baseline.cost_to(shared, cubic=margin > 0)
     if min(own_cost, baseline_cost) <= 0:
         return None if arrived else SeedSpeedup(seed)

@@ -1,7 +1,7 @@
 """Find out whether the scores of one column were computed by different code, or on different samples.
 
-The training and `structlearn evaluate` record both facts. A score that lacks them, as those of scripts and of version
-0.4.0 do, is compared with no other.
+The training and `structlearn evaluate` record both facts. A score that lacks them, as a script's does, is
+compared with no other.
 """
 
 import json

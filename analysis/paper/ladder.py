@@ -92,7 +92,7 @@ def _baseline_runs(runs: pd.DataFrame, options: ReportOptions) -> pd.DataFrame:
 
 
 def _infer_size(runs: pd.DataFrame, names: SettingLabels, key: str, length: str, within: list[str]) -> bool:
-    """Return whether a key is a size, for runs without a recorded ladder: older ones, or those of several sweeps."""
+    """Return whether a key is a size, for runs without a recorded ladder, such as those of several sweeps."""
     if not names.has_scripts:
         return key.startswith("config.model.")
     pairs = ((key, length), (length, key))

@@ -103,7 +103,7 @@ COLUMNS: Final = {
         "amount",
         "min",
         axis="training samples",
-        needs="runs that began with version 0.5.0 or later, earlier ones whose batch and ranks never changed, or a "
+        needs="runs that have counted them, others whose batch and ranks never changed, or a "
         "script that logs samples with its scores",
     ),
     "tokens": Column(
@@ -112,7 +112,7 @@ COLUMNS: Final = {
         "amount",
         "min",
         axis="training tokens",
-        needs="runs on sequences that began with version 0.5.0 or later, earlier ones on text or tokens whose batch "
+        needs="runs on sequences that have counted them, others on text or tokens whose batch "
         "and ranks never changed, or a script that logs tokens with its scores",
     ),
     "compute": Column(
@@ -141,7 +141,7 @@ COLUMNS: Final = {
         "bytes",
         "min",
         axis="bytes on the network",
-        needs="runs on several ranks that began with version 0.5.0 or later, earlier ones with a built-in exchange, "
+        needs="runs on several ranks that have counted the traffic, others with a built-in exchange, "
         "constant ranks and no sharding, or a script that logs network_bytes with its scores",
         meaning="The traffic is that of all ranks.",
     ),

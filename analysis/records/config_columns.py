@@ -1,15 +1,17 @@
-"""Flatten the configurations of runs into data frame columns that are comparable across record versions."""
+"""Load the settings in records: the configurations as comparable data frame columns, and the values that were used."""
 
 import json
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
 import pandas as pd
 
-from structlearn._compat.record_settings import NEWER, upgrade_settings
 from structlearn.arguments.spellings import key_aliases
+from structlearn.arguments.used_values import UsedValue
+from structlearn.migrations.record_settings import NEWER, upgrade_settings
+from structlearn.migrations.record_used_values import estimate_used_values
 
 _ENCODE_JSON: Final = json.JSONEncoder(default=str).encode
 
@@ -26,6 +28,18 @@ def config_columns(configs: Sequence[dict[str, Any]], added_keys: Iterable[str] 
     rows = [list((absent | config).values()) for config in flat]
     # Objects, so that an integer stays an integer, and a null differs from a missing key.
     return pd.DataFrame(rows, columns=[f"config.{key}" for key in absent], dtype="object")
+
+
+def filled_columns(config: dict[str, Any]) -> set[str]:
+    """Return the columns in which `config_columns` may give a run a default, although it has no such key."""
+    return {f"config.{key}" for key in NEWER.keys() - flatten_config(config).keys()}
+
+
+def load_used_values(texts: Iterable[str], values: Mapping[str, Any], world_size: int) -> list[dict[str, UsedValue]]:
+    """Return the distinct entries in the attributes `used_values` of a setting's runs, given its values by column."""
+    recorded = [json.loads(text) for text in dict.fromkeys(texts) if text]
+    settings = {column.removeprefix("config."): value for column, value in values.items()}
+    return recorded or [estimate_used_values(settings, world_size)]
 
 
 def column_of_key(runs: pd.DataFrame, key: str) -> str:

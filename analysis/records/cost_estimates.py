@@ -1,8 +1,8 @@
 """Estimate the costs that a record has not counted. All estimates are made here, and become `Records.estimates`.
 
-A run that began before version 0.5.0 has none of `samples`, `tokens`, `train_seconds` and `network_bytes`. Every
-record has its `bytes_sent` only as a total, and none has its `compute`. What cannot be told from a record stays
-unknown, and so does all that a script has not logged.
+A record may lack all of `samples`, `tokens`, `train_seconds` and `network_bytes`. Every record has its `bytes_sent`
+only as a total, and none has its `compute`. What cannot be told from a record stays unknown, and so does all that a
+script has not logged.
 """
 
 from typing import TYPE_CHECKING, Any, Final

@@ -16,7 +16,6 @@ import h5py
 import numpy as np
 import yaml
 
-from structlearn._compat.run_states import upgrade_outcome
 from structlearn.analysis.records.record_schema import (
     CODE_FILES,
     CUSTOM_METHODS,
@@ -48,7 +47,7 @@ from structlearn.analysis.records.storage import (
     read_packed_copy,
     to_python_value,
 )
-from structlearn.migrations.record_marks import read_marks
+from structlearn.migrations.record import upgrade_record
 
 Columns = dict[str, np.ndarray]
 _NUMPY_TYPES = {kind: (kinds, np.dtype(dtype)) for kind, (kinds, dtype) in DTYPES.items()}
@@ -142,14 +141,12 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
     groups = _read_groups(file, record, metrics, series)
     logged, logged_last = _read_logged(file, record, attributes[LOGGED], groups) if attributes[LOGGED] else (None, {})
     config = record.config if isinstance(record.config, dict) else _parse_mapping(file, "config", attributes["config"])
-    if logged is None:
-        if "steps" in groups:
-            further: dict[str, ColumnKind] = {
-                name: "float" for name in (*STEP_COLUMNS, *series) if f"steps/{name}" in record
-            }
-            groups["steps"] = _read_columns(file, record, "steps", OPTIONAL_GROUPS["steps"] | further)
-        marks = read_marks(config, groups | {"structure": groups.get("pruning", {})})
-        groups["marks"] = {name: np.asarray(column, "int64") for name, column in marks.items()}
+    if logged is None and "steps" in groups:
+        further: dict[str, ColumnKind] = {
+            name: "float" for name in (*STEP_COLUMNS, *series) if f"steps/{name}" in record
+        }
+        groups["steps"] = _read_columns(file, record, "steps", OPTIONAL_GROUPS["steps"] | further)
+    attributes, inferred = upgrade_record(attributes, config, groups | {"structure": groups.get("pruning", {})})
     return RunRecord(
         file=file,
         sha256=sha256,
@@ -157,7 +154,7 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
         attributes=attributes,
         config=config,
         versions=_parse_mapping(file, "versions", attributes["versions"]),
-        groups=groups,
+        groups=groups | inferred,
         logged=logged,
         logged_last=logged_last,
         metrics=metrics,
@@ -215,7 +212,7 @@ def _read_attributes(file: Path, record: StoredRecord) -> dict[str, Any]:
             raise _corrupt_record_error(file, f"attribute {name}: {value!r}", allowed)
     if later[CODE_FILES] and parse_code_files(later[CODE_FILES]) is None:
         raise _corrupt_record_error(file, f"attribute {CODE_FILES} does not parse", "JSON: lists of checksums by file")
-    return upgrade_outcome({**{name: found[name] for name in REQUIRED_ATTRIBUTES}, **later})
+    return {name: found[name] for name in REQUIRED_ATTRIBUTES} | later
 
 
 @lru_cache(maxsize=256)
@@ -360,7 +357,7 @@ def _read_logged(
 
 
 def _read_required_group(file: Path, record: StoredRecord, group: str, kinds: dict[str, ColumnKind]) -> Columns:
-    """Return a required group's columns. Those that the record is too old to have are NaN."""
+    """Return a required group's columns. The optional ones that the record lacks are NaN."""
     added = OPTIONAL_COLUMNS.get(group, {})
     present = {name: kind for name, kind in added.items() if record.is_group(group) and f"{group}/{name}" in record}
     columns = _read_columns(file, record, group, kinds | present)

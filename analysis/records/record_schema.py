@@ -9,6 +9,7 @@ text datasets with one element per line. Columns and groups not named here were 
 version, and are ignored.
 """
 
+import math
 from pathlib import Path
 from typing import Final, Literal
 
@@ -96,7 +97,7 @@ AXIS: Final = "axis"
 HAS_USER_ROOT: Final = "has_user_root"
 """The attribute that is 1 if `data.root` names the user's files. `Records.runs` has it, if any record does."""
 SCRIPT_SECONDS: Final = "seconds"
-"""The attribute with the time of a script's whole command, which may end long after its last row; else 0."""
+"""The attribute with the time of a script's whole command, which may end long after its last row; else NaN."""
 OPTIONAL_ATTRIBUTES: Final[dict[str, int | float | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
@@ -111,7 +112,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | float | str]] = {
     LOGGED: "",
     MONITOR_MODE: "",
     MONITOR_ANSWER: "",
-    SCRIPT_SECONDS: 0.0,
+    SCRIPT_SECONDS: math.nan,
     HAS_USER_ROOT: 0,
     AXIS: "",
     FLOPS_POSITIONS: "",

@@ -19,9 +19,7 @@ def run_axis(run: "RunRecord") -> Axis:
     """
     if run.logged is not None or "command" in run.config:
         return "epochs"
-    axis = run.attributes.get(AXIS)
-    if not axis:  # a record from before version 0.6.0
-        axis = next((key for key in ("tokens", "steps") if run.config.get(key) is not None), "epochs")
+    axis = run.attributes[AXIS]
     if axis == "tokens" and "tokens" not in run.series and np.isfinite(run.groups["epochs"]["tokens"]).all():
         return "tokens"
     return "epochs" if axis == "epochs" else "steps"

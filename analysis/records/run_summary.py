@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from structlearn._compat.run_states import read_failure
 from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
 from structlearn.analysis.records.cost_estimates import configured_batch
 from structlearn.analysis.records.record_schema import (
@@ -33,7 +32,8 @@ def summarize_run(name: str, path: str, run: "RunRecord") -> dict[str, Any]:
     recorded_epoch = run.attributes[SELECTED_EPOCH] if run.logged is None else 0  # a script has its last values here
     until = bisect_right(epochs["epoch"].tolist(), recorded_epoch or np.inf)
     last = {name: float(values[-1]) if begun else np.nan for name, values in epochs.items()}
-    last["seconds"] = run.attributes[SCRIPT_SECONDS] or last["seconds"]
+    if run.attributes[SCRIPT_SECONDS] > 0:
+        last["seconds"] = run.attributes[SCRIPT_SECONDS]
     parts = {part: _last_scores(epochs, part, until) for part in ("valid", "test")}
     if not run.config.get("loss"):  # only a custom loss has the task's beside it
         for part, row in parts.items():
@@ -42,7 +42,7 @@ def summarize_run(name: str, path: str, run: "RunRecord") -> dict[str, Any]:
     scores = sorted(names_of(Role.EVALUATION), key=lambda name: "top5" in name)  # the released order of the columns
     samples = last["step"] * configured_batch(run) if math.isnan(last["samples"]) else last["samples"]
     state, error = _state_and_error(run)
-    failed = read_failure(run.attributes) if state == "done" else ""
+    failed = run.attributes["failed"] if state == "done" else ""
     promoted = run.attributes["ended_by"] == "rung" and (state != "stopped" or error)  # since its last record
     selected_epoch = recorded_epoch or (int(last["epoch"]) if begun else 0)
     timed = (

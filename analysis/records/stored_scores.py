@@ -10,6 +10,7 @@ import numpy as np
 
 from structlearn.analysis.records.reader import RunRecord, is_score_code
 from structlearn.analysis.records.record_schema import METRICS, SCORES_FILE, SELECTED_EPOCH
+from structlearn.migrations.stored_scores import upgrade_scores
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -35,7 +36,7 @@ def add_stored_scores(run: RunRecord, content: bytes) -> RunRecord:
     epochs, modes = dict(run.groups["epochs"]), dict(run.metrics)
     models = set(zip(epochs["epoch"].tolist(), epochs["seconds"].tolist(), strict=True))
     try:
-        rows = [_parse_entry(entry, models) for entry in json.loads(content)["scores"]]
+        rows = [_parse_entry(entry, models) for entry in upgrade_scores(json.loads(content)["scores"])]
         group = {name: np.array([row[name] for row in rows], dtype) for name, dtype in EVALUATION_DTYPES.items()}
     except ValueError, LookupError, TypeError, OverflowError, RecursionError:
         warning = f"its {SCORES_FILE} is damaged, so the scores in it are left out; repeat structlearn evaluate"
@@ -50,7 +51,7 @@ def add_stored_scores(run: RunRecord, content: bytes) -> RunRecord:
         run,
         attributes=run.attributes | {METRICS: json.dumps(modes) if modes else ""},
         metrics=modes,
-        # Up to version 0.6.0, the note on `evaluation.samples` spoke of all scores.
+        # A note on `evaluation.samples`, such as that of a stream, does not hold for the stored scores.
         notes=tuple(note.replace("scores are of ", "scores during training are of ") for note in run.notes),
         groups=run.groups | {"epochs": epochs, EVALUATIONS: group},
     )
@@ -60,7 +61,7 @@ def _parse_entry(entry: dict[str, Any], models: set[tuple[int, float]]) -> dict[
     """Return a row of the group. A score from another training keeps only its name, so that it can be missed."""
     if not _SCORE_NAME.fullmatch(entry["name"]) or entry["mode"] not in {"min", "max", ""}:
         raise ValueError(entry["name"])
-    if entry.get("code") and not is_score_code(entry["code"]):
+    if entry["code"] and not is_score_code(entry["code"]):
         raise ValueError(entry["code"])
     is_current = (entry["epoch"], entry["seconds"]) in models
     return {
@@ -70,9 +71,9 @@ def _parse_entry(entry: dict[str, Any], models: set[tuple[int, float]]) -> dict[
         "mode": entry["mode"],
         "definition": str(entry["definition"]),
         "trained_on": int(entry["trained_on"]),
-        "samples": int(entry.get("samples", 0)),
-        "samples_checksum": str(entry.get("samples_checksum", "")),
-        "code": json.dumps(entry["code"]) if entry.get("code") else "",
+        "samples": int(entry["samples"]),
+        "samples_checksum": str(entry["samples_checksum"]),
+        "code": json.dumps(entry["code"]) if entry["code"] else "",
     }
 
 

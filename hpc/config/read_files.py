@@ -26,7 +26,7 @@ def save_read_files(run_dir: Path, files: Mapping[str, Iterable[str]]) -> None:
 
 
 def load_read_files(run_dir: Path) -> dict[str, list[str]] | None:
-    """Return what a run has read; None if that is not known, as for a run that has begun before version 0.6."""
+    """Return what a run has read; None if its folder does not tell."""
     try:
         stored = json.loads((run_dir / READ_FILES_FILE).read_bytes())
         return {key: list(map(str, paths)) for key, paths in stored.items()}

@@ -24,11 +24,13 @@ Under `scores`, it lists an object for each score of each evaluated model.
 Scores that version 0.4.0 has stored lack the last three keys.
 """
 
+import codecs
 import json
 import math
 import os
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -42,6 +44,7 @@ from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import RECORD_FILE, SCORES_FILE, SCORES_LOCK
 from structlearn.hpc.task.metrics.score_code import ScoreCode
 from structlearn.hpc.trained.trained_model import TrainedModel
+from structlearn.migrations.stored_scores import upgrade_scores
 
 _LOCK_PATIENCE_S: Final = 30.0
 _LOADER_KEYS: Final = ("batch_size", "placement", "prefetch", "stage", "threads")
@@ -61,9 +64,9 @@ class StoredScore:
     data_keys: str
     definition: str
     trained_on: int
-    samples: int = 0
-    samples_checksum: str = ""
-    code: ScoreCode | None = None
+    samples: int
+    samples_checksum: str
+    code: ScoreCode | None
 
 
 class DataName(NamedTuple):
@@ -76,6 +79,9 @@ class DataName(NamedTuple):
 def name_other_data(keys: Mapping[str, Any], run_dirs: Iterable[Path]) -> DataName:
     """Name data after their file and their other keys. A name that these runs use for others gets a number."""
     keys = {key.lower(): value for key, value in keys.items() if key.lower() not in _LOADER_KEYS}
+    with suppress(LookupError):  # a data function's own `encoding` may be anything else, such as one-hot
+        codecs.lookup(str(keys["encoding"]))
+        del keys["encoding"]
     if not keys:
         return DataName()
     words = [f"{key}_{Path(str(value)).name}" for key, value in sorted(keys.items()) if key not in {"root", "name"}]
@@ -179,6 +185,7 @@ def _read_row(run_dir: Path, epoch: int) -> dict[str, float]:
 
 def _read_scores(run_dir: Path) -> list[StoredScore]:
     try:
-        return [StoredScore(**entry) for entry in json.loads((run_dir / SCORES_FILE).read_bytes())["scores"]]
+        entries = json.loads((run_dir / SCORES_FILE).read_bytes())["scores"]
+        return [StoredScore(**entry) for entry in upgrade_scores(entries)]
     except FileNotFoundError, IsADirectoryError, PermissionError, ValueError, LookupError, TypeError:
         return []  # `analysis` reports a damaged file, and evaluating again replaces it

@@ -18,8 +18,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from structlearn._compat.recorded_devices import earlier_devices
-from structlearn._compat.script_attempts import earlier_attempt_seconds
 from structlearn.hpc.code_copy.run_code import update_run_code
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, Heartbeat
@@ -111,13 +109,14 @@ class Supervisor:
         self._loggers = RunLoggers(self._launch.loggers, run_dir, lambda: self._saved_in_file, self._is_stopping)
 
     def _complete_last_attempt(self, status: Mapping[str, Any]) -> None:
-        """Note what its supervisor has not: it was killed, or is of an earlier release."""
+        """End the attempt of a killed supervisor, and keep the devices that only the record names."""
         if self._log.is_open:
-            seconds = status["attempt_seconds"] if "attempt_seconds" in status else earlier_attempt_seconds(status)
-            end_attempt(self._run_dir, seconds, saved=bool(status.get("saves_itself")))
+            end_attempt(self._run_dir, status.get("attempt_seconds", 0.0), saved=bool(status.get("saves_itself")))
         record = self._run_dir / RECORD_FILE
         if record.exists() and not read_devices(self._run_dir):
-            for device in earlier_devices(record):
+            from structlearn.hpc.files.record_reader import read_recorded_devices  # loads numpy
+
+            for device in read_recorded_devices(record):
                 note_device(self._run_dir, device)
 
     def run(self, launcher: Sequence[str]) -> int:

@@ -6,7 +6,7 @@ import pytest
 
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.arguments.selected_epoch import select_rows, training_rule
-from structlearn.jobs.sweep.state.reselection import read_record
+from structlearn.hpc.files.record_reader import read_record
 from structlearn.migrations.record_marks import read_marks
 from tests.compat.archive import RELEASES
 
@@ -21,7 +21,7 @@ def test_a_stored_record_selects_its_stored_epochs(release, unpacked):
             continue
         answer = config.get("answer", "best" if "structure" in groups else "last")
         rule = training_rule(answer, attributes.get("monitor", ""), json.loads(attributes.get("metrics", "{}")))
-        selections = select_rows(rule, groups["epochs"], read_marks(config, groups))
+        selections = select_rows(rule, groups["epochs"], groups["marks"])
         found[file] = groups["epochs"]["epoch"][selections[-1].row]
         stored[file] = attributes["answer_epoch"]
     assert stored

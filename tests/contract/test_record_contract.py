@@ -7,8 +7,6 @@ from functools import cache
 import pytest
 import yaml
 
-from structlearn._compat import record_settings
-from structlearn._compat.run_states import ADDED_EPOCH_COLUMNS
 from structlearn.analysis import load
 from structlearn.analysis.grouping import differing_columns
 from structlearn.analysis.records import record_schema
@@ -25,6 +23,7 @@ from structlearn.hpc.config.loading import (
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files import record as written
 from structlearn.hpc.files.record import Record
+from structlearn.migrations import record_settings
 
 
 def test_both_know_the_settings_that_older_records_lack():
@@ -42,8 +41,8 @@ def test_both_know_the_settings_that_older_records_lack():
         key = "regularizers" if name in {"shade", "dropconnect", "variational"} else "penalties"
         (section,) = config_to_dict(config_from_stored({key: [{"name": name}]}))[key]
         assert {each: section[each] for each in newer} == newer
-        for ignored in newer.keys() & record_schema.INSTEAD.keys():
-            instead = record_schema.INSTEAD[ignored]
+        for ignored in newer.keys() & record_settings.INSTEAD.keys():
+            instead = record_settings.INSTEAD[ignored]
             config = validate_config({key: [{"name": name, instead: ["a"] if instead == "layers" else 0.5}]})
             assert ignored not in run_identity(config)[key][0]
 
@@ -171,7 +170,8 @@ def test_every_column_of_the_reader_is_one_of_the_writer_with_its_type():
         *record_schema.OPTIONAL_COLUMNS.values(), record_schema.STRENGTH_COLUMNS, record_schema.STEP_COLUMNS
     ) == {
         *set().union(*written.OPTIONAL_COLUMNS.values()),
-        *ADDED_EPOCH_COLUMNS,
+        "valid_top5_accuracy",
+        "test_top5_accuracy",
     }
 
 

@@ -15,10 +15,11 @@ import numpy as np
 
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.shared_beginning import SHORTER_RUNS_VARIABLE, find_length_dependence
+from structlearn.hpc.files.record_reader import read_record
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import RECORD_FILE
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.state.reselection import has_other_evaluations, read_record
+from structlearn.jobs.sweep.state.reselection import has_other_evaluations
 from tests.support.drawn_runs import BATCH, IN_MEMORY, READ_BY_THREADS, draw_run, with_values
 from tests.support.identical import trained_state
 

@@ -52,7 +52,7 @@ def describe_setup(comparison: Comparison, fixed: FixedValues) -> list[Entry]:
 
 
 def _introduce_settings(comparison: Comparison) -> str:
-    """Say how the settings are listed, and which runs are too old to have recorded their choices."""
+    """Say how the settings are listed, and which runs have not recorded their choices."""
     sentences = ["Settings are named by their configuration keys."]
     runs = group_by_cell(comparison.runs)
     trainings = runs[[not is_script(run) for run in runs.to_dict("records")]]
@@ -62,8 +62,8 @@ def _introduce_settings(comparison: Comparison) -> str:
     if len(trainings):
         sentences.append("Options that have no effect, or that are off by default and in all runs, are omitted.")
     if not is_recorded.all():
-        older = trainings.loc[~is_recorded, "group"].tolist()
-        whose = f"Runs of {list_names(older, len(older))}" if is_recorded.any() else "The runs"
+        unrecorded = trainings.loc[~is_recorded, "group"].tolist()
+        whose = f"Runs of {list_names(unrecorded, len(unrecorded))}" if is_recorded.any() else "The runs"
         sentences.append(
             f"{whose} are from a version that did not record the sizes of the splits, or the choices left to "
             f"structlearn, such as whether a pruned model has a teacher. These are omitted, too."

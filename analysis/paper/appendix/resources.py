@@ -15,7 +15,7 @@ from structlearn.analysis.metric_columns import find_column
 from structlearn.analysis.paper.comparison import Comparison
 from structlearn.analysis.paper.tuning_table import format_hours, hours_by_run
 from structlearn.analysis.records.column_table import COLUMNS, Role, names_of
-from structlearn.analysis.records.record_schema import DEVICES, LOGGED, RECORD_FILE, SHARED_BEGINNING
+from structlearn.analysis.records.record_schema import LOGGED, RECORD_FILE, SHARED_BEGINNING
 
 _PACKAGES: Final = {"structlearn": "structlearn", "python": "Python", "torch": "PyTorch", "numpy": "NumPy"}
 
@@ -98,16 +98,16 @@ def _find_shared_costs(records: Records, runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def _describe_clocks(records: Records) -> list[str]:
-    """Say what the seconds of these runs include. A script's record without `devices` has the older clock."""
+    """Say what the seconds of these runs include."""
     runs, sources = records.runs, records.sources
     is_script = runs.get(LOGGED, pd.Series("", index=runs.index)) != ""
-    is_older = runs["run"].isin(sources.loc[sources[DEVICES] == "", "run"])
+    is_timed_whole = runs["run"].isin(sources.loc[sources["command_seconds"].notna(), "run"])
     sentences = {
         "Times include evaluations, checkpoints and compilation, but no start-up, and no training that was lost in "
         "an interruption or started over.": ~is_script,
-        "A script's time is that of its whole command, with one start-up.": is_script & ~is_older,
+        "A script's time is that of its whole command, with one start-up.": is_script & is_timed_whole,
         "For scripts from before version 0.5.0, the time is that from their first call of job() to their last "
-        "log.": is_script & is_older,
+        "log.": is_script & ~is_timed_whole,
     }
     return [sentence for sentence, applies in sentences.items() if applies.any()]
 

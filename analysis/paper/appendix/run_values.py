@@ -7,11 +7,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from structlearn._compat.record_settings import NEWER
-from structlearn._compat.unrecorded_values import estimate_used_values
 from structlearn.analysis import grouping
 from structlearn.analysis.paper.private_paths import hide_all_folders, without_folders
-from structlearn.analysis.records.config_columns import flatten_config
+from structlearn.analysis.records.config_columns import filled_columns, flatten_config, load_used_values
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import CUSTOM_METHODS, LOGGED
 from structlearn.arguments.exchange_labels import respell_exchanges
@@ -56,9 +54,8 @@ def find_run_values(run: Mapping[Any, Any], columns: Sequence[str], config: str,
         used: The attribute `used_values` of each of the setting's runs.
     """
     values = {column: run[column] for column in columns if not grouping.is_missing(run[column])}
-    own = flatten_config(parse_yaml(config))
-    for key in NEWER.keys() - own.keys():  # the frame fills in a default, although this run has no such key
-        values.pop(_PREFIX + key, None)
+    for column in filled_columns(parse_yaml(config)):
+        values.pop(column, None)
     values |= _custom_defaults(run, values)
     texts = {column: value_text(column, value) for column, value in values.items() if not is_personal(column, value)}
     if is_script(run):
@@ -67,10 +64,7 @@ def find_run_values(run: Mapping[Any, Any], columns: Sequence[str], config: str,
         texts[_PEERS] = "up to four fixed neighbors"  # only GoSGD draws its peers
     if run["world_size"] == 1:
         texts.pop("world_size", None)
-    recorded: list[dict[str, UsedValue]] = [json.loads(text) for text in dict.fromkeys(used) if text]
-    if not recorded:
-        settings = {column.removeprefix(_PREFIX): value for column, value in values.items()}
-        recorded = [estimate_used_values(settings, run["world_size"])]
+    recorded = load_used_values(used, values, run["world_size"])
     unlisted = {column for column in run if column not in columns}
     chosen = {column: text for column, text in _chosen_texts(recorded).items() if column not in unlisted}
     texts |= chosen

@@ -8,18 +8,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from structlearn._compat.inherited_evaluations import has_uneven_evaluations
-from structlearn._compat.run_states import read_failure
-from structlearn.arguments.score_names import mode_by_name
+from structlearn.arguments.score_names import can_judge_chance, mode_by_name
 from structlearn.arguments.selected_epoch import Rule, select_rows, training_rule
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.shared_beginning import OTHER_EVALUATIONS
+from structlearn.hpc.files.record_reader import read_record
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.live_scores import finite_or_none, live_scores
 from structlearn.hpc.run_folder import RECORD_FILE, complete_checkpoints, last_saved_epoch
 from structlearn.jobs.sweep.file.run_kind import DEFAULT_MONITOR
-from structlearn.migrations.record_marks import read_marks
 
 if TYPE_CHECKING:
     from structlearn.hpc.files.record_file import RecordContents
@@ -38,7 +36,7 @@ def select_again(run_dir: Path, status: Status, rule: Rule) -> "tuple[RecordCont
     if "logged" in record.attributes:
         return record, *_select_for_script(record, status, rule)
     config = yaml_io.parse_yaml(record.attributes["config"], str(run_dir))
-    if rule.answer == "best" and has_other_evaluations(run_dir):  # it has begun just as the file changed
+    if rule.answer == "best" and _has_other_evaluations(record):  # it has begun just as the file changed
         raise MissingScoreError("it has evaluations of a shorter run in place of its own, and must train again")
     now, attributes = config_with_rule(config, rule), dict(record.attributes)
     if now != config:
@@ -87,32 +85,13 @@ def _with_monitor(
     return attributes, status
 
 
-def read_record(path: Path) -> "RecordContents":
-    """Read all of a record, so that it can be written again. Raises what h5py raises for a damaged file."""
-    from structlearn.hpc.files.record_file import RecordContents  # loads h5py
-
-    with open_unlocked(path) as file:
-        attributes = {name: value.decode() if isinstance(value, bytes) else value for name, value in file.attrs.items()}
-        groups: dict[str, dict[str, Any]] = {name: {} for name in file}
-        names: list[str] = []
-        file.visit(names.append)
-        for name in names:
-            if hasattr(file[name], "dtype"):
-                group, _, column = name.partition("/")
-                groups[group][column] = file[name][()]
-    return RecordContents(attributes, groups)
+def has_other_evaluations(run_dir: Path) -> bool:
+    """Return whether a run has rows of a shorter one that it would not have had alone. Raises as `read_record` does."""
+    return _has_other_evaluations(read_record(run_dir / RECORD_FILE))
 
 
-def has_other_evaluations(run_dir: Path, *, judges_old_records: bool = False) -> bool:
-    """Return whether a run has rows of a shorter one that it would not have had alone. Raises as `read_record` does.
-
-    A record of version 0.5.0 does not say that. With `judges_old_records`, its rows decide.
-    """
-    with open_unlocked(run_dir / RECORD_FILE) as file:
-        beginning = json.loads(file.attrs.get("shared_beginning", "{}"))
-        if beginning and OTHER_EVALUATIONS not in beginning and judges_old_records:
-            return has_uneven_evaluations(file["epochs/step"][()].tolist(), file["epochs/valid_loss"][()].tolist())
-    return bool(beginning.get(OTHER_EVALUATIONS))
+def _has_other_evaluations(record: "RecordContents") -> bool:
+    return bool(json.loads(record.attributes.get("shared_beginning", "{}")).get(OTHER_EVALUATIONS))
 
 
 def have_same_selection(first: "RecordContents", second: "RecordContents") -> bool:
@@ -131,7 +110,7 @@ def _select_for_training(
     attributes, groups = dict(record.attributes), dict(record.groups)
     rule = training_rule(config["answer"], attributes.get("monitor", ""), json.loads(attributes.get("metrics", "{}")))
     table = groups["epochs"]
-    selections = select_rows(rule, table, read_marks(config, groups))
+    selections = select_rows(rule, table, groups["marks"])
     if not selections:
         return record, status
     rows = [{name: column[selection.row].item() for name, column in table.items()} for selection in selections]
@@ -181,7 +160,7 @@ def _judge_learning(
     has_losses = any(math.isfinite(row[name]) for name in ("valid_loss", "test_loss"))
     if attributes["ended_by"] == "diverged" or not has_losses:
         return "diverged"
-    return "chance" if read_failure(attributes) == "chance" else ""
+    return "chance" if attributes.get("failed") == "chance" and can_judge_chance(monitor) else ""
 
 
 def _read_constant_scores(run_dir: Path) -> dict[str, Any] | None:

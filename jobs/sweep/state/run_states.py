@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Literal, get_args
 
-from structlearn._compat.run_states import read_failure
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.files.stored_results import with_stored_results
 from structlearn.hpc.run_folder import process_state, read_status, watch_locks
@@ -336,7 +335,7 @@ def derive_run_state(
         seconds_left=status.get("seconds_left") if trains else None,
         accuracy=status.get("test_accuracy") if kind == "done" else None,
         error=error,
-        failed=read_failure(status) if kind == "done" else "",
+        failed=str(status.get("failed") or "") if kind == "done" else "",
         starts=len(finished) + under_way,
         stops=sum(each.how == "stopped" for each in finished),
         host=finished[-1].host if finished else "",

@@ -191,7 +191,7 @@ def test_seconds_of_different_devices_in_a_column_are_named(records, compare, tm
 @pytest.mark.usefixtures("unrendered")
 def test_two_models_of_gpu_are_said_wherever_seconds_are_compared(records, compare, tmp_path) -> None:
     models = np.where(records.sources["run"].str.contains("Fast"), "GPU H100", "GPU A100")
-    sources = records.sources.assign(versions=[json.dumps({"hardware": model}) for model in models])
+    sources = records.sources.assign(devices=[json.dumps([model]) for model in models])
     mixed = change(replace(records, sources=sources), "digits-AdamW-0", failed="diverged", averaged=False)
     compare(mixed, x="seconds", score="seconds")
     paper.figure(mixed, tmp_path / "f.pdf", x="seconds")

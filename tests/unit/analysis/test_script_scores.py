@@ -13,6 +13,7 @@ from structlearn.analysis import load, paper
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.paper.score_table import build_table
 from structlearn.analysis.script_scores import select_best_scores
+from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.script.protocol import ScriptLog
 from structlearn.hpc.script.script_record import ScriptRecord
 from structlearn.jobs.clusters.run_watcher import open_watcher
@@ -141,4 +142,5 @@ def test_a_stored_verdict_of_chance_counts_only_if_its_monitor_cannot_contradict
     run = load(tmp_path).runs.iloc[0]
     assert (run["failed"], run["averaged"]) == (failed, not failed)
     planned = PlannedRun("run", "", Resources())
-    assert derive_run_state(planned, "", verdict, [], None, known=True, now=0).failed == failed
+    (tmp_path / "run" / "status.json").write_text(json.dumps(verdict))
+    assert derive_run_state(planned, "", read_status(tmp_path / "run"), [], None, known=True, now=0).failed == failed

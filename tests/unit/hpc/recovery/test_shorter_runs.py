@@ -14,12 +14,12 @@ from structlearn.analysis import load
 from structlearn.analysis.paper.appendix.resources import _find_shared_costs
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.shared_beginning import list_beginnings
+from structlearn.hpc.files.record_reader import read_record
 from structlearn.hpc.loop.step import TrainingStep
 from structlearn.hpc.recovery import shorter_runs
 from structlearn.hpc.run_folder import complete_checkpoints
 from structlearn.jobs.commands.clean import clean_sweep
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.state.reselection import read_record
 from tests.support.identical import trained_state
 
 ADAMW = {"optimizer": {"name": "adamw", "lr": 0.01}, "schedule": {"name": "wsd", "warmup_steps": 2}}

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.files.record_reader import read_record
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.state.reselection import read_record
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from tests.support.identical import trained_state
 

@@ -136,7 +136,7 @@ def test_a_killed_supervisor_leaves_no_process(write, tmp_path, ranks):
     "status",
     [
         {"attempt_seconds": 1000.0, "started": 0.0, "heartbeat": 9e6, "error": "lost"},
-        {"started": 0.0, "heartbeat": 1e3},
+        {"started": 0.0, "heartbeat": 1e3, "resumes": False},
     ],
     ids=["killed", "0.4.0"],
 )

@@ -7,6 +7,7 @@ import pytest
 from script_attempts import attempt
 
 import structlearn
+from structlearn.hpc.files.record_reader import read_record
 from structlearn.hpc.script.protocol import ScriptLog
 from structlearn.hpc.script.script_record import ScriptRecord
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
@@ -17,7 +18,6 @@ from structlearn.jobs.sweep.search.results import Objective, mean_result, read_p
 from structlearn.jobs.sweep.search.tpe.sampler import Result
 from structlearn.jobs.sweep.search.tpe.state import SearchState
 from structlearn.jobs.sweep.search.tuning import cell
-from structlearn.jobs.sweep.state.reselection import read_record
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 

@@ -23,13 +23,13 @@ from structlearn.analysis.report_options import read_options
 from structlearn.analysis.run_selection import arrange_records
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.study_sections import build_study_sections
+from structlearn.hpc.files.record_reader import read_record
 from structlearn.hpc.run_folder import read_status, try_lock_folder
 from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.state import selection_rule
-from structlearn.jobs.sweep.state.reselection import read_record
 from structlearn.migrations.record_marks import read_marks
 from tests.support.note_texts import printed
 from tests.support.stepped_cluster import KilledError, SteppedCluster

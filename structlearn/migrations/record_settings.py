@@ -18,7 +18,6 @@ NEWER: Final[dict[str, object]] = {
     "data.day_first": None,
     "data.decimal": None,
     "data.header": None,
-    "data.legacy_reader": True,
     "data.missing": None,
     "data.standardize_targets": False,
     "data.unlabelled": "refuse",
@@ -58,9 +57,7 @@ NEWER_IN_LISTS: Final[dict[str, dict[str, object]]] = {
 INSTEAD: Final[dict[str, str]] = {"share": "strength", "first_layer": "layers"}
 """Keys of these that mean nothing where another key is given, which they stand in for."""
 
-USER_FILE_DATASETS: Final = ("images", "tabular", "text", "tokens")
-"""The kinds of data with a custom `root`, for old records that lack `has_user_root`. Add no new kind here."""
-
+_REMOVED_KEY: Final = "data.legacy_reader"
 _BUCKET_KEY: Final = "exchange.bucket_mb"
 _EARLIER_BUCKET_MB: Final = 2.0
 """The default before null. Runs with either are one setting, as they have one identity."""
@@ -74,6 +71,8 @@ def upgrade_settings(
         configs = [{key: _as_before(value) for key, value in config.items()} for config in configs]
     flat = [flatten(config, "") for config in configs]
     _fill_added_keys(flat, added_keys, flatten)
+    for config in flat:
+        config.pop(_REMOVED_KEY, None)
     if any(config.get(_BUCKET_KEY) == _EARLIER_BUCKET_MB for config in flat):
         for config in flat:
             if _BUCKET_KEY in config and config[_BUCKET_KEY] is None:
