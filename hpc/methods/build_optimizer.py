@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.method_checks import method_problems
 from structlearn.hpc.config.checks.optimizer_checks import optimizer_problems
-from structlearn.hpc.config.default_sets import CLIPS_BY_FAN_IN
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import AutoExchange, CustomExchangeSection, Sync
 from structlearn.hpc.config.sections.optimizer import (
@@ -53,7 +52,6 @@ from structlearn.methods.options import initial_decay
 from structlearn.tasks.batch_tree import iter_tensors
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
-from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.torch_utils.sparse_gradients import densify_gradients
 from structlearn.training.compatibility import check_optimizer, summarize_optimizer, zeroes_state
@@ -113,8 +111,6 @@ def build_checked_optimizer(
     takes_own_steps = not isinstance(config.exchange, Sync | AutoExchange | CustomExchangeSection)
     draws = Draws(config.seed, comm.rank if takes_own_steps else 0, config.compute.deadline_s)
     optimizer = build_optimizer(config.optimizer, model, config.seed, comm.rank, user, method, findings, draws)
-    if not CLIPS_BY_FAN_IN.is_in(config.defaults_version):
-        optimizer_traits(optimizer).use_uncorrected_steps()
     # A class's own defaults, such as its weight decay, show only now.
     summary = summarize_optimizer(optimizer, config.optimizer.name, tries_reset=zeroes_state(config.exchange))
     problems = list(method_problems(config, None, method, summary))

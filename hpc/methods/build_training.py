@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 from structlearn import methods
 from structlearn.arguments.option_error import OptionError
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
-from structlearn.hpc.config.default_sets import ADAPTS_TO_OUTPUTS
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig, TokenModel
@@ -192,7 +191,6 @@ def build_training(
         steps=steps,
         batch_size=config.data.batch_size,
         will_shard=config.compute.shard > 1,
-        adapts_to_outputs=ADAPTS_TO_OUTPUTS.is_in(config.defaults_version),
     )
     training = TrainingCore(model, list(methods.values()), setting, seed=config.seed)
     check_head_is_trained(training.model, frozen)

@@ -1,5 +1,6 @@
 """Base class of the optimizers with one learning rate per unit, including the handling of diverged units."""
 
+import logging
 import warnings
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
@@ -10,7 +11,6 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
-from structlearn._compat.method_states import upgrade_alrao_group
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
 from structlearn.alrao.fan_in import find_fan_ins
 from structlearn.alrao.heads import Heads
@@ -21,6 +21,7 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive
 from structlearn.inspection.unit_table import UnitTable, build_unit_table, max_abs_per_unit
 from structlearn.inspection.weight_decay import Decay, no_decay_parameters
+from structlearn.migrations.method_states import ALRAO_MARK, upgrade_alrao_state
 from structlearn.structure import Cut
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 from structlearn.torch_utils.sparse_gradients import densify_gradients
@@ -99,7 +100,7 @@ class PerUnit(Optimizer, OptimizerTraits):
         self._delayed_flags = None if is_on_host(rates.to(device)) else DelayedFlags()
         lost = torch.zeros(len(rates), dtype=torch.bool, device=device)
         group = {"params": list(named.values()), "rates": rates.to(device), "lost": lost}
-        super().__init__([group], {"lr": 1.0, "clip_units": clip_units, "clips_by_fan_in": True, **defaults})
+        super().__init__([group], {"lr": 1.0, "clip_units": clip_units, **defaults})
         self.register_load_state_dict_pre_hook(self._check_unit_count)  # an earlier hook may prune the model
         self._initial_rates = rates.clone()
         """The rates on the host, as they were before any unit was lost."""
@@ -196,6 +197,7 @@ class PerUnit(Optimizer, OptimizerTraits):
     def state_dict(self) -> dict[str, Any]:
         """Return torch's state dict. On a device, its group also holds the flags of a divergence not yet handled."""
         state_dict = super().state_dict()
+        state_dict["param_groups"][0][ALRAO_MARK] = True
         pending = [] if self._delayed_flags is None else self._delayed_flags.pending()
         if any(map(any, pending)):
             state_dict["param_groups"][0]["pending_flags"] = pending
@@ -203,10 +205,12 @@ class PerUnit(Optimizer, OptimizerTraits):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict`, rates and lost units included."""
-        device, clip = self.param_groups[0]["rates"].device, self.param_groups[0]["clip_units"]
+        device = self.param_groups[0]["rates"].device
+        state_dict, warning = upgrade_alrao_state(state_dict, self.param_groups[0]["clip_units"])
         super().load_state_dict(state_dict)
+        if warning:
+            logging.getLogger("structlearn").warning(warning)
         for group in self.param_groups:
-            upgrade_alrao_group(group, clip)
             for key in ("rates", "lost", "start"):
                 group[key] = torch.as_tensor(group[key], device=device).clone()
             pending = group.pop("pending_flags", [])  # a CPU needs none: it sees the divergence in its next loss
@@ -276,11 +280,6 @@ class PerUnit(Optimizer, OptimizerTraits):
         group["lost"].zero_()
         self._broadcast_rates()
 
-    def use_uncorrected_steps(self) -> None:
-        """Cap the rates as if each unit, such as a whole head, were one output."""
-        self.param_groups[0]["clips_by_fan_in"] = False
-        self._broadcast_rates()
-
     def restart(self) -> None:
         """Treat the current weights as the initial ones. Lost units get their rates back."""
         (group,) = self.param_groups
@@ -338,9 +337,7 @@ class PerUnit(Optimizer, OptimizerTraits):
         self._rates = [group["rates"][index] for index in self._index]
         share = group["clip_units"]
         index = [self._table.index[name] for name in self._names]
-        # A hook may call this while an older state loads, before its group is upgraded.
-        fan_ins = find_fan_ins(self._model) if group.get("clips_by_fan_in") else None
-        self._clip = None if share is None else StepClipper(group["params"], index, share, fan_ins)
+        self._clip = None if share is None else StepClipper(group["params"], index, share, find_fan_ins(self._model))
 
     def _running_averages(self, parameters: list[Tensor], name: str) -> list[Tensor]:
         """Return the running average `name` of each parameter; it starts at 0."""

@@ -37,7 +37,7 @@ class StepClipper:
         parameters: Sequence[Tensor],
         index: Sequence[Tensor],
         share: float,
-        fan_ins: Mapping[Tensor, FanIn] | None = None,
+        fan_ins: Mapping[Tensor, FanIn],
     ) -> None:
         self._share = float(share)
         first = [int(each.flatten()[0]) if each.numel() else -1 for each in index]  # -1: of a removed block
@@ -46,7 +46,7 @@ class StepClipper:
             largest[first[position]] = position
         self._largest = [largest[unit] for unit in first]
         self._fan_ins = [
-            (fan_ins or {}).get(parameter) or FanIn(parameter.numel() / max(1, len(units.unique())))
+            fan_ins.get(parameter) or FanIn(parameter.numel() / max(1, len(units.unique())))
             for parameter, units in zip(parameters, index, strict=True)
         ]
         self._device = parameters[0].device

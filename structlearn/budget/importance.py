@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from structlearn._compat.method_states import upgrade_budget_state, upgrade_importance
 from structlearn.budget.cost_model import widths_of
 from structlearn.budget.cut_schedule import MAX_CUTS, CutSchedule
 from structlearn.budget.outgoing_weights import OutgoingWeights
@@ -20,6 +19,7 @@ from structlearn.budget.shapes import REMOVAL_LOSS, REMOVAL_LOSS_FROM_SCRATCH
 from structlearn.budget.size_limit import SizeLimit
 from structlearn.budget.step_pruner import StepPruner
 from structlearn.budget.unit_scales import UnitScales, scaled_parameters
+from structlearn.migrations.method_states import upgrade_budget_state, upgrade_importance
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Cut, Plan, Structure
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms

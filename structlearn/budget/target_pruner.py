@@ -14,13 +14,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from structlearn._compat.method_states import upgrade_target_state
 from structlearn.budget.allocation import PREFERRED_MULTIPLE
 from structlearn.budget.cost_model import widths_of
 from structlearn.budget.cut_schedule import MIN_INTERVAL, CutSchedule
 from structlearn.budget.importance import MEMORY, TaylorImportance
 from structlearn.budget.size_limit import SizeLimit, keep_best
 from structlearn.budget.step_pruner import StepPruner
+from structlearn.migrations.method_states import upgrade_target_state
 from structlearn.penalties.penalty import existing_gradients
 from structlearn.pruning import Verdict
 from structlearn.pruning.cut_decision import Decision, absorption_shifts

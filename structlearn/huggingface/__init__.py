@@ -16,7 +16,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from transformers.trainer_utils import get_last_checkpoint
 
-from structlearn._compat.trainer_state import restore_trainer_leads
 from structlearn.arguments.signatures import read_signature
 from structlearn.budget import StepPruner
 from structlearn.huggingface.huggingface_job import OLD_TRANSFORMERS, JobCallback
@@ -24,11 +23,12 @@ from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.methods.unit_pruning import UnitRemoval
+from structlearn.migrations.trainer_checkpoint import upgrade_trainer_state
 from structlearn.regularizers import Shade, Variational
 from structlearn.regularizers.shadow import Shadowed
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.model_traits import model_traits
-from structlearn.torch_utils.restore_state import override_attribute
+from structlearn.torch_utils.restore_state import override_attribute, preserve_modes
 from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 from structlearn.training import Training
@@ -283,8 +283,13 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             )
         with safe_open(path, "pt") as file:
             state = unflatten_state(json.loads(file.metadata()["skeleton"]), load_file(path))
+        state = upgrade_trainer_state(state)
         self.run.load_state_dict(state, partial=True)
-        restore_trainer_leads(state, self.run.model, self._average)
+        if self._average is not None and state["leads"] is not None:
+            with preserve_modes(self.run.model):
+                self.run.model.train()
+                for name, lead in self._average.leads().items():
+                    lead.copy_(state["leads"].get(name, torch.zeros((), device="cpu")))
 
 
 def _check_arguments(trainer: Trainer) -> None:

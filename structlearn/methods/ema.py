@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING, Any, Literal
 
-from structlearn._compat.method_states import upgrade_moving_average
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Fraction, section
+from structlearn.migrations.method_states import upgrade_moving_average
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -140,10 +140,9 @@ class MovingAverage(WeightAverage):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
-        from structlearn.torch_utils.averaging_rules import averaged_tensors
         from structlearn.torch_utils.shards import shard_like
 
-        state = upgrade_moving_average(state, self.values, self.model, averaged_tensors)
+        state = upgrade_moving_average(state, self.values, self._names_by_key)
         values = state["values"]
         for name in self.values.keys() & values.keys():
             average = self.values[name]
@@ -151,6 +150,14 @@ class MovingAverage(WeightAverage):
             self.values[name] = average.copy_(saved) if average.shape == saved.shape else saved.to(average, copy=True)
         self.steps, self.frozen = int(state["steps"]), list(state["frozen"])
         self.is_outdated = bool(state.get("is_outdated"))
+
+    def _names_by_key(self) -> dict[str, str]:
+        """Return the name of each averaged tensor, by its key in the model's `state_dict`."""
+        from structlearn.torch_utils.averaging_rules import averaged_tensors
+
+        names = {id(tensor): name for name, tensor in averaged_tensors(self.model).items()}
+        tensors = self.model.state_dict(keep_vars=True)
+        return {key: names[id(tensor)] for key, tensor in tensors.items() if id(tensor) in names}
 
 
 def _float32_copy(value: "Tensor") -> "Tensor":

@@ -91,8 +91,6 @@ class Setting:
     """Whether the training shards the model itself, so that no device has room for a second one."""
     flop_counter: "Callable[[nn.Module, Example], dict[str, float]] | None" = None
     """For a pruner: returns the FLOPs of each module of a model; None: a plain forward pass counts them."""
-    adapts_to_outputs: bool = True
-    """Whether scaled layers may adapt to many outputs. False in a run whose set of defaults is older than that."""
 
     @property
     def example(self) -> "Example":

@@ -27,7 +27,7 @@ def add_scaling(
 
     if setting.is_pretrained(model):
         return scala.adopt(model, scaling=scaling, keep_function=True)
-    adapts = setting.adapts_to_outputs and (init_std is None or init_std < 1)
+    adapts = init_std is None or init_std < 1
     return scala.adopt(model, scaling=scaling, batch_norm=batch_norm, init_std=init_std or 1.0, adapt_to_outputs=adapts)
 
 
@@ -73,14 +73,14 @@ class Scaled(Method):
         if self.has_own_init_std and trained():
             yield "init_std", "it has no effect on a trained model, whose weights are kept; leave it out"
 
-    def outputs_warning(self, model: "nn.Module", setting: Setting) -> str:
+    def outputs_warning(self, model: "nn.Module") -> str:
         """Warn if a model with many outputs has got the published form."""
         from structlearn import scala
         from structlearn.scala.many_outputs import WARN_FROM_OUTPUTS
 
         published = [each for each in model.modules() if isinstance(each, scala.Scaled) and not each.adapts_to_outputs]
         outputs = max((layer.model_outputs for layer in published), default=1)
-        if outputs < WARN_FROM_OUTPUTS or not setting.adapts_to_outputs or self.init_std is None or self.init_std < 1:
+        if outputs < WARN_FROM_OUTPUTS or self.init_std is None or self.init_std < 1:
             return ""
         return (
             f"{self.name}: with init_std: {self.init_std:g}, the scaled layers have their published form, in which a "

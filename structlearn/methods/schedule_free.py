@@ -1,11 +1,11 @@
 """The `auto` and `schedule_free` methods: Schedule-Free training, with a learning rate that it chooses or is given."""
 
+from dataclasses import fields
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from pydantic import BeforeValidator, Field
 from pydantic_core import PydanticCustomError
 
-from structlearn._compat.auto_features import unsupported_options
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.auto_declarations import DECLARED_OPTIONS, Declarations
 from structlearn.arguments.used_values import IfNull
@@ -203,8 +203,9 @@ class auto(ScheduleFreeMethod):
 
     def overridden_options(self) -> "Iterator[tuple[str, str]]":
         """Yield the declarations that the rule cannot follow."""
-        for option in unsupported_options(self.rule, self):
-            yield option, f"rule {self.rule} does not have this option; leave out the option or the rule"
+        for option in fields(Declarations):
+            if self.rule < option.metadata["first_rule"] and getattr(self, option.name) != option.default:
+                yield option.name, f"rule {self.rule} does not have this option; leave out the option or the rule"
 
     def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
         from structlearn.schedule_free.auto_optimizer import AutoOptimizer

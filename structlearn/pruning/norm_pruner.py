@@ -2,7 +2,6 @@
 
 from typing import Any, Final, Literal
 
-from structlearn._compat.method_states import lacks_balanced_factors
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty, SparseGroupLasso
@@ -123,7 +122,7 @@ class Norm(PenaltyPruner):
 
     def load_rule_state(self, state: dict[str, Any]) -> None:
         """Continue with the usual factors if the saved training has had them."""
-        if lacks_balanced_factors(state, self.factors):
+        if self.factors == "balanced" and not state.get("is_balanced"):
             self.factors, self._built = "usual", None
 
     def _build_penalty(self) -> Penalty:

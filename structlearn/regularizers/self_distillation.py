@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from structlearn.inspection.is_pretrained import is_trained_matrix
 from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.replicas import Replicas
+from structlearn.migrations.method_states import upgrade_distillation_state
 from structlearn.regularizers.distillation import Distillation, FrozenTeacher, Prediction, has_teacher
 from structlearn.regularizers.feature_matching import FeatureMatching, remove_feature_hooks
 from structlearn.regularizers.output_layer import find_output_layer
@@ -228,11 +229,9 @@ class SelfDistillation(Distillation):
         if not state:
             self.remove()
             return
+        state = upgrade_distillation_state(state)
         self._register_hooks()
-        self.waits_for_cut, self.has_trained_outputs = (
-            bool(state["waits_for_cut"]),
-            bool(state.get("has_trained_outputs")),
-        )
+        self.waits_for_cut, self.has_trained_outputs = bool(state["waits_for_cut"]), bool(state["has_trained_outputs"])
         if state["teacher"] is None:
             self._teacher = None
             return

@@ -100,7 +100,7 @@ def adopt(
     for name, layer in layers.items():
         is_normalized = name in unnormalized or graph.feeds_batch_norm(name)
         std = init_std if is_normalized else 1.0
-        vars(layer).update(model_outputs=outputs, adapts_to_outputs=adapts, unadapted_init_std=std)
+        vars(layer).update(model_outputs=outputs, adapts_to_outputs=adapts)
         if adapts and (is_normalized or name in last):
             std = adapted_init_std(std, outputs, fan_in=layer.get_parameter("weight")[0].numel(), s2=rules[name][1])
         kind, ranks = SCALED[type(layer)], inputs.get(name)
@@ -137,7 +137,7 @@ def fold(layer: Scaled) -> nn.Module:
     del layer.scale
     for name in ("scaling", "s2", "tau_b2"):
         delattr(layer, name)
-    for name in ("init_std", "model_outputs", "adapts_to_outputs", "unadapted_init_std"):
+    for name in ("init_std", "model_outputs", "adapts_to_outputs"):
         vars(layer).pop(name, None)
     layer.__class__ = vars(layer).pop("plain", None) or layer.plain  # type: ignore[assignment]
     return layer

@@ -35,7 +35,6 @@ class Scaled(nn.Module):
             divided by it, so W starts the same, and SGD moves it 1 / init_std^2 times as fast.
         model_outputs: The number of the model's outputs, if :func:`structlearn.scala.adopt` has drawn the weights.
         adapts_to_outputs: Whether the layer has our form for that many (:mod:`structlearn.scala.many_outputs`).
-        unadapted_init_std: The `init_std` that it would have without that form.
     """
 
     plain: type[nn.Module]
@@ -50,7 +49,6 @@ class Scaled(nn.Module):
     init_std: float = 1.0
     model_outputs: int = 1
     adapts_to_outputs: bool = False
-    unadapted_init_std: float = 1.0
 
     def __init__(
         self, *sizes: Any, scaling: str = defaults.SCALING, s2: float = 2.0, tau_b2: float = 0.0, **options: Any

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
 
-from structlearn._compat.auto_features import PLAIN_RULE, has_special_steps, may_rotate_outputs, upgrade_optimizer
 from structlearn.arguments import method_defaults as defaults
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica
@@ -24,6 +23,12 @@ from structlearn.schedule_free.row_steps import ROW_STEPS, has_sparse_rows, miss
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.shards import is_sharded, local_shard, total_norm
 
+PLAIN_RULE: Final = 1
+"""The rule that takes the steps of `ScheduleFreeAdamW`, and so the rule for an optimizer of that class."""
+SPECIAL_STEPS_RULE: Final = 3
+"""From this rule on, 16-bit weights and sparse gradients have steps of their own."""
+MIN_OUTPUT_ROWS: Final = 512
+"""Rules 2 and 3 rotate a matrix's outputs only from so many rows in a step."""
 FULL_SHARE: Final = 0.2
 """The first value of 1 - beta, and without an opponent the highest."""
 DEFAULT_DECAY: Final = 0.1
@@ -145,7 +150,8 @@ class AutoOptimizer(ScheduleFreeAdamW):
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Take the rule that the groups show. `load_state_dict` calls this."""
         super().__setstate__(state)
-        upgrade_optimizer(vars(self))
+        is_plain = "lead_share" not in self.param_groups[0]
+        self.rule = PLAIN_RULE if is_plain else max(self.rule, PLAIN_RULE + 1)
 
     def explain(self) -> str:
         """Return what `auto` has decided: for each parameter, whether it counts as trained, why, and its rate."""
@@ -174,10 +180,10 @@ class AutoOptimizer(ScheduleFreeAdamW):
     # --- 16-bit weights and sparse gradients -----------------------------------------------------------
 
     def _is_compensated(self, parameter: Tensor) -> bool:
-        return has_special_steps(self.rule) and has_low_precision(parameter)
+        return self.rule >= SPECIAL_STEPS_RULE and has_low_precision(parameter)
 
     def _takes_row_steps(self, parameter: Tensor) -> bool:
-        return has_special_steps(self.rule) and has_sparse_rows(parameter) and parameter not in self.matrices
+        return self.rule >= SPECIAL_STEPS_RULE and has_sparse_rows(parameter) and parameter not in self.matrices
 
     def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
         """Return the state without a residual: torch.distributed.checkpoint fails if a checkpoint lacks it."""
@@ -270,7 +276,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         if parameter not in self.matrices or not parameter.numel():
             return {}
         blocks = block_lengths(parameter.shape, self.rows)
-        if not may_rotate_outputs(self.rule, self.rows):
+        if self.rule < 4 and self.rows < MIN_OUTPUT_ROWS:
             blocks.pop(OUTPUTS, None)
         return blocks
 

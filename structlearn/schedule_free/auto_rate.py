@@ -5,23 +5,26 @@ Rejected: trial runs at several rates, which repeat steps, and need several rank
 
 import logging
 import math
-import pkgutil
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from structlearn._compat.auto_features import OLD_RULES, PLAIN_RULE, rule_of_state, unsupported_options
+from structlearn.arguments.auto_declarations import Declarations
 from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.rate_control import NOTICE, RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
-from structlearn.schedule_free.auto_optimizer import AutoOptimizer
+from structlearn.migrations.auto_state import upgrade_hook_state
+from structlearn.schedule_free.auto_optimizer import PLAIN_RULE, AutoOptimizer
 from structlearn.schedule_free.last_good_state import LastGoodState
+from structlearn.schedule_free.old_rules.by_layer import LayerRule
+from structlearn.schedule_free.old_rules.by_loss import LossRule
+from structlearn.schedule_free.old_rules.by_model import ModelRule
 from structlearn.schedule_free.rate_probe import PROBE_STEPS, RateProbe
-from structlearn.schedule_free.rules.base import PROBE_EVERY, SUSPICIOUS, Declarations, Rule, is_measured
+from structlearn.schedule_free.rules.base import PROBE_EVERY, SUSPICIOUS, Rule, is_measured
 from structlearn.schedule_free.rules.by_inputs import InputsRule
 from structlearn.schedule_free.step_control import StepControl
 from structlearn.torch_utils.delayed_read import DelayedRead
@@ -33,6 +36,7 @@ EXPLODED: Final = 1000.0
 BACKOFF: Final = 3.0
 """Each recovery divides the learning rate by this."""
 MAX_RECOVERIES: Final = 5
+_RULES: Final[dict[int, type[Rule]]] = {rule.number: rule for rule in (LossRule, ModelRule, LayerRule, InputsRule)}
 
 
 @dataclass
@@ -47,13 +51,6 @@ class Health:
     """The step of the last good state."""
     diverged: bool = False
     recoveries: int = 0
-
-
-def _rule_class(number: int) -> type[Rule]:
-    if number == InputsRule.number:
-        return InputsRule
-    old_rule: type[Rule] = pkgutil.resolve_name(OLD_RULES[number])
-    return old_rule
 
 
 class AutoRate(LastGoodState, RateControl):
@@ -101,7 +98,7 @@ class AutoRate(LastGoodState, RateControl):
         self._step_control: StepControl | None = None
 
     def _create_rule(self, number: int, ranks: Collectives) -> Rule:
-        rule = _rule_class(number)(self.model, self.declared)
+        rule = _RULES[number](self.model, self.declared)
         rule.inspect_weights(ranks, pretrained=self.pretrained)
         return rule
 
@@ -421,16 +418,19 @@ class AutoRate(LastGoodState, RateControl):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
+        state = upgrade_hook_state(state)
         super().load_state_dict(state)
-        if self._step_control is not None:
-            optimizer = self._step_control.optimizer
-            optimizer.rule = rule_of_state(state, optimizer.rule)
-        for option in unsupported_options(self.rule.number, self.declared):
-            self.report(
-                logging.WARNING,
-                f"auto: this training began with rule {self.rule.number}, which ignores the option {option}; to "
-                f"use it, load only the model's weights",
-            )
+        # The optimizer has loaded its groups, which show only whether the rule is the plain one.
+        if self._step_control is not None and self._step_control.optimizer.rule != PLAIN_RULE:
+            self._step_control.optimizer.rule = int(state["rule"])
+        number = self.rule.number
+        for option in fields(Declarations):
+            if number < option.metadata["first_rule"] and getattr(self.declared, option.name) != option.default:
+                self.report(
+                    logging.WARNING,
+                    f"auto: this training began with rule {number}, which ignores the option {option.name}; to "
+                    f"use it, load only the model's weights",
+                )
         saved_scale = state.get("lr_scale", self.declared.lr_scale)
         if saved_scale != self.declared.lr_scale:
             self.report(

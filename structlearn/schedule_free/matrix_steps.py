@@ -15,8 +15,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from structlearn._compat.auto_features import upgrade_stack
 from structlearn.interfaces.replicas import Replicas
+from structlearn.migrations.auto_state import upgrade_stack_state
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.row_shards import RowShard
 from structlearn.torch_utils.shards import local_shard
@@ -118,9 +118,6 @@ class MatrixStack:
         self.floors = torch.full((len(parameters), 1, 1), eps**2, dtype=dtype, device=first.device)
         self.has_added_floors = False
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(upgrade_stack(state))
-
     def begin_step(self, squares_of: Callable[[Tensor], Tensor]) -> None:
         """Count a step, and add each matrix's floor to its mean squares, unless they have it."""
         self.steps += 1
@@ -136,7 +133,7 @@ class MatrixStack:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
-        state = upgrade_stack(state)
+        state = upgrade_stack_state(state)
         self.steps, self.has_added_floors = int(state["steps"]), state["has_added_floors"]
         for own, saved in zip(self.state_dict()["tensors"], state["tensors"], strict=True):
             own.copy_(saved)

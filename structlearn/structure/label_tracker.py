@@ -30,9 +30,8 @@ Trait = Literal["attention", "normalized", "norm_groups", "grouped", "sliced", "
 is a whole group of a GroupNorm. "grouped": each is several channels that a reshape puts together. "sliced": their axis
 is taken apart by index, which only heads survive. "indirect": they pass an operator that convolutional and recurrent
 networks do without. "extended": they are a recurrent state that is an argument, or pass graph operators, sampling,
-equal slices, a maximum, a dot product, an in-place sum or a rule marked so. Earlier releases left these whole. They
-count as "width", so that the methods which add parameters for each set of channels still build the models of their
-checkpoints.
+equal slices, a maximum, a dot product, an in-place sum or a rule marked so. They count as "width", so that the
+methods which add parameters for each set of channels add none for them. Stored models have none there.
 """
 RIGID_REASON: Final = "it meets an axis of the input, or another of fixed length"
 EXTENDED_REASON: Final = "they are cut only if units includes width"

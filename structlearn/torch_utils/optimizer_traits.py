@@ -58,9 +58,6 @@ class OptimizerTraits:
         """Return a context in which changes of the parameters count as part of the last step."""
         return nullcontext()
 
-    def use_uncorrected_steps(self) -> None:
-        """Step as before version 0.7.0, in a run whose set of defaults is that old."""
-
     def inspect_weights(self) -> None:
         """Treat the current weights as the initial ones, because they were loaded or rewound."""
 

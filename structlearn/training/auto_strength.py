@@ -7,6 +7,7 @@ rule.
 """
 
 import copy
+import logging
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -15,8 +16,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from structlearn._compat.method_states import upgrade_strength_history
 from structlearn.interfaces.process_group import Collectives
+from structlearn.migrations.method_states import upgrade_strength_state
 from structlearn.training.loss_mean import LossMean
 from structlearn.training.strength_guard import StrengthGuard
 from structlearn.training.strength_knobs import Knob
@@ -100,7 +101,7 @@ class AutoStrength:
         """Forget all losses and scores, and return to the first strengths."""
         self._history = _History(self._prior_gap, self._prior_gap, {each.name: 0.0 for each in self._knobs})
         self._losses = LossMean()
-        self._guard = type(self._guard)()
+        self._guard = StrengthGuard()
         self._set(
             {each.name: 0.0 if each.needs_batch else self._strength(each, each.measure()) for each in self._knobs}
         )
@@ -186,16 +187,17 @@ class AutoStrength:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the result of :meth:`state_dict`. Raises ValueError if other strengths were automatic in it."""
-        from structlearn._compat.unguarded_strength import load_strength_guard  # it imports this package
-
         if (saved := sorted(state.get("strengths", ()))) != sorted(self.strengths):
             raise ValueError(
                 f"the state has auto for {', '.join(saved) or 'no strength'}, and this training for "
                 f"{', '.join(self.strengths) or 'none'}; give the options that it was saved with"
             )
         if self._knobs:
-            self._history = _History(**copy.deepcopy(upgrade_strength_history(state["history"])))
-            self._guard = load_strength_guard(state)
+            state, warning = upgrade_strength_state(state)
+            if warning:
+                logging.getLogger("structlearn").warning(warning)
+            self._history = _History(**copy.deepcopy(state["history"]))
+            self._guard = StrengthGuard(**state["guard"])
             self._losses.load_state_dict(state["losses"])
             for each in self._knobs:
                 each.load_state_dict(state["knobs"][each.name])

@@ -29,7 +29,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from structlearn._compat.earlier_layers import convert_again, method_of_state, replace_parameters
 from structlearn.budget import BudgetPruner, StepPruner
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
@@ -71,6 +70,7 @@ from structlearn.training.model_copies import ModelCopies
 from structlearn.training.model_export import ModelExporter
 from structlearn.training.notices import log_message
 from structlearn.training.optimizer_hooks import OptimizerHooks
+from structlearn.training.saved_options import convert_again, method_of_state, replace_parameters
 from structlearn.training.state_check import check_same_sets
 from structlearn.training.strength_knobs import find_knobs
 from structlearn.training.training_inputs import TrainingInputs
@@ -223,7 +223,7 @@ class TrainingCore:
         check_optimizer(optimizer, self.model, self.methods, has_run=self.setting.has_run)
         self._samples = samples or self.example_on_device
         for method in self.methods:
-            if isinstance(method, Scaled) and (warning := method.outputs_warning(self.model, self.setting)):
+            if isinstance(method, Scaled) and (warning := method.outputs_warning(self.model)):
                 (warn or self.warn)(warning)
         if self.unit_removal is not None and not self.setting.has_run:
             assert self.unit_removal.size_target is not None
@@ -621,7 +621,7 @@ class TrainingCore:
                 replace_parameters(optimizer, self.model, parameters, create_optimizer)
                 self._optimizer_hooks.acting = self._create_step_hooks(optimizer)
             reserve_for_optimizer(self.model, optimizer)
-        method, units = self.unit_removal, tuple(state.get("units", ["channels"]))
+        method, units = self.unit_removal, tuple(state["units"])
         if method is None or (method.units == units and not has_new_layers):
             return
         assert self.structure is not None

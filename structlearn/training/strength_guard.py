@@ -58,7 +58,7 @@ class StrengthGuard:
             return 0.0
         return gap * (1 - shortfall / tolerance)
 
-    def safe_gap(self, knob: Knob, gap: float, samples: int | None, rise: float, /) -> float:
+    def safe_gap(self, knob: Knob, gap: float, samples: int | None, rise: float) -> float:
         """Return the allowed gap, reduced for few samples and by the `rise` of the validation loss, from 0 to 1."""
         gap = self.allowed_gap(knob, gap) * knob.safe_fraction(samples)
         return gap if knob.shrinks_weights else gap * (1 - rise)

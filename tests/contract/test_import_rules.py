@@ -71,9 +71,6 @@ PLANTED = {
     "inside jobs.sweep": [
         ("jobs/sweep/search/results.py", "import structlearn.jobs.sweep.planning.plan"),
     ],
-    "the old rules of auto build on schedule_free, which does not import them": [
-        ("structlearn/schedule_free/matrix_steps.py", "import structlearn._compat.auto.single_stack"),
-    ],
     "only prepare and optimizer reach hpc through lazy names": [
         ("structlearn/training/core.py", "from structlearn import RunError"),
     ],

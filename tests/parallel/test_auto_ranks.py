@@ -163,8 +163,8 @@ def total(run):
 if __name__ == "__main__":
     from auto_runs import SMALL
 
-    from structlearn._compat.auto import probe
     from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.schedule_free.old_rules import probe
 
     RULE = SMALL["optimizer"]["rule"] = int(sys.argv[3])
     world = connect_ranks(60.0)

@@ -24,6 +24,7 @@ from structlearn.hpc.methods.optim.state_encoding import PLAIN_TYPES, StateEncod
 from structlearn.hpc.methods.optim.weight_copies import WeightCopies
 from structlearn.hpc.methods.torch_state import match_parameter_strides
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.migrations.custom_optimizer_state import upgrade_part_entry
 from structlearn.structure import Cut
 from structlearn.structure.surgery import cut_state, like_shape
 
@@ -192,8 +193,8 @@ class CustomPart:
         return all(type(index) is int and index < len(self._shapes) for index in indices)
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        """Restore what :meth:`state_dict` returned, or an earlier version has saved."""
-        ours = saved.get(_OURS, {})
+        """Restore what :meth:`state_dict` returned."""
+        ours = upgrade_part_entry(saved.get(_OURS))
         decoder = StateDecoder(self.graph(), saved, follows_loader=self.findings.saving != "attributes")
         if "own" not in ours:
             encoded = {key: value for key, value in saved.items() if key != _OURS}
@@ -206,7 +207,7 @@ class CustomPart:
             decoder.restore_attributes(ours["attributes"])
         else:
             match_parameter_strides(self.optimizer)
-        self.copies.load_state_dict(ours.get("copies", {"relative": []}))
+        self.copies.load_state_dict(ours["copies"])
         self.lost = decoder.lost
 
     def _new_state_dict(self) -> Any:

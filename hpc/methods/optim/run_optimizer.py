@@ -12,6 +12,7 @@ from structlearn.hpc.methods.optim.adapted_rates import AdaptedRates
 from structlearn.hpc.methods.optim.custom_part import CustomPart
 from structlearn.hpc.methods.optim.gradient_graph import GradientGraph
 from structlearn.hpc.methods.optim.step_generators import Draws, StepGenerators
+from structlearn.migrations.custom_optimizer_state import upgrade_run_optimizer_state
 from structlearn.structure import Cut
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
@@ -189,10 +190,11 @@ class RunOptimizer(CombinedOptimizer, OptimizerTraits):
         return {**super().state_dict(), "rates": self.rates.state_dict(), "steps": self.steps}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load the result of :meth:`state_dict`, or that of a plain `CombinedOptimizer`."""
+        """Load the result of :meth:`state_dict`."""
+        state_dict = upgrade_run_optimizer_state(state_dict)
         super().load_state_dict(state_dict)
-        self.steps = state_dict.get("steps", 0)
-        if "rates" in state_dict:
+        self.steps = state_dict["steps"]
+        if state_dict["rates"] is not None:
             self.rates.load_state_dict(state_dict["rates"])
         for part in self.custom_parts:
             if part.lost:

@@ -87,6 +87,6 @@ class WeightCopies:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what :meth:`state_dict` returned. The next step gives the state the form that this run needs."""
         self._relative = list(state["relative"])
-        self.has_nested_state |= bool(state.get("nested"))  # the trial of a single rank does not look for copies
+        self.has_nested_state |= bool(state["nested"])  # the trial of a single rank does not look for copies
         if self._tried is not None:
             self._labels = list(dict.fromkeys([*self._labels, *self._relative]))

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_positive
+from structlearn.migrations.method_states import upgrade_shade_averages
 from structlearn.regularizers.output_layer import OutputLayer, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 from structlearn.regularizers.shade.average_updates import AverageUpdate, UpdateQueue, apply_update
@@ -52,10 +53,9 @@ class Averages(nn.Module):
         self.register_buffer("mean1", torch.full((units,), 1.0))
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *arguments: Any, **keywords: Any) -> None:
-        """Start anew if the state has averages by position, as up to 0.6.0 behind the switches of ShrinkNets."""
-        for name, own in self.named_buffers():
-            if self.axis == -1 and state_dict.get(prefix + name, own).shape != own.shape:
-                state_dict[prefix + name] = own
+        if self.axis == -1:
+            initial = {prefix + name: own for name, own in self.named_buffers()}
+            state_dict.update(upgrade_shade_averages(state_dict, initial))
         super()._load_from_state_dict(state_dict, prefix, *arguments, **keywords)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Averages:

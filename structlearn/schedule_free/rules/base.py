@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.arguments.auto_declarations import Declarations as Declarations  # noqa: PLC0414  pickles name it here
+from structlearn.arguments.auto_declarations import Declarations
 from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.replicas import Replicas
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW

@@ -22,6 +22,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn.arguments.auto_declarations import Declarations
 from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.replicas import Replicas
 from structlearn.schedule_free.account import Decision, describe_layers, summarize
@@ -47,7 +48,6 @@ from structlearn.schedule_free.rate_rule import (
 )
 from structlearn.schedule_free.row_count import linear_probe
 from structlearn.schedule_free.row_steps import has_sparse_rows
-from structlearn.schedule_free.rules.base import Declarations
 from structlearn.schedule_free.rules.controlled import ControlledRule
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
@@ -367,7 +367,7 @@ class InputsRule(ControlledRule):
         super().load_state_dict(state)
         self._load_facts(state["parameters"])
         self._rows, self._linear_probe_rate = state["rows"], state["linear_probe_rate"]
-        self.control.load_row_assumption(state.get("control") or {})
+        self.control.load_row_assumption(state["control"] or {})
         self._rank_factor = RankFactor(**state["rank_factor"])
         self._apply_declaration()
 

@@ -88,5 +88,5 @@ class ControlledRule(Rule):
 
     def resume(self, state: dict[str, Any]) -> None:
         """Load the control's state."""
-        if state.get("control"):
+        if state["control"]:
             self.control.load_state_dict(state["control"])

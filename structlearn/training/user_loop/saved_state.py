@@ -7,15 +7,11 @@ from typing import Any
 
 from torch.optim import Optimizer, preserve_state_dtype_on_load
 
-from structlearn._compat.earlier_layers import (
-    methods_with_attention,
-    restore_init_std,
-    undo_output_adaptation,
-)
-from structlearn._compat.method_states import add_default_auto, lacks_default_auto, upgrade_loop_state
+from structlearn.migrations.loop_state import upgrade_loop_state
 from structlearn.scala.layer_conversion import adapted_outputs
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.shards import copy_if_sharded
+from structlearn.training.saved_options import keep_published_scaling, methods_with_attention
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
 from structlearn.training.user_loop.packed_state import pack_methods_state, unpack_methods_state
@@ -83,18 +79,17 @@ class SavedState:
     def load_state_dict(self, state: dict[str, Any], *, partial: bool) -> None:
         """Load the result of :meth:`state_dict`. A `partial` one lacks the optimizer, and tensors of the model."""
         loop, optimizer = self._loop, self._core.active_optimizer
-        is_from_sgd = self.has_default_auto and lacks_default_auto(state, self._method_names)
+        state = upgrade_loop_state(state)
+        is_from_sgd = self.has_default_auto and list(state["methods"]) == self._method_names[1:]
         if is_from_sgd:
-            state = {**state, "methods": self._method_names}
+            state["methods"] = self._method_names
         self.check_fits(state, partial=partial)
         with loop.training_weights():
             loop.pruned.discard()
             self._load_shape(state)
             loop.model.load_state_dict(state["model"], strict=not partial)
-            restore_init_std(loop.model)
             if is_from_sgd:
-                of_auto = (self._core.rate_control, loop.evaluation)
-                state["acting"] = add_default_auto(state["acting"], self._core.acting, of_auto, self._core.warn)
+                state["acting"] = self._add_default_auto(state["acting"])
             elif not partial and optimizer is not None:
                 loop.arrange_parameters(state)
                 with (
@@ -105,6 +100,15 @@ class SavedState:
             self._load_methods(state)
             loop.loads.resume({} if partial else None)
 
+    def _add_default_auto(self, saved: list[Any]) -> list[Any]:
+        """Return the states of all step hooks, given those of a training without `auto`, whose hooks start afresh."""
+        self._core.warn(
+            "this state was trained without auto, which is the default optimizer now and continues from its weights; "
+            "to continue as before, call run.optimizer(torch.optim.SGD, lr=1)"
+        )
+        of_auto, states = (self._core.rate_control, self._loop.evaluation), iter(saved)
+        return [hook.state_dict() if hook in of_auto else next(states) for hook in self._core.acting]
+
     def _load_shape(self, state: dict[str, Any]) -> None:
         """Cut the model as the saved one was."""
         if self._core.awaits_example and "first_batch" in state:
@@ -114,8 +118,8 @@ class SavedState:
         elif self._core.awaits_example and state["pruner"]:
             raise ValueError("this state is from structlearn.prepare, and lacks the example; resume with prepare")
         self._loop.restore_options(state)
-        if not state.get("adapted_outputs"):
-            undo_output_adaptation(self._core.model)
+        if "adapted_outputs" not in state:
+            keep_published_scaling(self._core.model)  # its weights may be loaded already, and the cuts rescale them
         # A teacher and the models of earlier sizes are copies of the model from before its later cuts.
         self._core.load_regularizers(state)
         if self._loop.sizes is not None:
@@ -125,7 +129,9 @@ class SavedState:
 
     def _load_methods(self, state: dict[str, Any]) -> None:
         """Load the methods' state, once the model has its shape and the optimizer its state."""
-        loop, state = self._loop, upgrade_loop_state(state)
+        loop = self._loop
+        if "adapted_outputs" not in state:
+            self._follow_unadapted_state()
         self._core.cuts.load_state_dict(state)
         for hook, hook_state in zip(self._core.acting, state["acting"], strict=True):
             hook.load_state_dict(hook_state)
@@ -136,6 +142,16 @@ class SavedState:
         loop.loads.has_stepped = bool(state["has_stepped"])
         loop.lacks_state = False
         loop.takes_turns = state.get("takes_turns", False)
+
+    def _follow_unadapted_state(self) -> None:
+        """Keep the published form of scaled layers if the loaded model has it. Otherwise warn if they adapt now."""
+        keep_published_scaling(self._loop.model)
+        if outputs := adapted_outputs(self._loop.model):
+            self._core.warn(
+                f"the scaled layers of this state were not adapted to the model's {outputs:,} outputs. The model keeps "
+                f"its function, but ScaLP's penalty is weaker from now on, and each layer gets the adapted scaling at "
+                f"its next cut. If the state has the published form, give init_std=1 to continue as before"
+            )
 
     # --- inside the optimizer's state dict -------------------------------------------------------------
 
@@ -164,7 +180,7 @@ class SavedState:
         if self._is_optimizer_plain:
             return
         unpack_methods_state(saved)
-        state = saved.get(METHODS_KEY)
+        state = upgrade_loop_state(saved[METHODS_KEY]) if METHODS_KEY in saved else None
         if state is None and self._is_of_another_optimizer(saved, optimizer):
             self._core.warn(
                 "the state_dict that was loaded is that of another kind of optimizer, so it is ignored, and the "

@@ -15,7 +15,6 @@ import time
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 from cases import PARTS
 from far_cases import TASKS, far_end
@@ -29,7 +28,7 @@ RESULTS = ["ranks", "failed", "answer_epoch", "valid_accuracy", "test_accuracy",
 FAR_RESULTS = ["test_r2", "parameters", "optimizer", "warnings"]
 CORES = 2
 DEFAULTS = 4
-"""The set of defaults that made the committed results. Only the cap on Alrao's steps is that of the newest set."""
+"""The set of defaults that made the committed results."""
 
 
 def rows(path: Path) -> ResumableCsv:
@@ -65,11 +64,9 @@ def train(values: dict[str, Any], defaults: int | None, comm: Any, run_dir: Path
 def take_part(cases: Path, results: Path) -> None:
     """Train, on the ranks of a launcher, the runs that a file lists."""
     from structlearn.hpc.comm.connect import connect_ranks
-    from structlearn.hpc.config.default_sets import CLIPS_BY_FAN_IN, DEFAULT_SETS
 
     comm = connect_ranks(600)
-    with_todays_cap = patch.dict(DEFAULT_SETS, {DEFAULTS: (*DEFAULT_SETS[DEFAULTS], CLIPS_BY_FAN_IN)})
-    with tempfile.TemporaryDirectory() as folder, with_todays_cap:
+    with tempfile.TemporaryDirectory() as folder:
         for number, line in enumerate(cases.read_text(encoding="utf-8").splitlines()):
             part, name, seed, values, ranks = json.loads(line)
             told = comm.all_gather(folder, "choose a folder")[0]

@@ -113,8 +113,6 @@ def test_an_average_of_a_model_that_still_learns_fast_gets_a_warning(key, tmp_pa
     assert not lagging_average_warning(resolve_config({}), steps, np.array([8.0, 4.0, 2.0, 1.0]))
 
 
-def test_a_run_with_earlier_defaults_keeps_the_published_sequence(tmp_path):
-    pruning = {"name": "scalp", "init_std": 0.1}
-    accuracy, warnings = train(tmp_path, pruning=pruning, defaults_version=14, **SGD)
-    assert accuracy < 0.1
-    assert not any("init_std" in text for text in warnings)
+def test_scaled_layers_adapt_under_every_set_of_defaults(tmp_path):
+    accuracy, _ = train(tmp_path, pruning={"name": "scalp", "init_std": 0.1}, defaults_version=14, **SGD)
+    assert accuracy > 0.8

@@ -107,28 +107,6 @@ def test_the_inputs_of_gpt2s_layers_are_their_rows():
     assert rates["weight"] == pytest.approx(cap(start["weight"].T, gradients["weight"].T), rel=1e-4)
 
 
-def test_a_state_from_before_the_correction_keeps_its_cap():
-    model = alrao.Alrao(nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 100)))
-    optimizer = alrao.SGD(model, lr_min=1e6, lr_max=1e6, clip_units=SHARE)
-    state = copy.deepcopy(optimizer.state_dict())
-    del state["param_groups"][0]["clips_by_fan_in"]
-    optimizer.load_state_dict(state)
-    gradients, start, rates = capped_step(model, optimizer=optimizer)
-    expected = cap(start["model.1.weight"].flatten(1), gradients["model.1.weight"].flatten(1))
-    assert rates["model.1.weight"] == pytest.approx(expected, rel=1e-3)
-
-
-def test_a_state_from_before_the_correction_starts_a_stage_with_other_methods():
-    def optimizer(*more):
-        model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 3))
-        return structlearn.prepare(model, methods.alrao(), *more, example=torch.randn(2, 4)).optimizer()
-
-    state, later = optimizer().state_dict(), optimizer(methods.ema())
-    del state["param_groups"][0]["clips_by_fan_in"]
-    later.load_state_dict(state)
-    assert later.param_groups[0]["clips_by_fan_in"] is False
-
-
 @pytest.mark.parametrize("method", [methods.alrao, methods.alrao_adam])
 def test_a_users_loop_takes_the_fan_in_also_with_one_head_left(method):
     model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 100))

@@ -234,6 +234,17 @@ def test_a_resumed_trainer_ends_with_the_same_model(kind, names, tmp_path):
     torch.testing.assert_close(*(each.export_model().state_dict() for each in runs), rtol=0, atol=0)
 
 
+def test_the_leads_in_a_checkpoint_with_the_training_weights_give_the_average(tmp_path, monkeypatch):
+    run = prepared("bert", m.schedule_free())
+    trainer = trainer_of(run, "bert", tmp_path, save_strategy="epoch")
+    trainer.train()
+    name, weight = list(run.model.train().named_parameters())[-1]
+    leads, expected = {name: torch.ones_like(weight)}, weight.detach() - 1
+    monkeypatch.setattr("structlearn.huggingface.upgrade_trainer_state", lambda state: state | {"leads": leads})
+    trainer._load_methods(tmp_path / "checkpoint-2")
+    torch.testing.assert_close(run.export_model().get_parameter(name), expected)
+
+
 @pytest.mark.parametrize(
     ("kind", "names"), [("gpt2", "magnitude ema"), ("bert", "magnitude ema alrao"), ("gpt2", "magnitude schedule_free")]
 )

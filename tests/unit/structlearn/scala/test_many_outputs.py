@@ -8,7 +8,6 @@ from torch import nn
 
 import structlearn
 from structlearn import methods, scala
-from structlearn._compat.earlier_layers import undo_output_adaptation
 from structlearn.scala import many_outputs
 
 X = torch.linspace(-1, 1, 8 * 6).view(8, 6)
@@ -93,15 +92,16 @@ def test_a_loaded_state_continues_in_its_own_form(saved_std):
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["model first", "optimizer first"])
-def test_the_two_state_dicts_of_an_unadapted_training_continue_in_its_form(order):
-    saved, _ = prepared(1000, methods.scalp(init_std=0.1))
-    undo_output_adaptation(saved.model)
-    saved.pruner.cut(saved.pruner.plan(), saved.active_optimizer)  # gives the layers the sequence of that form
+def test_the_two_state_dicts_of_a_published_training_continue_in_its_form_or_warn(order, caplog):
+    saved, _ = prepared(1000, methods.scalp(init_std=1.0))
+    saved.pruner.cut(saved.pruner.plan(), saved.active_optimizer)
     run, optimizer = prepared(1000, methods.scalp(init_std=0.1))
     for target, source in [(run.model, saved.model), (optimizer, saved.active_optimizer)][::order]:
         target.load_state_dict(source.state_dict())
-    torch.testing.assert_close(run.model[-1].sigma(), scala.scaling("sqrt_log", len(run.model[-1].scale), s2=1.0))
-    assert run.pruner.max_pressure == 1
+    torch.testing.assert_close(run.model.eval()(X), saved.model.eval()(X))
+    is_model_first = order == 1
+    assert (run.pruner.max_pressure == 1) == is_model_first
+    assert ("were not adapted" in caplog.text) != is_model_first
 
 
 def test_a_published_state_loads_before_there_is_an_optimizer():

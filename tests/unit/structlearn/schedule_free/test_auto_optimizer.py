@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 import structlearn
 from structlearn import methods as m
 from structlearn import schedule_free
-from structlearn.schedule_free.rate_probe import RateProbe
+from structlearn.schedule_free.old_rules.probe import probe_model
 from structlearn.torch_utils.state_tree import flatten_state
 
 INPUTS = torch.randn(16, 32, 6, generator=torch.Generator().manual_seed(0))
@@ -164,7 +164,7 @@ def test_masks_do_not_make_a_model_look_pretrained():
     model = nn.Sequential(nn.Linear(200, 128), nn.ReLU(), nn.Linear(128, 3))
     inputs = torch.rand(32, 200) * torch.rand(200) ** 4
     run = started(m.auto(), m.snip(share=0.95), model=model, example=inputs, batches=[(inputs, CLASSES[0])])
-    assert RateProbe.from_model(run.model, pretrained=None).pretrained
+    assert probe_model(run.model, pretrained=None).pretrained
     assert not run.rate_control.probe.pretrained
 
 

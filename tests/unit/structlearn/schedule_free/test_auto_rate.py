@@ -14,7 +14,9 @@ import structlearn
 from structlearn import methods as m
 from structlearn.schedule_free import AutoRate
 from structlearn.schedule_free import rate_probe as rule
-from structlearn.schedule_free.auto_rate import BACKOFF, CHECK_EVERY, MAX_RECOVERIES, PROBE_EVERY, SNAPSHOT_EVERY
+from structlearn.schedule_free.auto_rate import BACKOFF, MAX_RECOVERIES, PROBE_EVERY, SNAPSHOT_EVERY
+from structlearn.schedule_free.old_rules.probe import LOSS_SHARE
+from structlearn.schedule_free.rules.base import CHECK_EVERY
 
 INPUTS = 10 * torch.randn(8, 16, 24, generator=torch.Generator().manual_seed(0))
 CLASSES = INPUTS[..., :3].argmax(-1)
@@ -69,7 +71,7 @@ def test_under_rule_1_the_first_rate_comes_from_the_first_losses_and_the_gradien
 
     run = train(prepared(m.auto(rule=1)), 2 * PROBE_EVERY, backward=backward)
     loss = rule.DEFAULT_LOSS if kind == "own loss" else sum(losses[:PROBE_EVERY]) / PROBE_EVERY
-    assert run.learning_rate == pytest.approx(rule.LOSS_SHARE * loss / norms[PROBE_EVERY - 1], rel=1e-5)
+    assert run.learning_rate == pytest.approx(LOSS_SHARE * loss / norms[PROBE_EVERY - 1], rel=1e-5)
     assert run.learning_rate < rule.MAX_RATE
 
 

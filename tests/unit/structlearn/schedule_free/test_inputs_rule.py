@@ -2,7 +2,6 @@
 
 import copy
 import math
-import pickle
 import re
 import textwrap
 
@@ -175,10 +174,6 @@ def test_rule_3_has_one_capped_rate_that_follows_beta_at_once_and_rotates_only_t
     assert [name.endswith(("{2: 24}", "{2: 48}")) for name, _ in optimizer.shared_state()["stacks"]] == [True, True]
     optimizer.lead_share = 0.05
     assert train(model, torch.randn(32, 24), optimizer, steps=3).scale == pytest.approx(0.015 / 2, rel=0.01)
-
-
-def test_a_pickle_of_a_release_names_the_class_of_rule_3():
-    assert pickle.loads(b"cstructlearn.schedule_free.rules.by_layer\nLayerRule\n.").number == 3
 
 
 @pytest.mark.parametrize(("begun", "given"), [(3, 4), (4, 3)])

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from structlearn.interfaces.replicas import SingleReplica
-from structlearn.schedule_free import matrix_steps
+from structlearn.schedule_free.matrix_batch import MatrixBatch
 from structlearn.schedule_free.matrix_steps import INPUTS, OUTPUTS, RELATIVE_EPS, SHIFT, MatrixStack, block_lengths
 
 pytestmark = pytest.mark.device_ci
@@ -19,7 +19,9 @@ def directions_of(gradients, blocks):
     for of_step in gradients:
         for weight, gradient in zip(weights, of_step, strict=True):
             weight.grad = gradient
-        found.append(torch.stack(stack.directions(squares, torch.tensor(1.0), SingleReplica())))
+        by_matrix = dict(zip(weights, squares, strict=True))
+        directions = MatrixBatch([stack]).directions(by_matrix.__getitem__, torch.tensor(1.0), 1.0, SingleReplica())
+        found.append(torch.stack(directions))
     return stack, torch.stack(found)
 
 
@@ -107,8 +109,3 @@ def test_a_masked_weight_takes_no_step():
 )
 def test_blocks_follow_from_the_shape_and_the_rows(shape, rows, blocks):
     assert block_lengths(shape, rows) == blocks
-
-
-@pytest.mark.parametrize(("rows", "blocks"), [(8, {}), (32, {INPUTS: 64}), (512, {OUTPUTS: 128, INPUTS: 128})])
-def test_the_released_function_rotates_outputs_from_512_rows(rows, blocks):
-    assert matrix_steps.choose_blocks((512, 128), rows) == blocks

@@ -272,10 +272,8 @@ def test_no_number_makes_weight_decay_automatic():
 
 
 def without_guard(run):
-    """Load the state as c17e1dc wrote it."""
-    state = copy.deepcopy(run.state_dict())
-    del state["auto_strength"]["guard"]
-    run.load_state_dict(state)
+    """Let the strengths follow the whole gap, as a baseline for the guard."""
+    run.auto_strength._guard.safe_gap = lambda _knob, gap, _samples, _rise: gap
     return run
 
 
@@ -339,9 +337,8 @@ def test_shade_counts_the_inputs_of_a_kernel_and_assumes_500_samples():
     assert run.strengths["shade_strength"] == pytest.approx((500 / (10 * 100)) ** 2)
 
 
-@pytest.mark.parametrize("is_guarded", [True, False])
-def test_a_loop_keeps_its_rule_through_a_restart_and_a_resume(is_guarded):
-    run = prepared(ALL[0]) if is_guarded else without_guard(prepared(ALL[0]))
+def test_a_loop_keeps_its_guard_through_a_restart_and_a_resume():
+    run = prepared(ALL[0])
     for score in (0.9, 0.8):
         run.start_again()
         step(run)
@@ -351,7 +348,7 @@ def test_a_loop_keeps_its_rule_through_a_restart_and_a_resume(is_guarded):
     resumed.load_state_dict(copy.deepcopy(run.state_dict()))
     step(resumed)
     resumed.end_epoch(0.7, valid_loss=2.0)
-    assert (resumed.strengths["shade_strength"] == 0) == is_guarded
+    assert resumed.strengths["shade_strength"] == 0
 
 
 def floor_warning_after(method, losses, samples=100_000):

@@ -10,6 +10,7 @@ from torch.optim import SGD, AdamW, lr_scheduler
 
 import structlearn
 from structlearn import methods as m
+from structlearn.schedule_free.old_rules.probe import rate_from_loss
 from structlearn.training.user_loop import late_parameters
 
 INPUTS = torch.randn(40, 32, 6, generator=torch.Generator().manual_seed(0))
@@ -104,7 +105,7 @@ def test_auto_chooses_its_rate_again_for_an_unfrozen_trunk_and_keeps_the_initial
     unfreeze(run)
     train(run, range(20, 40))
     assert run.acting[0].probe.loss == probe.loss
-    assert run.learning_rate < probe.rate(20) / 1.5
+    assert run.learning_rate < rate_from_loss(probe, 20) / 1.5
 
 
 def test_an_added_group_with_an_ordinary_rate_gets_that_of_auto():

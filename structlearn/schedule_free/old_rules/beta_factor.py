@@ -1,7 +1,6 @@
 """Under rules 2 and 3, the rate follows beta as soon as that rises."""
 
 import math
-from typing import Final
 
 from structlearn.schedule_free.auto_optimizer import FULL_SHARE
 from structlearn.schedule_free.step_control import StepControl
@@ -10,7 +9,3 @@ from structlearn.schedule_free.step_control import StepControl
 def rate_factor(control: StepControl) -> float:
     """Return the factor by which the learning rate follows a higher beta."""
     return math.sqrt(min(control.optimizer.lead_share / FULL_SHARE, 1.0))
-
-
-RATE_FACTOR: Final = property(rate_factor)
-"""`StepControl.rate_factor` of 0.1.3."""

@@ -6,12 +6,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from structlearn._compat.auto.probe import rate_from_loss
-from structlearn._compat.auto.whole_model import WholeModelRule
+from structlearn.arguments.auto_declarations import Declarations
 from structlearn.interfaces.process_group import Collectives
+from structlearn.schedule_free.old_rules.probe import rate_from_loss
+from structlearn.schedule_free.old_rules.whole_model import WholeModelRule
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.schedule_free.rate_probe import MAX_RATE, NEW_LAYER_FACTOR
-from structlearn.schedule_free.rules.base import PROBE_EVERY, Declarations, is_measured
+from structlearn.schedule_free.rules.base import PROBE_EVERY, is_measured
 from structlearn.schedule_free.step_control import StepControl
 
 

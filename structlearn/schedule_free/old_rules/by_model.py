@@ -2,8 +2,8 @@
 
 from torch import Tensor
 
-from structlearn._compat.auto.beta_factor import rate_factor
-from structlearn._compat.auto.whole_model import WholeModelRule
+from structlearn.schedule_free.old_rules.beta_factor import rate_factor
+from structlearn.schedule_free.old_rules.whole_model import WholeModelRule
 from structlearn.schedule_free.rate_rule import choose_rates, choose_warmup
 from structlearn.schedule_free.rules.controlled import ControlledRule
 

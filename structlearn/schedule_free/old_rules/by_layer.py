@@ -1,6 +1,6 @@
 """Rule 3: all new layers share the capped rate of `rate_rule.py` and its warm-up, also in a model from scratch."""
 
-from structlearn._compat.auto.beta_factor import rate_factor
+from structlearn.schedule_free.old_rules.beta_factor import rate_factor
 from structlearn.schedule_free.rules.by_inputs import InputsRule
 
 

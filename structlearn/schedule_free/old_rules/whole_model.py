@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from structlearn._compat.auto.probe import add_norm, probe_model
 from structlearn.interfaces.process_group import Collectives
+from structlearn.schedule_free.old_rules.probe import add_norm, probe_model
 from structlearn.schedule_free.rate_probe import NEW_LAYER_FACTOR, RateProbe
 from structlearn.schedule_free.rules.base import Rule
 from structlearn.torch_utils.averaging_rules import real_view

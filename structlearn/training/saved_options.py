@@ -1,4 +1,4 @@
-"""Undo what newer defaults do to attention and to scaled layers, to load the state of a training without them."""
+"""A state brings its options: give a model the scalings, switches and masks of a saved training that had fewer."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -32,9 +32,9 @@ def methods_with_attention(methods: Sequence[Method]) -> list[str]:
 
 def method_of_state(method: Method, state: Mapping[str, Any], model: nn.Module, setting: Setting) -> Method:
     """Return a method with the options of a saved training, if they give the model fewer layers or masks."""
-    if isinstance(method, shrinknets) and "heads" not in (units := tuple(state.get("units", ["channels"]))):
+    if isinstance(method, shrinknets) and "heads" not in (units := tuple(state["units"])):
         return replace(method, units=units) if any(isinstance(each, HeadSwitch) for each in model.modules()) else method
-    if method.name in methods_with_attention([method]) and method.name not in state.get("attention", []):
+    if method.name in methods_with_attention([method]) and method.name not in state["attention"]:
         if isinstance(method, Sparsity) and any(isinstance(each, nn.MultiheadAttention) for each in model.modules()):
             return replace(method, attention=False)
         if isinstance(method, ScalingMethod) and has_attention(model, setting.inputs):
@@ -55,20 +55,16 @@ def convert_again(model: nn.Module, method: Method, setting: Setting) -> None:
     method.convert(unwrap_alrao(model), setting)
 
 
-def undo_output_adaptation(model: nn.Module) -> None:
-    """Let layers continue a training whose scaling is not adapted to the model's outputs."""
-    for layer in model.modules():
-        if isinstance(layer, Scaled) and layer.adapts_to_outputs:
-            layer.adapts_to_outputs, layer.init_std = False, layer.unadapted_init_std
-
-
-def restore_init_std(model: nn.Module) -> None:
-    """Let layers whose loaded scaling is that of `init_std=1` keep it through later cuts."""
-    for layer in model.modules():
-        if isinstance(layer, Scaled) and layer.init_std == defaults.SCALED_INIT_STD:
-            saved = layer.init_std * float(layer.sigma().norm()) / float(layer.scale.norm())
-            if isclose(saved, 1, rel_tol=0.1):
-                layer.init_std = 1.0
+def keep_published_scaling(model: nn.Module) -> None:
+    """Let a model whose loaded scalings are all those of `init_std=1` keep the published form through later cuts."""
+    layers = [each for each in model.modules() if isinstance(each, Scaled) and each.weight.numel()]
+    if not any(layer.adapts_to_outputs or layer.init_std == defaults.SCALED_INIT_STD for layer in layers):
+        return
+    # The norm of a layer's factors is inversely proportional to its `init_std`, whatever their sequence.
+    saved_stds = [layer.init_std * float(layer.sigma().norm()) / float(layer.scale.norm()) for layer in layers]
+    if all(isclose(std, 1, rel_tol=0.1) for std in saved_stds):
+        for layer in layers:
+            layer.init_std, layer.adapts_to_outputs = 1.0, False
 
 
 def replace_parameters(

@@ -1,0 +1,13 @@
+"""The state of a training in a user's loop: `Training.state_dict`, and the methods' part of an optimizer's."""
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+
+def upgrade_loop_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state with its progress and its options.
+
+    A training that names no `units` has pruned channels, and one that names no `attention` has left it alone.
+    """
+    return {"best": -math.inf, "has_stepped": True, "units": ["channels"], "attention": [], **state}
