@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from structlearn._compat.run_labels import read_label
 from structlearn.analysis.records.sweep_files import REPLACED, STAGE, ListedRow, one_line
+from structlearn.migrations.runs_json import upgrade_run_entry
 
 if TYPE_CHECKING:
     from structlearn.analysis.records.reader import RunRecord
@@ -14,13 +14,16 @@ if TYPE_CHECKING:
 
 def parse_rows(entry: dict[str, Any]) -> list[ListedRow]:
     """Return the rows of an entry of ``runs.json``. Any obsolete run counts as replaced, so that no table misses it."""
-    rows = []
-    for row in (entry, *entry.get("shared_with", ())):
-        label, variant = one_line(row["label"]), row.get("variant") or {}
-        name = one_line(variant.get("name", ""))
-        name, values = (name, dict(row["values"])) if "values" in row else read_label(label, name)
-        stage = REPLACED if entry.get("obsolete") else str(variant.get(STAGE) or "")
-        rows.append(ListedRow(label, name, stage, values, "values" in row, int(variant.get("position", 0))))
+    entry, rows = upgrade_run_entry(entry), []
+    for row in (entry, *entry["shared_with"]):
+        variant, is_exact = row.get("variant") or {}, row["values"] is not None
+        if is_exact:
+            name, values = variant.get("name", ""), dict(row["values"])
+        else:
+            name, values = row["label_variant"], {key: one_line(text) for key, text in row["label_values"].items()}
+        stage = REPLACED if entry["obsolete"] else str(variant.get(STAGE) or "")
+        position = int(variant.get("position", 0))
+        rows.append(ListedRow(one_line(row["label"]), one_line(name), stage, values, is_exact, position))
     return rows
 
 

@@ -8,8 +8,9 @@ from typing import Any, Final
 
 from structlearn.arguments.ladder_file import LADDER_FILE, Ladder
 from structlearn.arguments.stored_json import from_json
-from structlearn.arguments.tuning_file import TUNING_FILE, StoredCell, TuningFile
+from structlearn.arguments.tuning_file import TUNING_FILE, StoredCell
 from structlearn.arguments.tuning_messages import Edge
+from structlearn.tuning_loader import parse_tuning_file
 
 PUBLISHED_FILE: Final = "published.json"
 STAGE: Final = "stage"
@@ -154,7 +155,7 @@ class ListedRow:
         variant: The name of the row's variant; empty if it has none.
         stage: Empty in a sweep without `tune`.
         setting: Its values of the keys that vary, by dotted key.
-        is_exact: False in a sweep from before version 0.5.0, whose keys are short and whose values are texts.
+        is_exact: False if only the label tells the `setting`, whose keys are then short and whose values are texts.
         position: That of its variant.
     """
 
@@ -219,7 +220,7 @@ def parse_study(
         for name, content in files.items():
             try:
                 if name == TUNING_FILE:
-                    tuning = TuningFile.parse(content)
+                    tuning = parse_tuning_file(content)
                     study.cells.extend([_show_cell(cell, prefix, copies) for cell in tuning.cells])
                     for score in tuning.scores:
                         if score.seconds is not None:

@@ -1,4 +1,4 @@
-"""The climb and its version 1 beside random search and Optuna's TPE: trials, rounds, and how good the winner is.
+"""The climb beside random search and Optuna's TPE: trials, rounds, and how good the winner is.
 
 python -m benchmarks.sweeps.climb steplaw FILE   17 grids of language models, by Li et al. (2025)
 python -m benchmarks.sweeps.climb landscapes     made-up error rates with noise, cliffs and plateaus
@@ -30,7 +30,7 @@ from benchmarks.sweeps.climb_tables import (
     landscape_problem,
     steplaw_problems,
 )
-from structlearn.jobs.sweep.climb import CLIMBERS, Climb, Score, make_axis, plan_climb
+from structlearn.jobs.sweep.climb import Climb, Score, make_axis, plan_climb
 
 LANDSCAPE_SEEDS = 40
 TPE_AT_ONCE = 4
@@ -48,20 +48,17 @@ Search = Callable[[Problem, int], Replay]
 """Replays a problem with a seed."""
 
 
-def plan(problem: Problem, version: int = max(CLIMBERS)) -> Climb:
+def plan(problem: Problem) -> Climb:
     axes = [
         make_axis("tune", key, options["start"], low=options.get("min"), high=options.get("max"))
         for key, options in problem.tune.items()
     ]
-    return plan_climb(axes, [{}], problem.outcome, lambda _: True, version)
+    return plan_climb(axes, [{}], problem.outcome, lambda _: True)
 
 
-def climb(problem: Problem, _seed: int, version: int = max(CLIMBERS)) -> Replay:
-    result = plan(problem, version)
+def climb(problem: Problem, _seed: int) -> Replay:
+    result = plan(problem)
     return Replay(len(result.trials), result.trials[-1].round, result.winner or result.trials[0].values)
-
-
-CLIMBS: dict[str, Search] = {"climb": climb, "version 1": partial(climb, version=1)}
 
 
 def climb_without_bounds(problem: Problem, seed: int) -> Replay:
@@ -130,7 +127,6 @@ def publish(title: str, measure: str, rows: Sequence[str]) -> None:
 def measure_steplaw(path: Path) -> None:
     problems = steplaw_problems(path)
     searches: dict[str, Search] = {"climb, through submit": submitted_climb, "climb, no bounds": climb_without_bounds}
-    searches["version 1"] = CLIMBS["version 1"]
     for trials in (16, 24):
         searches[f"random, {trials}"] = partial(random_search, trials=trials)
         searches[f"TPE, {trials}"] = partial(tpe_search, trials=trials)
@@ -142,16 +138,15 @@ def measure_landscapes() -> None:
     rows = []
     for name, options in LANDSCAPES.items():
         problems = [landscape_problem(seed, **options) for seed in range(LANDSCAPE_SEEDS)]
-        rows += [format_row(f"{name}: {label}", search, problems) for label, search in CLIMBS.items()]
+        rows.append(format_row(f"{name}: climb", climb, problems))
         trials = round(fmean(climb(problem, 0).trials for problem in problems))
         rows.append(format_row(f"{name}: random", partial(random_search, trials=trials), problems))
     publish(f"Made-up landscapes, each with {LANDSCAPE_SEEDS} seeds", "error above the best, points", rows)
 
 
 def measure_digits() -> None:
-    rows = []
-    for start, (label, search) in itertools.product((0.0001, 0.001, 0.1, 10.0), CLIMBS.items()):
-        rows.append(format_row(f"{label} from {start:g}", search, digits_problems(start)))
+    starts = (0.0001, 0.001, 0.1, 10.0)
+    rows = [format_row(f"climb from {start:g}", climb, digits_problems(start)) for start in starts]
     problems = digits_problems(0.1)
     rows.append(format_row("full grid", digits_grid, problems))
     rows.append(format_row("random", partial(random_search, trials=24), problems))

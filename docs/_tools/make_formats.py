@@ -39,6 +39,7 @@ SOURCES: Final = (
     "structlearn/arguments/tuning_messages.py:FlatRange",
     "structlearn/arguments/tuning_file.py:RunScore",
     "structlearn/arguments/tuning_file.py:SourceModel",
+    "structlearn/arguments/tuning_file.py:EndedClimb",
     "jobs/sweep/state/attempts.py",
     "jobs/sweep/state/attempts.py:Attempt",
     "jobs/sweep/published_values/published.py",

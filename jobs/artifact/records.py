@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.arguments.tuning_file import TUNING_FILE, TuningFile
+from structlearn.arguments.tuning_file import TUNING_FILE
 from structlearn.hpc.config.yaml_io import dump_yaml, parse_yaml
 from structlearn.hpc.run_folder import CONFIG_FILE, WARNINGS_FILE
 from structlearn.hpc.runtime.errors import ConfigError
@@ -18,6 +18,7 @@ from structlearn.jobs.sweep.state.attempts import ATTEMPTS_FILE
 from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.strip_paths import STORED_FILE, rewrite_texts
 from structlearn.jobs.sweep.state.sweep_folder import SUBMISSIONS_FILE
+from structlearn.tuning_loader import encode_tuning_file, parse_tuning_file
 
 _EMPTIED: Final = ("git_commit", "error", "reason")
 """An error may quote anything, such as a host that no file names."""
@@ -106,15 +107,15 @@ class _TextEditor:
         return self._anonymizer.values(values)
 
     def _edit_tuning(self, text: str) -> dict[str, Any]:
-        tuning = TuningFile.parse(text)
+        tuning = parse_tuning_file(text)
         tuning.files = list(map(self._edit_stored_file, tuning.files))
         tuning.cells = [replace(cell, error="", sweep_file="") for cell in tuning.cells]
         tuning.scores = [score for score in tuning.scores if not score.error]
         for cell in tuning.cells:
             cell.trials = [replace(trial, refusal="") for trial in cell.trials]
             cell.edge_facts = [replace(edge, error="") for edge in cell.edge_facts]
-        values = tuning.to_json()
-        return values | {"cells": self._anonymizer.values(values["cells"])}
+        values = encode_tuning_file(replace(tuning, ended_climbs=[]))  # the cells have their trials
+        return values | {key: self._anonymizer.values(values[key]) for key in ("cells", "changes", "unannounced")}
 
     def _edit_stored_file(self, stored: Mapping[str, Any]) -> dict[str, Any]:
         file = StoredFile.decode(stored)

@@ -1,21 +1,18 @@
-"""The content of ``tuning.json``, and its only parser. Jobs, the analysis and the artifact share it.
+"""The content of ``tuning.json``. ``structlearn/tuning_loader.py`` reads and writes it.
 
 ### Tuning
 
 `sweep/tuning.json` is a JSON object. Its key `cells` has an *entry* for each variant that is tuned or builds on
 another, at each point of the grid. The following tables have the file's keys, those of an entry that its sweep file
 decides, those that follow from results, those of a trial, and those of an item of `edge_facts`, `flat_ranges`,
-`scores` and `models`.
+`scores`, `models` and `ended_climbs`. The file also has a mark of its format, and one from a later release is refused.
 """
 
-import json
 import statistics
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Annotated, Any, Final
 
-from structlearn._compat.edge_sentences import read_edge
-from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.arguments.tuning_messages import Edge, FlatRange
 
 TUNING_FILE: Final = "tuning.json"
@@ -129,7 +126,7 @@ class CellDefinition:
         space: the variant's `tune`, which may be empty. A key without a range has its options under `climb`.
         objective: the score by which trials are compared; for a script without a monitor, empty until one has ended.
         mode: `min` or `max`; empty until it is known.
-        rule: the `answer`, `monitor` and `mode` that select the results of its runs; empty up to version 0.4.
+        rule: the `answer`, `monitor` and `mode` that select the results of its runs; empty if that is not known.
         has_one_loss: whether the trials' validation losses can be compared, to break ties.
         seeds: the number of runs that the winner gets.
         file: the position of its sweep file among the study's.
@@ -137,7 +134,7 @@ class CellDefinition:
         only_seeds: the seeds to which `submit --only` has limited the winner's runs; null: all.
         sweep_file: the path of the file that it comes from, relative to the directory of the submission.
         combination: the position of its template among that file's combinations; null if the file lists its trials.
-        definition: a hash of what that file says of it, without its name and seeds; empty in version 0.3.
+        definition: a hash of what that file says of it, without its name and seeds; empty if not known.
         starts: the value from which each key without a range climbs.
         trial_limit: the most trials that it can have; 0 if the file lists them.
         proxy: what its trials set beyond their values.
@@ -215,6 +212,30 @@ class StoredCell(CellDefinition):
 
 
 @dataclass
+class EndedClimb:
+    """A climb that has ended with other trials than a replay would choose.
+
+    An entry takes its trials and its winner if it has the same `space` and `starts`, and these trials have the same
+    runs with the same scores.
+
+    Attributes:
+        space: the `tune` that it has searched.
+        starts: the value from which each key without a range has climbed.
+        trials: its trials, with their results.
+        winner: the winner's position among them; null if no trial has a score.
+        edge_facts: why better values of the climbed keys may exist.
+        flat_ranges: where these keys have no effect.
+    """
+
+    space: Annotated[dict[str, Any], "space"]
+    starts: Annotated[dict[str, Any], "starts"]
+    trials: Annotated[list[Trial], "trials"]
+    winner: Annotated[int | None, "winner"]
+    edge_facts: Annotated[list[Edge], "edge_facts"]
+    flat_ranges: Annotated[list[FlatRange], "flat_ranges"]
+
+
+@dataclass
 class TuningFile:
     """The state of a study.
 
@@ -222,35 +243,20 @@ class TuningFile:
         cells: the entries of the last sweep file, and the finished ones of the variants that it no longer has.
         files: the submitted sweep files of these entries, from which jobs create the runs of winners.
         untuned: the ids of the runs of the variants without `tune`.
-        created: the runs that waited for a job in version 0.3, which had no backlog yet.
-        climb_version: the rule by which the study's climbs choose their trials; 1 where it is missing.
+        created: winners' runs that wait for a job, and that `waiting.json` has yet to take over.
         scores: the results of the trials' finished runs, also of those that no entry has any more.
         models: the models that runs start from.
+        ended_climbs: the climbs that are not replayed.
+        changes: a sentence for each time that a search has had to change its course.
+        unannounced: such sentences that no command or job has printed yet.
     """
 
     cells: Annotated[list[StoredCell], "cells"]
     files: Annotated[list[dict[str, Any]], "files"] = field(default_factory=list)
     untuned: Annotated[list[str], "untuned"] = field(default_factory=list)
     created: Annotated[dict[str, int], "created"] = field(default_factory=dict)
-    climb_version: Annotated[int, "climb_version"] = 1
     scores: Annotated[list[RunScore], "scores"] = field(default_factory=list)
     models: Annotated[list[SourceModel], "models"] = field(default_factory=list)
-
-    @classmethod
-    def parse(cls, content: bytes | str) -> TuningFile:
-        """Read a file of any version. Raises ValueError if it is damaged."""
-        try:
-            values = json.loads(content)
-            for cell in values["cells"]:
-                if "edge_facts" not in cell:
-                    cell["edge_facts"] = list(map(read_edge, cell["edges"]))
-            return from_json(cls, values)
-        except (LookupError, TypeError, AttributeError, RecursionError) as error:
-            raise ValueError(error) from None
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the file's object."""
-        values = to_json(self)
-        for stored, cell in zip(values["cells"], self.cells, strict=True):
-            stored["edges"] = cell.edges
-        return values
+    ended_climbs: Annotated[list[EndedClimb], "ended_climbs"] = field(default_factory=list)
+    changes: Annotated[list[str], "changes"] = field(default_factory=list)
+    unannounced: Annotated[list[str], "unannounced"] = field(default_factory=list)

@@ -16,8 +16,8 @@ class Edge:
     Attributes:
         kind: for a whole climb, `limit` (it has used all its trials) or `chance` (none has learned). For a listed
             value, `list` or `cancelled`. For a drawn one, `only_draw`, `draws`, `range` or `near_range`. For one of a
-            climb, `bound`, `reach`, `fraction`, `invalid` or `refused`. `value` stands for any of these in a file of
-            version 0.4.
+            climb, `bound`, `reach`, `fraction`, `invalid` or `refused`. `value` stands for any of these if only the
+            `text` is known.
         name: the dotted key of the winner's value; empty for a whole climb.
         value: that value, if it is a number.
         is_low: whether the edge is on the side of the smaller values.

@@ -3,9 +3,12 @@
 It stores nothing. `plan_climb` replays it from its start, and reads only the results of the trials that it asks for,
 a whole round at a time. So it depends neither on the order in which runs end, nor on other results that are known.
 
-`axis` has the values of one key, `rounds` counts the trials, and `planning` reports them. `strategy` chooses them in
-version 1, `wide_strategy` in version 2, and `deep_strategy` in version 3. All build on `climber`. `differences` tells
-gains from ties and noise.
+`axis` has the values of one key, `rounds` counts the trials, and `planning` reports them. `strategy` chooses them,
+and builds on `climber`. `differences` tells gains from ties and noise.
+
+Each `submit` replays a study's climbs, so other trials would open a finished search again. Whatever changes them, also
+in `Axis` or in the limit, needs a step in ``structlearn/migrations/tuning_json.py`` that stores the ended climbs.
+``tests/unit/jobs/sweep/test_climb_trials.py`` pins the trials.
 
 These modules use the following words. A trial's *value* is its score, turned so that lower is better.
 
@@ -42,15 +45,13 @@ Which differences count:
   trials tie with its best one, or differ from it only by slight noise. There the key has no effect.
 - A *bump* is the amount by which a trial is worse than others on both of its sides. The highest one near the best
   score estimates the *noise*. A difference is *clear* if it exceeds the *margin*, which is a multiple of that noise.
-  Version 1 instead takes the noise from the trials nearest to the center.
 """
 
 from structlearn.jobs.sweep.climb.axis import Axis, make_axis
-from structlearn.jobs.sweep.climb.planning import CLIMBERS, Climb, ClimbTrial, plan_climb, trial_limit
+from structlearn.jobs.sweep.climb.planning import Climb, ClimbTrial, plan_climb, trial_limit
 from structlearn.jobs.sweep.climb.rounds import Outcome, Refusal, Score
 
 __all__ = [
-    "CLIMBERS",
     "Axis",
     "Climb",
     "ClimbTrial",

@@ -1,19 +1,16 @@
-"""What the versions of the climb share: scouting from a bad start, the points around a trial, and their scores.
+"""What the climb's strategy builds on: scouting from a bad start, the points around a trial, and their scores.
 
 The package's docstring, in ``__init__.py``, defines the words.
-A change here changes the trials of begun studies: see `CLIMBERS` in ``planning.py``.
 """
 
 import itertools
 import math
-from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from structlearn.arguments.tuning_messages import FlatRange
 from structlearn.jobs.sweep.climb.axis import STEP
+from structlearn.jobs.sweep.climb.differences import find_ties
 from structlearn.jobs.sweep.climb.rounds import Point, Rounds, Score
-from structlearn.jobs.sweep.trial_ranking import best_trial
 
 SIDES: Final = (-1, 1)
 LOOKOUT_HOPS: Final = ((1,), (2, 3))
@@ -25,20 +22,12 @@ _IDLE_SHARE: Final = 0.05
 """A key is idle if its steps change the score by less than this share of what those of another key do."""
 
 
-class Climber(ABC):
-    """The decisions of one climb. They depend on nothing but the results in `rounds`."""
+class Climber:
+    """What one climb knows of its points. That depends on nothing but the results in `rounds`."""
 
     def __init__(self, rounds: Rounds) -> None:
         self._rounds, self._axes = rounds, rounds.axes
         self._start: Point = (0,) * len(self._axes)
-
-    @abstractmethod
-    def climb(self) -> None:
-        """Run rounds until the climb has ended. Raises RoundOpenError and TrialLimitError."""
-
-    def conclude(self, best: Point) -> tuple[Point, list[FlatRange]]:
-        """Return the winner of an ended climb, given its `best` score, and the ranges in which a key has no effect."""
-        return best, []
 
     def _begin(self, points: Sequence[Point]) -> bool:
         """Try the start with these points, and scout if none has learned. Return whether a trial has a score."""
@@ -54,6 +43,7 @@ class Climber(ABC):
         has_diverged = self._rounds.outcome(self._start) == "diverged"
         start = self._score(self._start)
         is_at_chance = start is not None and start.at_chance
+        joint: list[Point] = []
         # Lower values cure most divergence. A run at chance may have a rate that is too low, or too high.
         for sides in [(-1,), (1,)] if has_diverged else [SIDES]:
             for hops in SCOUT_HOPS:
@@ -64,16 +54,13 @@ class Climber(ABC):
                 for index, side in itertools.product(range(len(self._axes)), sides):
                     if has_diverged or not self._diverges_toward(index, side):
                         probes += self._probes(self._start, index, side, hops)
+                # All keys are lowered a round later, if no single one will do. Else a high rate takes a momentum to 0.
+                self._rounds.run([*probes, *joint])
                 joint = []
                 if has_diverged and sides == (-1,):  # each of two keys may be too high by itself
                     joint.append(self._shift(self._start, [-hops[-1] * hop for hop in self._hops()]))
-                self._run_scouts(probes, joint)
                 while not self._has_learned() and (middles := self._before_cliffs()):
                     self._rounds.run(middles)
-
-    def _run_scouts(self, probes: Sequence[Point], joint: Sequence[Point]) -> None:
-        """Try the probes along single keys, and the `joint` one that lowers all keys, if there is one."""
-        self._rounds.run([*probes, *joint])
 
     def _diverges_toward(self, index: int, side: int) -> bool:
         return any(self._rounds.outcome(point) == "diverged" for point in self._ray(self._start, index, side))
@@ -159,7 +146,11 @@ class Climber(ABC):
         return sorted(points, key=lambda point: side * point[index])
 
     def _better_side(self, center: Point, index: int) -> int:
-        """Return the side of the better neighbor. At the end of an axis, there is only one."""
+        """Return the side of the better neighbor or, until both are known, of the best trial with another value."""
+        others = [trial.point for trial in self._rounds.trials if trial.point[index] != center[index]]
+        if others and self._untried(self._neighbors(center, [index])):
+            return 1 if self._best_of(others)[index] > center[index] else -1
+        # At the end of an axis, there is only one neighbor.
         sides = [side for side in SIDES if self._along(center, index, side * STEP) != center] or list(SIDES)
         neighbors = [self._along(center, index, side * STEP) for side in sides]
         return sides[neighbors.index(self._best_of(neighbors))]
@@ -192,10 +183,11 @@ class Climber(ABC):
         return math.inf if score is None else score.value
 
     def _best_of(self, points: Sequence[Point]) -> Point:
-        """Return the best of some points. One at chance wins only if none has learned."""
-        scores = {point: self._score(point) or Score(math.inf, at_chance=True) for point in points}
-        rivals = [point for point in points if not scores[point].at_chance] or points
-        return best_trial({point: scores[point].value for point in rivals}, lambda point: scores[point].tie_break)
+        """Return the first of the points that tie with the best one. One at chance wins only if none has learned."""
+        return find_ties({point: self._score(point) for point in points})[0]
+
+    def _untried(self, points: Iterable[Point]) -> list[Point]:
+        return [point for point in points if self._rounds.outcome(point) is None and self._rounds.allows(point)]
 
 
 def difference(point: Point, origin: Point) -> list[int]:

@@ -6,8 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from structlearn.arguments.tuning_messages import Edge, FlatRange
 from structlearn.jobs.sweep.climb.axis import STEP, Axis
-from structlearn.jobs.sweep.climb.climber import SIDES, Climber
-from structlearn.jobs.sweep.climb.deep_strategy import DeepClimber
+from structlearn.jobs.sweep.climb.climber import SIDES
 from structlearn.jobs.sweep.climb.rounds import (
     Outcome,
     Point,
@@ -18,19 +17,11 @@ from structlearn.jobs.sweep.climb.rounds import (
     TrialLimitError,
     Tried,
 )
-from structlearn.jobs.sweep.climb.strategy import NarrowClimber
-from structlearn.jobs.sweep.climb.wide_strategy import WideClimber
+from structlearn.jobs.sweep.climb.strategy import PatternSearch
 from structlearn.jobs.sweep.trial_ranking import best_trial
 
 _BASE_TRIALS: Final = 5
 _TRIALS_PER_KEY: Final = 25
-
-CLIMBERS: Final[dict[int, Callable[[Rounds], Climber]]] = {1: NarrowClimber, 2: WideClimber, 3: DeepClimber}
-"""The strategy of each version of the climb. A study keeps the version with which it began.
-
-Each `submit` replays its climbs, so other trials would reopen a finished study. Whatever changes them, also in `Axis`
-or in the limit, needs a new version. ``tests/unit/jobs/sweep/test_climb_versions.py`` pins the trials of each.
-"""
 
 
 class ClimbTrial(NamedTuple):
@@ -71,7 +62,6 @@ def plan_climb(
     listed: Sequence[dict[str, Any]],
     outcome: Callable[[dict[str, Any]], Outcome],
     is_valid: Callable[[dict[str, Any]], bool],
-    version: int = max(CLIMBERS),
 ) -> Climb:
     """Replay a search up to its first open trials, or to its end.
 
@@ -83,11 +73,10 @@ def plan_climb(
         listed: the distinct combinations of the other tuned keys; ``[{}]`` without any.
         outcome: returns the result of a trial's values.
         is_valid: returns whether a trial may have these values. Others cost no trial, and act as bounds.
-        version: one of `CLIMBERS`.
     """
     limit = trial_limit(len(axes), 1)
     climbs = [Rounds(axes, fixed, outcome, is_valid, limit) for fixed in listed]
-    climbers = {rounds: CLIMBERS[version](rounds) for rounds in climbs}
+    climbers = {rounds: PatternSearch(rounds) for rounds in climbs}
     is_ended, at_limit = True, 0
     for climber in climbers.values():
         try:

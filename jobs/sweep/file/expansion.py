@@ -5,13 +5,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, cast
 
 from pydantic import Field
 
-from structlearn._compat.unnumbered_sweeps import infer_sweep_defaults
 from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.identity import hash_identity
@@ -45,6 +44,7 @@ from structlearn.jobs.sweep.file.variants import (
     variant_problems,
 )
 from structlearn.methods.options import section
+from structlearn.migrations.defaults_json import infer_defaults
 
 _MAX_NAMED_RUNS: Final = 3
 """Number of runs listed in the message for a problem that many runs share."""
@@ -216,11 +216,37 @@ def _expand_as_begun(expand: Callable[[int], ExpandedSweep], folder: Path) -> Ex
     """Expand a sweep with the set of defaults that it began with. `expand` takes the number of a set."""
     latest, stored = latest_defaults_version(), load_defaults_version(folder)
     if stored is None:
-        return infer_sweep_defaults(expand, latest)
+        return _expand_as_folders_tell(cache(expand), latest)
     expanded = expand(stored)
     with suppress(ConfigError):
         return replace(expanded, earlier=stored != latest and expanded.run_ids != expand(latest).run_ids)
     return replace(expanded, earlier=True)
+
+
+def _expand_as_folders_tell(expand: Callable[[int], ExpandedSweep], latest: int) -> ExpandedSweep:
+    """Expand a sweep whose folder stores no set of defaults. Each run gets the one under which it has a folder."""
+    newest = expand(latest)
+    try:
+        folders = {path.name for path in newest.folder.glob("[0-9a-f]" * 12)}
+    except OSError:  # a name that no file system accepts: submitting reports it
+        return newest
+    if folders <= newest.run_ids or newest.defaults_version is None:
+        return newest
+
+    def list_runs(number: int) -> list[tuple[str, str]]:
+        with suppress(ConfigError):
+            return [(run.id, run.label) for run in expand(number).runs]
+        return []
+
+    inferred = infer_defaults(list_runs, folders, latest)
+    best, chosen = expand(inferred.best), [expand(number).runs[position] for number, position in inferred.runs]
+    runs = {(run.id, variant_name(run)): run for run in chosen}  # variants may share a run
+    return replace(
+        best,
+        runs=tuple(runs.values()),
+        earlier={run.id for run in chosen} != newest.run_ids,
+        defaults_version=best.defaults_version if inferred.explains_all else None,
+    )
 
 
 def load_resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:

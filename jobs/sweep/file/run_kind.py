@@ -196,4 +196,4 @@ class RunKind[RunT: Run](Protocol):
         """Return each reason why runs may not do what the file says."""
 
     def source_checksums(self, runs: Sequence[RunT]) -> dict[str, str]:
-        """Return the checksums that versions up to 0.2 stored for a sweep, to compare its old runs with."""
+        """Return a checksum of each module or script that the runs name, without what these import."""

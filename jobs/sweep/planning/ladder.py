@@ -19,7 +19,7 @@ from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 def save_ladder(folder: SweepFolder, source: SweepSource, earlier_files: Collection[str]) -> None:
     """Write the ladder of a submitted file, and of the earlier files whose runs the tables still show.
 
-    If one of these is not stored, as before version 0.5.0, the sweep does not know its ladder and records none.
+    If one of these is not stored, the sweep does not know its ladder and records none.
     """
     path, sources, run_dir = folder.metadata / LADDER_FILE, [source], folder.path.absolute()
     try:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from structlearn.arguments.code_versions import list_files, mixed_files
 from structlearn.hpc.code_copy.checksums import file_checksum
@@ -26,9 +26,7 @@ from structlearn.jobs.sweep.state.restarts import OUTDATED_DIR
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.submitted_code import describe_copy, store_code, takes_current_code
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
-
-_RELEASED_CHECKSUMS: Final = "code.json"
-"""The file in `sweep/` in which versions up to 0.2 kept one checksum of each named module or script."""
+from structlearn.migrations.sweep_code_json import read_named_checksums
 
 
 class CodeReview:
@@ -59,7 +57,8 @@ class CodeReview:
         self._store = CodeStore(folder.path)
         self._outputs = self._store.outputs(Path.cwd())
         self._checksum, self._load = cache(self._present_checksum), cache(self._store.load)
-        self._released: dict[tuple[str, ...], set[str]] = {}
+        self._named_checksums = read_named_checksums(folder.metadata)
+        self._changed_names: dict[tuple[str, ...], set[str]] = {}
         self._unrecorded: dict[str, set[str]] = {}
         self._receivers = [LATEST]
         self._variants: set[str] = set()
@@ -126,7 +125,7 @@ class CodeReview:
             return edits[state.code_checksum]
         if run.id in index:
             return self._changed_since_submit(run, index[run.id])
-        return self._changed_since_release(run, state)
+        return self._changed_by_name(run, state)
 
     def apply(self) -> None:
         """Store the code for the runs that get it, and set results aside. The caller must hold the sweep's lock."""
@@ -214,19 +213,19 @@ class CodeReview:
         submitted = snapshot.checksums_of(run.code_names())
         return self._changed_files(snapshot.root, {file: [checksum] for file, checksum in submitted.items()})
 
-    def _changed_since_release(self, run: Run, state: RunStatus) -> set[str]:
-        if not _has_trained(state):
+    def _changed_by_name(self, run: Run, state: RunStatus) -> set[str]:
+        """Return the changed modules or scripts of a run that has neither a copy nor a record of its code."""
+        if not (_has_trained(state) and self._named_checksums):
             return set()
         names = run.code_names()
-        if names not in self._released:
-            self._released[names] = set()
-            with suppress(OSError, ValueError, AttributeError):  # without checksums, no change can be seen
-                before = json.loads((self._folder.metadata / _RELEASED_CHECKSUMS).read_bytes())
-                now = self._kind.source_checksums([run])
-                self._released[names] = {name for name in now if before.get(name, now[name]) != now[name]}
-        if self._released[names]:
-            self._unrecorded[run.id] = self._released[names]
-        return self._released[names]
+        if names not in self._changed_names:
+            self._changed_names[names] = set()
+            with suppress(OSError, ValueError):  # without checksums, no change can be seen
+                before, now = self._named_checksums, self._kind.source_checksums([run])
+                self._changed_names[names] = {name for name in now if before.get(name, now[name]) != now[name]}
+        if self._changed_names[names]:
+            self._unrecorded[run.id] = self._changed_names[names]
+        return self._changed_names[names]
 
 
 def read_run_codes(states: Iterable[RunStatus], run_dir: Callable[[str], Path]) -> dict[str, RunCode]:

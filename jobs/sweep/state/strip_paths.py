@@ -15,11 +15,12 @@ from typing import Any, Final
 import yaml
 
 from structlearn.arguments.secrets import hide_in_values
-from structlearn.arguments.tuning_file import TUNING_FILE, TuningFile
+from structlearn.arguments.tuning_file import TUNING_FILE
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.jobs.sweep.state.sweep_folder import RUNS_FILE, SUBMISSIONS_FILE
+from structlearn.tuning_loader import encode_tuning_file, parse_tuning_file
 
 STORED_FILE: Final = "sweep/files/*.json"
 """The name by which edits know each stored sweep file."""
@@ -49,9 +50,9 @@ def _strip_stored_files(name: str, text: bytes) -> bytes:
     try:
         if name == STORED_FILE:
             return json.dumps(_strip_stored_file(json.loads(text))).encode()
-        tuning = TuningFile.parse(text)
+        tuning = parse_tuning_file(text)
         tuning.files = list(map(_strip_stored_file, tuning.files))
-        return json.dumps(tuning.to_json()).encode()
+        return json.dumps(encode_tuning_file(tuning)).encode()
     except ValueError, LookupError, TypeError:  # nothing tells where a damaged file has its paths
         return b""
 

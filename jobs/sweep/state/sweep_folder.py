@@ -56,7 +56,6 @@ from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple, Self
 
-from structlearn._compat.sweep_places import find_submitted_sweep_dir
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.locks.atomic_write import append_line, write_atomically
 from structlearn.hpc.locks.fence import write_fence
@@ -66,6 +65,8 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.path_checks import is_existing_folder, path_exists
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.run_kind import Run, Training, Variant
+from structlearn.migrations.runs_json import upgrade_run_entry
+from structlearn.migrations.submissions_log import upgrade_submissions
 
 METADATA_DIR: Final = SWEEP_DIR
 RUNS_FILE: Final = "runs.json"
@@ -76,7 +77,7 @@ LOCK_TIMEOUT_S: Final = 120.0
 
 
 class Row(NamedTuple):
-    """A run's place in the tables. `values` are those of the label; None if an earlier version has listed the run."""
+    """A run's place in the tables. `values` are those of the label; None if they are not known."""
 
     label: str
     variant: Variant | None
@@ -269,7 +270,7 @@ class SweepFolder:
         path = self.metadata / RUNS_FILE
         try:
             entries = json.loads(path.read_text(encoding="utf-8"))["runs"]
-            return {key: _read_entry(key, entry) for key, entry in entries.items()}
+            return {key: _read_entry(key, upgrade_run_entry(entry)) for key, entry in entries.items()}
         except FileNotFoundError:
             return {}
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
@@ -336,13 +337,13 @@ class SweepFolder:
             lines = (self.metadata / SUBMISSIONS_FILE).read_text(encoding="utf-8").splitlines()
         except OSError:
             return []
-        found = []
+        entries, found = [], []
         for line in lines:
             with contextlib.suppress(ValueError, TypeError):
-                found.append(from_json(Submission, json.loads(line)))
-        if unplaced := [submission for submission in found if not submission.sweep_dir]:
-            sweep_dir = find_submitted_sweep_dir(self.logs, unplaced) or str(self.path.absolute())
-            found = [each if each.sweep_dir else replace(each, sweep_dir=sweep_dir) for each in found]
+                entries.append(dict(json.loads(line)))
+        for entry in upgrade_submissions(entries, self.logs, str(self.path.absolute())):
+            with contextlib.suppress(TypeError):
+                found.append(from_json(Submission, entry))
         elsewhere = {path for path in {submission.sweep_dir for submission in found} if not self.is_at(path)}
         return [replace(each, jobs={}) if each.sweep_dir in elsewhere else each for each in found]
 
@@ -358,7 +359,7 @@ def _describe_lost_file(file: Path) -> str:
 
 def _read_row(entry: Mapping[str, Any]) -> Row:
     variant = from_json(Variant, entry["variant"]) if "variant" in entry else None
-    return Row(entry["label"], variant, entry.get("values"))
+    return Row(entry["label"], variant, entry["values"])
 
 
 @cache
@@ -374,9 +375,9 @@ def _read_entry(identifier: str, entry: Mapping[str, Any]) -> PlannedRun:
         label,
         _read_resources(json.dumps(entry["resources"])),
         variant,
-        obsolete=entry.get("obsolete", variant is not None and variant.stage == "replaced"),
+        obsolete=entry["obsolete"],
         values=values,
-        shared_with=tuple(map(_read_row, entry.get("shared_with", ()))),
+        shared_with=tuple(map(_read_row, entry["shared_with"])),
         file=entry.get("file", ""),
         training=from_json(Training, entry["training"]) if "training" in entry else None,
     )

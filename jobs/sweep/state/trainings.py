@@ -11,12 +11,11 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from structlearn._compat.unkeyed_runs import is_lost_copy, read_trainings
 from structlearn.arguments.selected_epoch import Rule
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.sections.metrics import DEFAULT_REGRESSION_METRICS, STANDARD_SCORES, recorded_name
-from structlearn.hpc.run_folder import CONFIG_FILE, has_results, process_state, read_status
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_LOST, has_results, process_state, read_status
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.path_checks import path_exists
@@ -27,6 +26,7 @@ from structlearn.jobs.sweep.file.run_kind import Run, Training, variant_name
 from structlearn.jobs.sweep.file.training_runs import SweepRun, write_metric
 from structlearn.jobs.sweep.state import selection_rule
 from structlearn.jobs.sweep.state.attempts import needs_manual_retry, read_attempts
+from structlearn.jobs.sweep.state.frozen_trainings import read_unlisted_trainings
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun, SweepFolder
 
 
@@ -38,7 +38,7 @@ class Trainings:
         list_wanted: returns runs with each rule and each list of metrics that the file has for each of its variants.
 
     Attributes:
-        listed: the sweep's list, with the trainings of the runs that earlier versions have listed.
+        listed: the sweep's list, in which an entry without a training has that of its folder.
         rules: the rule of each found folder that has had another.
         reselected: the ids of those whose rule changes now.
     """
@@ -46,7 +46,7 @@ class Trainings:
     def __init__(self, folder: SweepFolder, list_wanted: Callable[[], Iterable[Run]]) -> None:
         self._folder, self._list_wanted = folder, list_wanted
         listed = folder.runs()
-        unkeyed = read_trainings(folder, listed)
+        unkeyed = read_unlisted_trainings(folder, listed)
         self.listed = listed | {key: replace(listed[key], training=unkeyed[key]) for key in unkeyed if key in listed}
         self.rules: dict[str, Rule] = {}
         self._stored = unkeyed | {run.id: run.training for run in listed.values() if run.training}
@@ -104,7 +104,7 @@ class Trainings:
         """Rank a folder for a run. What is wanted in this form stays, so that a repeated submission changes nothing."""
         entry, has_view = self.listed.get(identifier), self._stored[identifier].view == run.training.view
         rows = entry.rows if entry and not entry.obsolete else ()
-        # Earlier versions gave each of two variants a run of its own. These stay apart, also under new names.
+        # If each of two variants has a run of its own, these stay apart, also under new names.
         place = bool(rows), any(row.variant == run.variant for row in rows), identifier not in self._taken
         if has_view and rows:
             return 1, *place
@@ -182,7 +182,7 @@ class Trainings:
         from structlearn.jobs.sweep.state import reselection  # loads numpy
 
         with suppress(*selection_rule.FILE_ERRORS):
-            return reselection.has_other_evaluations(run_dir, judges_old_records=changes_now)
+            return reselection.has_other_evaluations(run_dir)
         # It has lost its record, or has yet to write it.
         if not (changes_now and stored.beginning) or run.config.length_key == "epochs":
             return False
@@ -286,7 +286,7 @@ def _check_result(run_dir: Path, run: SweepRun, rule: Rule, *, needs_model: bool
     from structlearn.jobs.sweep.state import reselection  # loads numpy
 
     status = read_status(run_dir)
-    if is_lost_copy(status):
+    if "copied_from" in status and status.get("error") == RECORD_LOST:  # a copy cannot restore its record
         return "they were copied from other runs, and have lost their records"
     if selection_rule.is_due(rule, status):
         try:

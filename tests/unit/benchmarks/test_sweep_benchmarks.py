@@ -24,18 +24,18 @@ def test_climb_replays_a_grid_of_losses(run_benchmark, tmp_path):
     (tmp_path / "grid.csv").write_text("\n".join(lines))
     constants = {"sweeps.climb_tables:STEPLAW_STARTS": [(0.001, 32), (0.002, 64)]}
     rows = run_benchmark("sweeps.climb steplaw grid.csv", constants)
-    assert {"climb, through submit", "version 1", "random, 16", "TPE, 24"} <= set(column(rows))
+    assert {"climb, through submit", "random, 16", "TPE, 24"} <= set(column(rows))
 
 
 def test_climb_searches_made_up_landscapes(run_benchmark):
     rows = run_benchmark("sweeps.climb landscapes", {"LANDSCAPE_SEEDS": 2})
-    assert column(rows[:3]) == ["one key: climb", "one key: version 1", "one key: random"]
+    assert column(rows[:2]) == ["one key: climb", "one key: random"]
 
 
 def test_climb_tunes_an_mlp_on_the_digits(run_benchmark):
     constants = {"sweeps.climb_tables:DIGITS_SEEDS": 2, "sweeps.climb_tables:DIGITS_STEPS": 5}
     rows = run_benchmark("sweeps.climb digits", constants)
-    assert {"climb from 0.1", "version 1 from 10", "full grid", "random"} <= set(column(rows))
+    assert {"climb from 0.1", "climb from 10", "full grid", "random"} <= set(column(rows))
 
 
 def test_code_copy_times_a_copy_and_runs(tmp_path, cold):

@@ -10,7 +10,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from structlearn._compat.run_states import upgrade_halving_trial
 from structlearn.arguments.selected_epoch import Rule
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config.halving_rung import paused_epoch
@@ -25,6 +24,7 @@ from structlearn.jobs.sweep.search.halving.promotion import HalvingDecision, Tri
 from structlearn.jobs.sweep.search.results import read_epoch_scores, read_progress
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from structlearn.migrations.halving_json import upgrade_halving
 
 
 @dataclass
@@ -45,11 +45,10 @@ class HalvingState:
     def read(cls, folder: SweepFolder) -> HalvingState | None:
         """Load a sweep's halving state; None if it does not use halving. Raises ConfigError if the file is damaged."""
         try:
-            values = json.loads(folder.halving_file.read_bytes())
-            rule, growing = Halving(**values["rule"]), values.get("growing", False)
-            stored = [upgrade_halving_trial(each, is_script=bool(rule.mode)) for each in values["trials"]]
-            trials = {each["id"]: from_json(Trial, each) for each in stored}
-            return cls(folder, rule, trials, values["parallel"], growing) if trials else None
+            values = upgrade_halving(json.loads(folder.halving_file.read_bytes()))
+            rule = Halving(**values["rule"])
+            trials = {trial["id"]: from_json(Trial, trial) for trial in values["trials"]}
+            return cls(folder, rule, trials, values["parallel"], values["growing"]) if trials else None
         except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:

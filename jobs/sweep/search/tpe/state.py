@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final
 
-from structlearn._compat.run_states import upgrade_search_results
 from structlearn.arguments.selected_epoch import Rule
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -23,6 +22,7 @@ from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.stored_file import StoredFile, decode_object, encode_values
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.trial_ranking import best_trial
+from structlearn.migrations.search_json import upgrade_search
 
 _SCORED: Final = ("done", "diverged", "paused")
 _ENDED_FILE: Final = "search-ended.json"
@@ -95,9 +95,9 @@ class SearchState:
         path = folder.metadata / _ENDED_FILE if ended else folder.search_file
         try:
             values = json.loads(path.read_bytes(), object_hook=decode_object)
-            values["results"] = {run: Result(*each) for run, each in values["results"].items()}
             objective = from_json(Objective, values.pop("objective"))  # reading a result may complete it
-            upgrade_search_results(values, lambda run: objective.read_result(read_progress(folder.run_dir(run))))
+            values = upgrade_search(values, lambda run: objective.read_result(read_progress(folder.run_dir(run))))
+            values["results"] = {run: Result(*each) for run, each in values["results"].items()}
             return from_json(cls, values, folder=folder, objective=objective)
         except FileNotFoundError, NotADirectoryError:
             return None

@@ -21,6 +21,7 @@ from structlearn.jobs.sweep.file.variant_search import CLIMB
 from structlearn.jobs.sweep.search.results import ReadRun
 from structlearn.jobs.sweep.search.tuning.cell import Cell, stored_text
 from structlearn.jobs.sweep.search.tuning.edges import find_edges
+from structlearn.jobs.sweep.search.tuning.ended_climbs import recall_climb
 from structlearn.jobs.sweep.search.tuning.links import LinkFinder, Links, setting_of
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.sweep_folder import PlannedRun
@@ -124,7 +125,7 @@ class CellPlanner:
     def _decide(self, cell: Cell, winner: int | None, links: Links, ends: list[Edge]) -> list[Run]:
         finals = self._build_finals(cell, winner, links) if winner is not None or not cell.space else {}
         edges = [*self._find_edges(cell, winner, links), *ends] if winner is not None else ends
-        # A winner keeps the runs that it has: the seeds that `--only` does not name, or that version 0.3 has left it.
+        # A winner keeps the runs that it has: the seeds that `--only` does not name, or that the file no longer lists.
         kept = cell.final if winner == cell.winner else []
         kept = [*kept, *(run.id for run in finals.values() if self._is_shown(run, cell))]
         runs = [run for seed, run in finals.items() if cell.only_seeds is None or seed in cell.only_seeds]
@@ -183,24 +184,34 @@ class CellPlanner:
         def is_valid(values: dict[str, Any]) -> bool:
             return self._key(cell, values) in known or self._is_valid(cell, values, links)
 
-        def outcome(values: dict[str, Any]) -> Outcome:
+        def trial_at(values: dict[str, Any]) -> Trial:
             key = self._key(cell, values)
             if key not in known:
                 built[key] = self._build_trial(cell, values, links)
                 runs = [run.id for run in built[key]]
                 known[key] = Trial({name: values.get(name) for name in cell.space}, cell.combination or 0, runs)
                 cell.read_trial(known[key], self._around.read, self._study.scores)
-            result = cell.outcome(known[key])
+            return known[key]
+
+        def outcome(values: dict[str, Any]) -> Outcome:
+            result = cell.outcome(trial_at(values))
             is_judged = not isinstance(self._source.kind, ScriptKind) and can_judge_chance(cell.objective)
             return result._replace(is_judged=is_judged) if isinstance(result, Score) else result
 
         axes = self._make_axes(cell, links)
-        climb = plan_climb(axes, search.candidates, outcome, is_valid, self._study.climb_version)
+        climb = recall_climb(
+            self._study,
+            cell,
+            search.candidates,
+            lambda stored: trial_at(self._as_typed(cell, stored)),
+            lambda stored: is_valid(self._as_typed(cell, stored)),
+        )
+        if climb is None:
+            climb = plan_climb(axes, search.candidates, outcome, is_valid)
         self._check_untried(cell, axes, [values for values, _ in climb.trials], links)
         cell.trials = []
         for values, number in climb.trials:
-            outcome(values)
-            cell.trials.append(known[self._key(cell, values)])
+            cell.trials.append(trial_at(values))
             cell.trials[-1].round = number if axes else 0
         if not cell.trials:
             raise ConfigError(f"sweep.variants.{cell.variant}: tune: sweep.exclude leaves it no trial; remove a rule")
@@ -209,6 +220,8 @@ class CellPlanner:
         cell.winner = next((index for index, trial in enumerate(cell.trials) if trial is earlier_winner), None)
         cell.final = [] if cell.winner is None else cell.final
         runs = [run for trial in cell.trials for run in built.get(stored_text(trial.values), ())]
+        unused = {run.id for trial_runs in built.values() for run in trial_runs}.difference(cell.runs)
+        cell.sources = {run: origin for run, origin in cell.sources.items() if run not in unused}
         winner = None if climb.winner is None else cell.trials.index(known[self._key(cell, climb.winner)])
         cell.flat_ranges = list(climb.flat_ranges)
         return winner, runs, list(climb.edges)

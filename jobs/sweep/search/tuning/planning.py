@@ -5,7 +5,6 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from structlearn._compat.trial_scores import upgrade_cells
 from structlearn.arguments.stored_json import to_json
 from structlearn.hpc.run_folder import MODEL_LOST, MODEL_REPLACED, read_status
 from structlearn.hpc.runtime.console import format_count, print_notice
@@ -102,7 +101,6 @@ class TuningProposal(SearchProposal):
                 trial.runs = [found[run, cell.variant].id for run in trial.runs]
         folder = self._study.folder
         earlier = Study.read(folder) or Study.begin(folder)
-        upgrade_cells(earlier, draft.trainings.listed)
         study = self._study = replace(earlier, cells=list(self._cells), files=[file.stored], created={})
         models = self._models = SourceModels(study)
         going_on, deleted = self._sort_earlier_cells(earlier, renamed=draft.want([], sweep.variants))
@@ -112,6 +110,7 @@ class TuningProposal(SearchProposal):
             if cell.definition and cell.key in in_file:
                 study.cells[-1].has_unsubmitted_edit = cell.definition != in_file[cell.key]
         derived = self._advance_cells(draft, earlier, self._make_reader(draft, models))
+        study.announce_changes()
         renamed = draft.want(derived, {*sweep.variants, *(cell.variant for cell in going_on)})
 
         plain = self._find_plain_rows(draft, earlier, named)

@@ -5,7 +5,6 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
-from structlearn._compat.trial_scores import remember_old_scores
 from structlearn.arguments.tuning_file import Trial
 from structlearn.hpc.run_folder import process_state
 from structlearn.hpc.runtime.errors import ConfigError
@@ -28,8 +27,7 @@ class TuningSearch(Search):
     def __init__(self, study: Study, backlog: Backlog) -> None:
         self._study, self._backlog = study, backlog
         self._is_changed = bool(study.created)
-        finals = {run for cell in study.cells for run in cell.final}
-        backlog.restore({run: since for run, since in study.created.items() if run in finals})
+        backlog.restore(study.created)
         study.created = {}
 
     def adjust_states(self, states: list[RunStatus], *, live: bool) -> list[RunStatus]:
@@ -104,7 +102,6 @@ class TuningSearch(Search):
 
     def _follow_models(self, cells: Sequence[Cell]) -> SourceModels:
         """Let the runs of cells start over whose sources have trained again."""
-        remember_old_scores(self._study, cells)
         models = SourceModels(self._study)
         for cell in cells:
             if models.has_other_code(cell):

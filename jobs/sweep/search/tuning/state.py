@@ -3,19 +3,49 @@
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache
 from pathlib import Path
 from typing import Final
 
-from structlearn.arguments.tuning_file import RunScore, SourceModel, TuningFile
+from structlearn.arguments.stored_json import to_json
+from structlearn.arguments.tuning_file import EndedClimb, RunScore, SourceModel, StoredCell, TuningFile
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.climb import CLIMBERS
+from structlearn.jobs.sweep.search.results import read_progress
 from structlearn.jobs.sweep.search.tuning.cell import Cell
+from structlearn.jobs.sweep.state.frozen_trainings import read_frozen_training
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.stored_file import StoredFile
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from structlearn.tuning_loader import UnknownFormatError, encode_tuning_file, parse_tuning_file
 
 _BOUND_NOTE: Final = "the climb has chosen this value, and continues without it; retry --failed tries it again"
+
+
+class _RunFolders:
+    """Reads from a sweep's folder what its ``tuning.json`` may lack."""
+
+    def __init__(self, folder: SweepFolder) -> None:
+        self._folder, self._list_runs = folder, cache(folder.runs)
+
+    def read_rule(self, run: str) -> dict[str, str]:
+        """Return the rule that selects a run's result; empty if that is not known."""
+        entry = self._list_runs().get(run)
+        if entry is None:
+            return {}
+        training = entry.training or read_frozen_training(self._folder.run_dir(run), entry.resources.ranks)
+        return to_json(training.rule) if training else {}
+
+    def read_score(self, cell: StoredCell, run: str) -> RunScore | None:
+        """Return a run's result as a trial of this cell; None if it has none."""
+        result = Cell(**vars(cell)).read_run(run, read_progress(self._folder.run_dir(run)), {})
+        return result if isinstance(result, RunScore) else None
+
+    def read_code_checksum(self, run: str) -> str:
+        """Return the checksum of the code that has trained a run; empty if that is not known."""
+        return str(read_status(self._folder.run_dir(run)).get("code_checksum", ""))
 
 
 @dataclass
@@ -27,9 +57,11 @@ class Study:
     files: list[StoredFile] = field(default_factory=list)
     untuned: list[str] = field(default_factory=list)
     created: dict[str, int] = field(default_factory=dict)
-    climb_version: int = field(default_factory=lambda: max(CLIMBERS))
     scores: dict[str, RunScore] = field(default_factory=dict)
     models: dict[str, SourceModel] = field(default_factory=dict)
+    ended_climbs: list[EndedClimb] = field(default_factory=list)
+    changes: list[str] = field(default_factory=list)
+    unannounced: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, folder: SweepFolder) -> Study | None:
@@ -38,26 +70,30 @@ class Study:
 
     @classmethod
     def begin(cls, folder: SweepFolder) -> Study:
-        """Return a study without cells, with the climb's version, the scores and the models of the former one."""
+        """Return a study without cells, with all that the former one has remembered."""
         former = cls._read_file(folder, folder.former_tuning_file) or cls(folder)
-        return cls(folder, climb_version=former.climb_version, scores=former.scores, models=former.models)
+        return replace(former, folder=folder, cells=[], files=[], untuned=[], created={})
 
     @classmethod
     def _read_file(cls, folder: SweepFolder, file: Path) -> Study | None:
         try:
-            stored = TuningFile.parse(file.read_bytes())
-            cells, version = [Cell(**vars(cell)) for cell in stored.cells], stored.climb_version
-            files = list(map(StoredFile.decode, stored.files))
-            if version not in CLIMBERS:
-                raise ConfigError(
-                    f"{file}: has the climb_version {version!r}, but this release knows only up to "
-                    f"{max(CLIMBERS)}; use the release that has begun this study, or a later one"
-                )
-            scores, models = {score.run: score for score in stored.scores}, {each.run: each for each in stored.models}
-            absolute = SweepFolder(folder.path.absolute())
-            return cls(absolute, cells, files, stored.untuned, stored.created, version, scores, models)
+            stored = parse_tuning_file(file.read_bytes(), _RunFolders(folder))
+            return cls(
+                SweepFolder(folder.path.absolute()),
+                cells=[Cell(**vars(cell)) for cell in stored.cells],
+                files=list(map(StoredFile.decode, stored.files)),
+                untuned=stored.untuned,
+                created=stored.created,
+                scores={score.run: score for score in stored.scores},
+                models={model.run: model for model in stored.models},
+                ended_climbs=stored.ended_climbs,
+                changes=stored.changes,
+                unannounced=stored.unannounced,
+            )
         except FileNotFoundError, NotADirectoryError:
             return None
+        except UnknownFormatError as error:
+            raise ConfigError(f"{file}: {error}") from None
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise ConfigError(
                 f"{file}: cannot be read ({error}); submit the sweep again with this file moved away: "
@@ -69,11 +105,25 @@ class Study:
         path, other = self.folder.tuning_file, self.folder.former_tuning_file
         if not self.cells:
             path, other = other, path
-        files = [file.encode() for file in self.files if self.cells]
-        stored = TuningFile(list(self.cells), files, self.untuned, self.created, self.climb_version)
-        stored.scores, stored.models = list(self.scores.values()), list(self.models.values())
-        write_atomically(path, json.dumps(stored.to_json(), separators=(",", ":")) + "\n")
+        self.announce_changes()
+        stored = TuningFile(
+            cells=list(self.cells),
+            files=[file.encode() for file in self.files if self.cells],
+            untuned=self.untuned,
+            created=self.created,
+            scores=list(self.scores.values()),
+            models=list(self.models.values()),
+            ended_climbs=self.ended_climbs,
+            changes=self.changes,
+        )
+        write_atomically(path, json.dumps(encode_tuning_file(stored), separators=(",", ":")) + "\n")
         other.unlink(missing_ok=True)
+
+    def announce_changes(self) -> None:
+        """Print the changes that have not been said yet, and add them to those that the study records."""
+        for sentence in self.unannounced:
+            print_notice(sentence)
+        self.changes, self.unannounced = [*self.changes, *self.unannounced], []
 
     def dependents(self, cell: Cell) -> list[Cell]:
         """Return the cells that build on a cell."""
@@ -92,9 +142,6 @@ class Study:
     def remembered(self) -> set[str]:
         """The runs of trials that need no files any more."""
         runs = {run for cell in self.cells for run in cell.trial_runs if cell.recall(run, self.scores)}
-        for cell in self.cells:
-            if not cell.rule:  # an earlier version has stored only the trials' means
-                runs.update(run for trial in cell.trials if trial.is_finished for run in trial.runs)
         return runs.difference(self.untuned)
 
     def find_purged(self, states: Mapping[str, RunStatus]) -> dict[str, RunStatus]:

@@ -16,13 +16,13 @@ from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import RankExit
 from structlearn.jobs.sweep.file.run_kind import Training, Variant
 from structlearn.jobs.sweep.published_values.published import PublishedRow
-from structlearn.jobs.sweep.search.halving.state import HalvingState
 from structlearn.jobs.sweep.search.halving.state import Trial as HalvingTrial
 from structlearn.jobs.sweep.search.results import Objective
 from structlearn.jobs.sweep.search.tpe.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.state.attempts import Attempt
 from structlearn.jobs.sweep.state.stored_file import StoredFile
-from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.state.sweep_folder import Submission
+from structlearn.tuning_loader import encode_tuning_file, parse_tuning_file
 
 KEYS = {
     Rule: ("answer monitor mode"),
@@ -49,7 +49,7 @@ KEYS = {
     ),
 }
 TUNING_KEYS = {
-    "file": ("cells files untuned created climb_version"),
+    "file": ("cells files untuned created climb_version scores models ended_climbs changes unannounced"),
     "cell": (
         "variant label point space objective mode has_one_loss seeds file defaults_version only_seeds sweep_file "
         "combination definition starts trial_limit proxy extends starts_from is_frozen trials winner decided final "
@@ -79,30 +79,10 @@ def test_a_renamed_field_changes_no_file():
     assert from_json(Renamed, stored | {"unknown": 1}) == Renamed([Rule("last")])
 
 
-def test_the_flags_of_halving_in_version_0_4_become_states(tmp_path):
-    folder, flags = SweepFolder(tmp_path), {"a": (True, False), "b": (False, True), "c": (False, False)}
-    trials = [{"id": run, "setting": run, "epochs": 9, "done": done, "out": out} for run, (done, out) in flags.items()]
-    folder.metadata.mkdir()
-    folder.halving_file.write_text(json.dumps({"rule": {}, "parallel": {}, "trials": trials}))
-    assert [trial.state for trial in HalvingState.read(folder).trials.values()] == ["done", "failed", "open"]
-
-
 def test_a_study_is_stored_under_its_keys_and_read_back():
-    file = TUNING.to_json()
+    file = encode_tuning_file(TUNING)
     (cell,) = file["cells"]
     parts = {"file": file, "cell": cell, "trial": cell["trials"][0], "edge": cell["edge_facts"][0]}
     for name, keys in TUNING_KEYS.items():
         assert set(keys.split()) <= parts[name].keys()
-    assert TuningFile.parse(json.dumps(file)) == TUNING
-
-
-def test_the_sentences_of_version_0_4_become_fields_and_stay():
-    file = TUNING.to_json()
-    del file["cells"][0]["edge_facts"]
-    (cell,) = TuningFile.parse(json.dumps(file)).cells
-    assert [(edge.kind, edge.name) for edge in cell.edge_facts] == [
-        ("limit", ""),
-        ("chance", ""),
-        ("value", "optimizer.lr"),
-    ]
-    assert cell.edges == TUNING.cells[0].edges
+    assert parse_tuning_file(json.dumps(file)) == TUNING

@@ -1,4 +1,4 @@
-"""Version 2 of the climb takes few rounds, takes tiny gains for ties, and probes far only on plateaus."""
+"""The climb takes few rounds, takes tiny gains for ties, and probes far only on plateaus."""
 
 import math
 from collections import Counter
@@ -44,14 +44,13 @@ def test_one_key_takes_at_most_three_rounds_from_within_a_factor_of_8(start, cli
         assert octaves(result.winner["x"], best) < 0.35
 
 
-def test_two_keys_take_about_half_the_rounds_of_version_1():
-    rounds = Counter()
-    for version in (1, 2):
-        for x, y in [(0.15, 3), (6, 5), (1.2, 0.3), (2.5, 0.9), (0.2, 0.2)]:
-            result = finish_climb([axis(1.0), axis(1.0, "y")], bowl(x=x, y=y), version=version)
-            rounds[version] += result.trials[-1].round
-            assert max(octaves(result.winner["x"], x), octaves(result.winner["y"], y)) < 0.26
-    assert rounds[2] < 0.6 * rounds[1]
+def test_two_keys_take_few_rounds():
+    rounds = 0
+    for x, y in [(0.15, 3), (6, 5), (1.2, 0.3), (2.5, 0.9), (0.2, 0.2)]:
+        result = finish_climb([axis(1.0), axis(1.0, "y")], bowl(x=x, y=y))
+        rounds += result.trials[-1].round
+        assert max(octaves(result.winner["x"], x), octaves(result.winner["y"], y)) < 0.26
+    assert rounds <= 18
 
 
 @pytest.mark.parametrize("keys", [2, 4, 8])
@@ -185,14 +184,12 @@ def test_without_verdicts_a_climb_leaves_a_plateau_of_failed_trainings(too_high)
         accuracy = 0.11 + 0.01 * noise(seed, at) if at["x"] > 4 else max(0.1, 0.9 - 0.02 * math.log2(at["x"]) ** 2)
         return Score(-accuracy, is_judged=False)
 
-    winners = [
-        finish_climb([axis(float(too_high))], partial(training, seed), version=3).winner["x"] for seed in range(30)
-    ]
+    winners = [finish_climb([axis(float(too_high))], partial(training, seed)).winner["x"] for seed in range(30)]
     assert all(0.5 <= winner <= 2 for winner in winners)
 
 
 def test_without_verdicts_a_true_peak_costs_two_more_trials():
     def count(**verdict):
-        return len(finish_climb([axis(1.0)], lambda at: Score(1 + math.log(at["x"]) ** 2, **verdict), version=3).trials)
+        return len(finish_climb([axis(1.0)], lambda at: Score(1 + math.log(at["x"]) ** 2, **verdict)).trials)
 
     assert count(is_judged=False) == count() + 2
