@@ -19,11 +19,11 @@ repos:
         name: mypy
         entry: mypy
         language: system
-        files: ^(structlearn|hpc|jobs|analysis)/.*\.py$|^(setup|_structlearn_aliases)\.py$|^pyproject\.toml$
+        files: ^(structlearn|hpc|jobs|analysis)/.*\.py$|^pyproject\.toml$
         pass_filenames: false
       - id: import-linter
         name: lint-imports
         entry: lint-imports
         language: system
-        files: ^(structlearn|hpc|jobs|analysis)/.*\.py$|^(setup|_structlearn_aliases)\.py$|^\.importlinter$
+        files: ^(structlearn|hpc|jobs|analysis)/.*\.py$|^\.importlinter$
         pass_filenames: false

@@ -28,8 +28,3 @@ except ModuleNotFoundError as error:
     raise ModuleNotFoundError(message, name=error.name) from error
 
 __all__ = ["RecordError", "Records", "load"]
-
-if __name__ == "analysis":  # the folder of a clone, found by the old name
-    from _structlearn_aliases import forward_package
-
-    forward_package(__name__)

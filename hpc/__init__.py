@@ -4,8 +4,3 @@ Importing this package starts nothing: ``mpi4py.MPI`` starts MPI on import, so o
 inside a function. Read ``rank.py`` first (a rank from start to end), then ``run.py`` (it builds a run), then
 ``engine.py`` (the loop).
 """
-
-if __name__ == "hpc":  # the folder of a clone, found by the old name
-    from _structlearn_aliases import forward_package
-
-    forward_package(__name__)

@@ -23,7 +23,7 @@ from typing import Any, Final
 from pydantic import ValidationError
 from pydantic.dataclasses import is_pydantic_dataclass
 
-from structlearn.arguments.hook_names import uncalled_hook_problem
+from structlearn.arguments.hook_names import RenamedMethodError, uncalled_hook_problem
 from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.callbacks.callback import HOOKS
 from structlearn.hpc.config.checks.partition_checks import stream_problem
@@ -70,6 +70,8 @@ def _load(use: CodeUse) -> Any:
         module = importlib.import_module(module_name)
     except SyntaxError as error:
         raise ConfigError(f"{use.key}: {use.name} cannot be imported: {error}; correct that line") from error
+    except RenamedMethodError as error:
+        raise ConfigError(f"{use.key}: {use.name}: {error}") from error
     except (ImportError, ConfigError) as error:
         raise NotCheckedError(f"it cannot be imported here ({error})") from error
     try:
@@ -215,7 +217,7 @@ def _check_regularizer(use: CodeUse, named: Any) -> None:
 
 def _check_callback(use: CodeUse, named: Any) -> None:
     if isinstance(named, type):
-        _refuse_hooks(use, uncalled_hook_problem(named, (*HOOKS, "state_dict", "load_state_dict"), is_new_kind=False))
+        _refuse_hooks(use, uncalled_hook_problem(named, (*HOOKS, "state_dict", "load_state_dict")))
     _check_call(use, named)
 
 

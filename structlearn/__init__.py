@@ -7,10 +7,9 @@ returns its final model, which :func:`evaluate` and :func:`predict` use. :func:`
 store a pruned model without pickle. :func:`job` connects a script of your own to a sweep.
 """
 
+import os
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
-
-from _structlearn_aliases import keep_old_names
-from structlearn._compat.old_names import MOVED_MODULES
 
 if TYPE_CHECKING:
     from structlearn import methods as methods
@@ -90,9 +89,7 @@ _LAZY_IMPORTS: Final = {
 
 def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that reading the version does not import torch."""
-    from importlib import import_module
-
-    if name == "methods" or f"structlearn.{name}" in MOVED_MODULES:
+    if name == "methods":
         return import_module(f"structlearn.{name}")
     if name in _LAZY_IMPORTS:
         return getattr(import_module(f"structlearn.{_LAZY_IMPORTS[name]}"), name)
@@ -103,4 +100,5 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
-keep_old_names()
+if "STRUCTLEARN_CODE_OVERLAY" in os.environ:  # only below a run of a sweep
+    import_module("structlearn.hpc.code_copy.late_start").use_submitted_code()

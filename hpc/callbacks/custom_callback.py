@@ -106,7 +106,7 @@ class CustomCallback:
         problem = hook_signature_problem(callback, _ARGUMENTS)
         if problem:
             raise ConfigError(f"{self._label}.{problem}")
-        problem = uncalled_hook_problem(type(callback), _ARGUMENTS, is_new_kind=False)
+        problem = uncalled_hook_problem(type(callback), _ARGUMENTS)
         if problem:
             raise ConfigError(f"{self._label}: {problem}")
 

@@ -16,8 +16,8 @@ docs/rules/code-copy.md has the rules that a user sees. These are the reasons fo
 - **A shell script runs from its copied text, through the shell's option `-c`.** Given the original file, a shell would
   read it piece by piece, and so see later edits. Under `-c`, only `$0` has the script's path, which therefore replaces
   `BASH_SOURCE`.
-- **A script's own `PYTHONPATH` stays as it is**, although a Python without structlearn then loses the copy: scripts
-  also use that value as a folder.
+- **A script's own `PYTHONPATH` stays as it is**, because scripts also use that value as a folder. Its Pythons then
+  start without the copy. So the run does not start if its modules were edited, and `late_start.py` serves the rest.
 - **A change belongs to the run if one of its Pythons has written the file, and to the user if no other program of the
   run was working.** The kernel does not say who it was. In any other case the run warns, and the words of the command
   decide which version it gets. Without them, either `sed -i` in a wrapper would have no effect, or an edit made while

@@ -11,6 +11,7 @@ from structlearn.hpc.code_copy.checksums import version_checksum
 from structlearn.hpc.code_copy.other_programs import OtherPrograms
 from structlearn.hpc.code_copy.overlay.files import MISSING, PROGRAM_SUFFIXES, hash_original, stamp_of, suffix_of
 from structlearn.hpc.code_copy.overlay.observer import OVERWRITTEN_DIR
+from structlearn.hpc.code_copy.overlay.programs import KEEP_PYTHONPATH
 from structlearn.hpc.code_copy.overlay.project import PROGRAM, RUN, SubmittedProject
 from structlearn.hpc.code_copy.snapshot import Snapshot
 
@@ -27,7 +28,7 @@ def find_edits(project: SubmittedProject, snapshot: Snapshot) -> dict[str, str]:
             continue
         if submitted or name in snapshot.checksums:
             now = _hash_once(path, about.st_size, about.st_ctime_ns) if about else MISSING
-            # Version 0.3 has stored no hashes without a copy.
+            # A snapshot without stamps has no hash of a file without a copy.
             is_same = now == submitted if submitted else version_checksum(Path(path), now) == snapshot.checksums[name]
         else:
             now, is_same = UNKNOWN, False
@@ -102,7 +103,6 @@ class Comparison:
         modules = {name for name in elsewhere if name.endswith(".py") and name in project.copies}
         doubtful = journal.files("doubt") - journal.files("gone")
         maybe_read = "since submit, and a program of this run may have read it from the disk"
-        keep_copy = "a Python gets the copy only with the run's variables, so write PYTHONPATH=FOLDER:$PYTHONPATH"
         way_out = "if the run writes it, add it to code.exclude"
         kept = f"that version is in the run's logs/{OVERWRITTEN_DIR}; add such outputs to code.exclude"
         messages = [
@@ -111,7 +111,7 @@ class Comparison:
             (maybe_outputs, f"while a program of this run was running, so it was read from the disk; {way_out}"),
             (doubtful, f"during this run, which has read the submitted copy; {way_out}"),
             (elsewhere - modules, f"{maybe_read}; {way_out}"),
-            (modules, f"{maybe_read}; {keep_copy}"),
+            (modules, f"{maybe_read}; {KEEP_PYTHONPATH}"),
             (also_copied, "since submit; Python has read the copy, but another program may have read the edit"),
             (journal.files("overwrote"), f"since submit, and this run has read the copy and replaced the file; {kept}"),
             (journal.files("missed"), f"since submit: it was gone when this run looked for it; {way_out}"),

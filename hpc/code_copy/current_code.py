@@ -126,9 +126,6 @@ class CurrentCode:
             files.add_file(file, len(content))
             if path.suffix == ".py" and not path.is_relative_to(self._root):
                 outside.add(path.parent)
-        for path in self._scanner.settings_in_code:
-            if not files.is_excluded(str(path)) and not is_secret(str(path)):
-                files.add_file(str(path), path.stat().st_size)
         self._add_neighbors(files, outside)
 
     def _add_neighbors(self, files: ProjectFiles, folders: set[Path]) -> None:

@@ -194,7 +194,7 @@ def _open_project(run_dir: Path, identifier: str) -> SubmittedProject:
 
 
 def _begin_of(project: SubmittedProject) -> int:
-    """Return the time at which an attempt began; -1 if a job of version 0.3 has started it."""
+    """Return the time at which an attempt began; -1 if its journal lacks that."""
     return next((int(entry["time"]) for entry in project.journal.events("begin")), -1)
 
 

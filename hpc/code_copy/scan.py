@@ -18,7 +18,6 @@ from pathlib import Path
 from string import Template
 from typing import Final
 
-from structlearn._compat.settings_in_code import is_settings_path
 from structlearn.arguments.python_source import parse_python
 from structlearn.hpc.code_copy.names import DATA, ENVIRONMENT, SEARCH_PATH, names_in_text
 from structlearn.hpc.code_copy.overlay import effective_path
@@ -53,14 +52,12 @@ class CodeScanner:
         root: the directory that relative paths refer to.
         contents: the files that were read.
         stamps: their sizes and times.
-        settings_in_code: further files to copy, which belong to no name.
     """
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self.contents: dict[Path, bytes] = {}
         self.stamps: dict[Path, list[int]] = {}
-        self.settings_in_code: set[Path] = set()
         self._folders = [root, *(root / folder for folder in sys.path)]
         self._references = cache(self._parse)
         self._module_files = cache(self._find_module)
@@ -193,9 +190,6 @@ class CodeScanner:
                     args=[ast.Constant(value=str(module))],
                 ):
                     found.names.append((f"{module}:", is_lazy))
-                case ast.Constant(value=str(text)) if is_settings_path(text):
-                    existing = filter(os.path.isfile, (self.root / text, file.parent / text))
-                    self.settings_in_code.update(Path(canonical_path(path)) for path in existing)
                 case ast.Assign(targets=[ast.Name(id="__all__")]) if file.name == "__init__.py":
                     found.relative_imports += [(file.parent, module, is_lazy) for module in _texts(node)]
                 case ast.Assign() | ast.AugAssign() | ast.Expr(value=ast.Call()) if extends_path:

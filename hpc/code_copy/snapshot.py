@@ -34,7 +34,7 @@ LATEST: Final = "latest"
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A project at a submission. Files are named relative to `root`. Version 0.3 has stored nothing after `copies`.
+    """A project at a submission. Files are named relative to `root`. The fields after `copies` may be empty.
 
     Attributes:
         root: the directory of the submission.

@@ -19,6 +19,7 @@ from structlearn.hpc.config.sections.named_unions import (
     union_members,
 )
 from structlearn.hpc.config.sections.pruning import NoPruning
+from structlearn.hpc.config.shared_keys import SHARED_KEYS
 from structlearn.hpc.config.user_input import RejectedValue
 from structlearn.hpc.config.yaml_limits import decimal_comma_advice
 from structlearn.methods.options import AUTO_ADVICE, is_refused_auto
@@ -65,7 +66,10 @@ def explain_validation_error(error: ValidationError, root: Any = Config) -> list
             del lines[shorter]
         if problem["type"] == "float_type" and is_refused_auto(leaf, problem["input"]):
             lines.setdefault(key, f"{key}: got auto; {AUTO_ADVICE}")
-        lines.setdefault(key, _format_problem(problem, key, owner, leaf, takes_auto=key in auto_keys))
+        line = _format_problem(problem, key, owner, leaf, takes_auto=key in auto_keys)
+        if leaf in SHARED_KEYS.get(owner, ()):
+            line += f"; a value for your own code belongs in {key.removesuffix(leaf)}options"
+        lines.setdefault(key, line)
     return ["".join(each if each.isprintable() else repr(each)[1:-1] for each in line) for line in lines.values()]
 
 

@@ -10,9 +10,11 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+from structlearn.arguments.hook_names import RenamedMethodError
 from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.sections.custom_code import CustomSection, missing_module_problem
 from structlearn.hpc.config.sections.src_layout import src_layout_advice
+from structlearn.hpc.config.shared_keys import SHARED_KEYS
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, find_object
 
@@ -48,6 +50,8 @@ def load_user_object(key: str, path: str) -> Any:
         sys.path.append(here)  # for a module in the current folder
     try:
         return attrgetter(name)(importlib.import_module(module))
+    except RenamedMethodError as error:
+        raise ConfigError(f"{key}: {path}: {error}") from error
     except (ImportError, AttributeError) as error:
         advice = "check the module and function"
         if isinstance(error, ModuleNotFoundError) and error.name and "." not in error.name:
@@ -107,9 +111,8 @@ def _check_shared_names(key: str, section: CustomSection, function: Callable[...
         parameters = read_signature(function).parameters
     except TypeError, ValueError:  # some C functions have no signature
         return
-    added = ("collate", "valid_collate", "test_collate", "workers", "partition", "stopping_rule")
-    unset = {name for name in added if getattr(section, name, None) in (None, "auto")}
-    # An unset key may be an option: see structlearn/_compat/shadowed_options.py.
+    # The function's default holds for these. A value that is set would have moved, had its parameter been found.
+    unset = {name for name in SHARED_KEYS.get(type(section), ()) if getattr(section, name) in (None, "auto")}
     section_keys = {field.name for field in fields(section)} - {"name", "options"} - unset
     if shared := sorted(section_keys & parameters.keys() - section.options.keys()):
         raise ConfigError(

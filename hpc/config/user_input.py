@@ -16,7 +16,6 @@ from typing import Any, Literal, get_args, get_origin
 
 from pydantic import Discriminator
 
-from structlearn._compat.shadowed_options import keep_shadowed_options
 from structlearn.arguments.spellings import ValueAlias, key_aliases, value_aliases
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.named_unions import (
@@ -26,6 +25,7 @@ from structlearn.hpc.config.sections.named_unions import (
     tagged_members,
     union_members,
 )
+from structlearn.hpc.config.shared_keys import move_keys_to_options
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.config.yaml_limits import decimal_comma_advice
 from structlearn.methods.options import PATH_MARKER
@@ -95,7 +95,7 @@ def _normalize_section(values: dict[Any, Any], hint: Any, section: str) -> Any:
     if kind is None:
         inner = next((get_args(each)[1] for _, each in union_members(hint) if get_origin(each) is dict), hint)
         return {key: normalize_input(each, inner, f"{section}.{key}") for key, each in values.items()}
-    hints, values = _input_types(kind), keep_shadowed_options(kind, values)
+    hints, values = _input_types(kind), move_keys_to_options(kind, values)
     custom = "options" in hints
     found: dict[Any, Any] = {}
     for key, value in values.items():

@@ -8,8 +8,6 @@ batches.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from structlearn._compat.old_names import MOVED_MODULES
-
 if TYPE_CHECKING:
     from structlearn.hpc.data.dataset import DataSet, TensorSamples
     from structlearn.hpc.data.dataset_builder import limit_evaluation_samples, load_dataset, read_dataset
@@ -51,6 +49,4 @@ def __getattr__(name: str) -> Any:
     """Import a name on first use, so that a login node can read ``tables`` without torch."""
     if name in _LAZY_IMPORTS:
         return getattr(import_module(f"{__name__}.{_LAZY_IMPORTS[name]}"), name)
-    if f"{__name__}.{name}" in MOVED_MODULES:
-        return import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

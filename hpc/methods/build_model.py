@@ -15,7 +15,6 @@ from typing import Any, Final, Protocol
 from torch import nn
 
 from structlearn import models
-from structlearn._compat.shadowed_options import takes_option
 from structlearn.arguments.signatures import read_signature
 from structlearn.arguments.spellings import released_value
 from structlearn.hpc.comm.communicator import Communicator
@@ -129,8 +128,7 @@ def freeze_patterns(config: ModelConfig, model: nn.Module) -> tuple[str, ...]:
     """Return the patterns of ``model.freeze`` that the run applies to the model that was built.
 
     A user's function with a parameter ``freeze`` does the freezing itself. One with ``**kwargs`` gets the value too,
-    but mostly ignores it: the run applies a list of patterns unless the function has frozen all that they match, or
-    they match nothing and its module reads such an option.
+    but mostly ignores it: the run applies a list of patterns unless the function has frozen all that they match.
 
     Raises:
         ConfigError: the value is neither for the function nor a list of patterns.
@@ -148,8 +146,6 @@ def freeze_patterns(config: ModelConfig, model: nn.Module) -> tuple[str, ...]:
     if "freeze" in read_signature(load_user_function("model", config)).parameters or len(patterns) < len(listed):
         return ()
     names = names_by_parameter(model)
-    if not any(matches_any(each, patterns) for each in names.values()) and takes_option(config.name, "freeze"):
-        return ()
     is_left = any(each.requires_grad and matches_any(names[each], patterns) for each in names)
     return patterns if is_left or all(each.requires_grad for each in names) else ()
 

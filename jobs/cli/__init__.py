@@ -68,8 +68,7 @@ predict = _results(epilog=epilogs.PREDICT)(run_commands.predict)
 export = _results(epilog=epilogs.EXPORT)(run_commands.export)
 signal = _diagnostics(cls=OverrideCommand, epilog=epilogs.SIGNAL)(analysis_commands.signal)
 landscape = _diagnostics(epilog=epilogs.LANDSCAPE)(analysis_commands.landscape)
-# Not bound to a name: `cli.spectrum` is a released module path.
-_diagnostics(epilog=epilogs.SPECTRUM)(analysis_commands.spectrum)
+spectrum = _diagnostics(epilog=epilogs.SPECTRUM)(analysis_commands.spectrum)
 ablate = _diagnostics(epilog=epilogs.ABLATE)(analysis_commands.ablate)
 forecast = _diagnostics(epilog=epilogs.FORECAST)(analysis_commands.forecast)
 

@@ -80,7 +80,7 @@ def _name_run(folder: SweepFolder, run: PlannedRun) -> str:
     """Return a run's id, variant and values. Those of a trial are the ones that it trains with."""
     label = run.label
     if run.is_trial:
-        with contextlib.suppress(OSError, ValueError, TypeError):  # an earlier version has not stored the file
+        with contextlib.suppress(OSError, ValueError, TypeError):  # the file may not be stored
             file = StoredFile.decode(json.loads((folder.stored_files / f"{run.file}.json").read_bytes()))
             proxy = (file.values.get("sweep", {}).get("tuning") or {}).get("proxy")
             if proxy and run.values is not None:

@@ -75,9 +75,7 @@ def job_gpu_options(resources: Resources) -> dict[str, str | bool]:
 
 def step_gpu_options(resources: Resources, ranks_per_task: int, variables: Mapping[str, str]) -> list[str]:
     """Return srun's options for the GPUs of one run. `variables` is the job's environment, which srun reads too."""
-    # A job that version 0.2.0 has queued asks by task even if its ranks share a node, and its steps inherit that.
-    by_task = "SLURM_GPUS_PER_TASK" in variables
-    given = _given_options(resources, adds_per_node=not by_task or "SLURM_GPUS_PER_NODE" in variables)
+    given = _given_options(resources)
     options = []
     if resources.side_by_side > 1:  # a step inherits the job's options, and so would take all its GPUs
         for option in given:
@@ -85,12 +83,11 @@ def step_gpu_options(resources: Resources, ranks_per_task: int, variables: Mappi
                 share = {gpu_type: count // resources.side_by_side for gpu_type, count in option.counts.items()}
                 options.append(GpuOption(option.name, share))
     # GPUs of a node are visible to all ranks of the step there, and each takes its own.
+    by_task = "SLURM_GPUS_PER_TASK" in variables  # the steps of such a job inherit that
     by_node = resources.gpus_per_rank == 1 and _asks_per_node(given) and not by_task
     if resources.gpus_per_rank and not by_node:
         options.append(_per_task(resources, given, ranks_per_task))
     words = [f"--{option.name}={option.value}" for option in options]
-    if resources.ranks_see_node_gpus and ranks_per_task == 1 and not _asks_per_node(given):
-        words.append("--gpu-bind=none")  # in such a job, nothing else lets NCCL see the other ranks' GPUs
     inherits_binding = "gres/gpu" in variables.get("SLURM_TRES_BIND", "") and "--tres-bind" not in resources.srun_names
     if inherits_binding and ranks_per_task > 1 and resources.gpus_per_rank:
         # The job's binding is for one rank. From SLURM 25.11, it would hide the other ranks' GPUs from their launcher.
@@ -120,10 +117,10 @@ def _common_type(resources: Resources, given: list[GpuOption]) -> str:
     return types.pop() if len(types) == 1 else resources.gpu_type or ""
 
 
-def _given_options(resources: Resources, *, adds_per_node: bool = True) -> list[GpuOption]:
+def _given_options(resources: Resources) -> list[GpuOption]:
     """Return the options for GPUs in `resources.sbatch` and, without `gpus_per_rank`, in sbatch's variables.
 
-    With `adds_per_node`, ranks that share a node also get an option for each node, if there is none.
+    Ranks that share a node also get an option for each node, if there is none.
     """
     options, per_node = [], {"": resources.tasks_per_node * resources.gpus_per_rank}
     for name in _OPTIONS:
@@ -134,7 +131,7 @@ def _given_options(resources: Resources, *, adds_per_node: bool = True) -> list[
         elif value:
             options.append(_parse_option(name, str(value)))
     options = [option for option in options if option.count]
-    if adds_per_node and resources.gpus_per_rank and resources.ranks > resources.nodes and not _asks_per_node(options):
+    if resources.gpus_per_rank and resources.ranks > resources.nodes and not _asks_per_node(options):
         # With --gpus-per-task, SLURM 22.05 refuses a launcher's task the GPUs of several ranks. It also hides the other
         # ranks' GPUs from NCCL. Rejected: adding --gpu-bind=none. Up to 23.02 that unsets CUDA_VISIBLE_DEVICES, so
         # without cgroups all jobs on a node would take its first GPUs.

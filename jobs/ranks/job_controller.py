@@ -397,14 +397,13 @@ def _broke_off(run_dir: Path) -> bool:
 
 def has_local_rank(run_dir: Path) -> bool:
     """Return whether a rank of a run is alive on this machine, even if it has sent no heartbeat yet."""
-    # A rank that was started before an upgrade may have the second name.
-    words = [b"\0".join((b"-m", name, os.fsencode(run_dir), b"")) for name in (b"structlearn.hpc.rank", b"hpc.rank")]
+    words = b"\0".join((b"-m", b"structlearn.hpc.rank", os.fsencode(run_dir), b""))
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             line = path.read_bytes()
         except OSError:  # it has ended
             continue
-        if line.partition(b"\0")[2].startswith(tuple(words)):  # srun's command line contains them too, but later
+        if line.partition(b"\0")[2].startswith(words):  # srun's command line contains them too, but later
             return True
     return False
 

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, get_args
 
+from structlearn.hpc.code_copy.overlay.programs import OVERLAY_VARIABLE, STARTUP_FOLDER
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, resolve_run_config
@@ -231,6 +232,8 @@ def _train_in_subprocess(run_dir: Path, ranks: int, progress: str) -> dict[str, 
 def _subprocess_environment(ranks: int) -> dict[str, str]:
     """Return the run's environment, in which its processes have the same import path as this one."""
     path = os.pathsep.join(os.path.abspath(folder) for folder in sys.path)  # noqa: PTH100 - an empty text is this folder
+    if OVERLAY_VARIABLE in os.environ:  # this is a script of a sweep, and they must read the submitted code too
+        path = os.pathsep.join([STARTUP_FOLDER, path])
     return without_launcher_variables(os.environ) | {
         "PYTHONPATH": path,
         "PYTHONSAFEPATH": "1",

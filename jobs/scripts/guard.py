@@ -32,7 +32,7 @@ from structlearn.hpc.machine.gpus import torch_finds_no_gpu
 from structlearn.hpc.machine.job_gpus import describe_unusable_gpus, job_holds_gpus
 from structlearn.hpc.run_folder import STOP_FILE
 from structlearn.hpc.runtime.console import print_line, print_notice
-from structlearn.hpc.runtime.errors import EXIT_STOPPED
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.hpc.script.devices import note_this_node
 from structlearn.hpc.script.protocol import STARTED_VARIABLE, ScriptLog, request_stop
@@ -94,6 +94,14 @@ class Guard:
             result = RankExit(rank, 0, time.time(), interrupted=True, lines=[])
         else:
             result = self._run_to_exit(launch, rank, env)
+        return self._record_exit(result)
+
+    def refuse_script(self, rank: int, reason: str) -> int:
+        """Record why the script is not started, and return the exit code."""
+        print_line(reason, sys.stderr)
+        return self._record_exit(RankExit(rank, RunError.exit_code, time.time(), interrupted=False, lines=[reason]))
+
+    def _record_exit(self, result: RankExit) -> int:
         if os.getppid() == self._parent:  # otherwise the next attempt may have begun
             try:
                 result.write(self._run_dir)
@@ -227,7 +235,10 @@ def main(arguments: Sequence[str]) -> int:
         defaults = {"PYTHONUNBUFFERED": "1"}  # or a killed script's last lines would be lost
         places = {"PWD": launch.working_dir, "PATH": search_path(env)}
         code = ScriptCode(run_dir, launch)
-        launch, env = code.apply(defaults | env | places | launch.variables)
+        try:
+            launch, env = code.apply(defaults | env | places | launch.variables)
+        except RunError as error:
+            return guard.refuse_script(rank, str(error))
         guard.watch = code.note_pythons
         return guard.run_script(launch, rank, env)
 

@@ -11,16 +11,20 @@ from importlib import metadata
 from pathlib import Path
 from typing import Final
 
+from structlearn.arguments.code_versions import list_files
+from structlearn.hpc.code_copy.checksums import file_checksum
 from structlearn.hpc.code_copy.names import PROJECT, names_in_words
 from structlearn.hpc.code_copy.overlay import overlay_variables
 from structlearn.hpc.code_copy.overlay.files import canonical_path
 from structlearn.hpc.code_copy.overlay.journal import Journal, process_name
-from structlearn.hpc.code_copy.overlay.programs import describe_program, is_python_name, possible_paths
+from structlearn.hpc.code_copy.overlay.programs import KEEP_PYTHONPATH, describe_program, is_python_name, possible_paths
+from structlearn.hpc.code_copy.overlay.project import SubmittedProject
 from structlearn.hpc.code_copy.run_code import begin_run_code, submitted_snapshot
 from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.locks.atomic_write import open_atomically
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CODE_READS_LOG, SHELL_SCRIPT_LOG, read_status
 from structlearn.hpc.run_warnings import clear_warnings
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.program_check import find_module, find_script
 
@@ -28,6 +32,7 @@ _POSIX_SHELLS: Final = frozenset({"sh", "bash", "dash", "ksh", "zsh"})
 _SHELL_SUFFIXES: Final = (".sh", ".bash", ".zsh", ".slurm", ".sbatch", ".mk")
 _BASH_SOURCE: Final = re.compile(rb"(\$\{?)BASH_SOURCE(\[0\]|\b(?!\[))")
 _STARTS_ITSELF: Final = re.compile(rb'(?m)(^\s*|\b(exec|bash|sh|zsh|source|srun) [^\n#()]*)"?\$\{?0\}?"?(\s|;|$)')
+_REPLACES_PYTHONPATH: Final = re.compile(r"(?m)^[^#\n]*\b(unset PYTHONPATH\b|PYTHONPATH=(?!.*\$\{?\w*PYTHONPATH))")
 _WEIGHTS_SUFFIXES: Final = frozenset({".pt", ".pth", ".ckpt", ".safetensors"})
 
 
@@ -64,14 +69,21 @@ class ScriptCode:
         begin_run_code(self._run_dir, script_names(self._launch, self._run_dir.name), resumes=self._has_checkpoint())
 
     def apply(self, env: Mapping[str, str]) -> tuple[ScriptLaunch, dict[str, str]]:
-        """Return the launch and the environment with which the script uses the copies, and note its start."""
+        """Return the launch and the environment with which the script uses the copies, and note its start.
+
+        Raises:
+            RunError: the script would read edited modules from the disk.
+        """
         if self._snapshot is None:
             return self._launch, dict(env)
         snapshot_file = str(self._store.snapshot_file(self._identifier))
         env = {**env, **overlay_variables(env, snapshot_file, self._journal.path)}
         inlined, words = self._inline_shell_script() or ("", self._launch.words)
         assignments = [f"{name}={value}" for name, value in self._launch.variables.items()]
-        text = "\n".join([*assignments, *self._shell_texts(inlined)])
+        scripts = list(self._shell_texts(inlined))
+        if any(map(_REPLACES_PYTHONPATH.search, [" ".join(self._launch.words), *scripts])):
+            self._refuse_edited_modules(SubmittedProject(snapshot_file, self._journal.path))
+        text = "\n".join([*assignments, *scripts])
         if fields := describe_program(self._launch.words, env, text):
             self._journal.add_timed("program", **fields)
             self._has_other_program = True
@@ -88,6 +100,20 @@ class ScriptCode:
                 return
             for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
                 self.note_pythons(int(child))
+
+    def _refuse_edited_modules(self, project: SubmittedProject) -> None:
+        """Raise RunError if a module behind the command differs from the copy that a Python would get of it."""
+        assert self._snapshot is not None
+        edited = []
+        for name, checksum in self._snapshot.checksums_of(script_names(self._launch, self._run_dir.name)).items():
+            has_copy = name.endswith(".py") and name in project.copies and project.copy_for(name)[0]
+            if has_copy and file_checksum(Path(project.path(name))) != checksum:
+                edited.append(name)
+        if edited:
+            raise RunError(
+                f"the code of {list_files(edited)} has changed since submit, and the command replaces PYTHONPATH; "
+                f"{KEEP_PYTHONPATH}, or call retry --failed to train the present code"
+            )
 
     def _shell_texts(self, inlined: str) -> Iterator[str]:
         """Yield the scripts other than Python's that the command runs or names."""

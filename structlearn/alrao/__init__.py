@@ -14,18 +14,32 @@ from typing import Any, Final
 
 from torch import nn
 
-from structlearn.alrao.adam import Adam as Adam
-from structlearn.alrao.heads import Heads as Heads
-from structlearn.alrao.learning_rates import draw_rates as draw_rates
-from structlearn.alrao.learning_rates import rate_grid as rate_grid
-from structlearn.alrao.mixture_loss import Task as Task
-from structlearn.alrao.model_wrapper import Alrao as Alrao
-from structlearn.alrao.per_unit_optimizer import PerUnit as PerUnit
-from structlearn.alrao.rate_pruning import Kept as Kept
-from structlearn.alrao.rate_pruning import narrow as narrow
-from structlearn.alrao.sgd import SGD as SGD
-from structlearn.alrao.switch_posterior import Switch as Switch
+from structlearn.alrao.adam import Adam
+from structlearn.alrao.heads import Heads
+from structlearn.alrao.learning_rates import draw_rates, rate_grid
+from structlearn.alrao.mixture_loss import Task
+from structlearn.alrao.model_wrapper import Alrao
+from structlearn.alrao.per_unit_optimizer import PerUnit
+from structlearn.alrao.rate_pruning import Kept, narrow
+from structlearn.alrao.sgd import SGD
+from structlearn.alrao.switch_posterior import Switch
 from structlearn.arguments.checks import check_choice
+
+__all__ = [
+    "OPTIMIZERS",
+    "SGD",
+    "Adam",
+    "Alrao",
+    "Heads",
+    "Kept",
+    "PerUnit",
+    "Switch",
+    "Task",
+    "adopt",
+    "draw_rates",
+    "narrow",
+    "rate_grid",
+]
 
 OPTIMIZERS: Final = {"sgd": SGD, "adam": Adam}
 

@@ -1,10 +1,22 @@
 """Collective operations on the default torch.distributed group. Without a group they are no-ops."""
 
 import json
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, distributed, nn
+
+from structlearn.arguments.hook_names import refuse_renamed_methods
+
+_RENAMED_METHODS: Final = {
+    "first": "broadcast",
+    "agree": "broadcast_value",
+    "align": "broadcast_parameters",
+    "total": "all_reduce",
+    "sum_shares": "all_reduce_",
+    "gather": "all_gather",
+}
+"""The method for each name that is refused, because messages would silently bypass a method of that name."""
 
 
 def is_distributed() -> bool:
@@ -31,6 +43,10 @@ class Collectives:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        refuse_renamed_methods(cls, _RENAMED_METHODS)
 
     def _preferred_device(self) -> torch.device:
         return self._device

@@ -1,13 +1,27 @@
 """The interface of step hooks: code that runs right before and right after each optimizer step."""
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+
+from structlearn.arguments.hook_names import refuse_renamed_methods
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
     from structlearn.structure import Cut
+
+RENAMED_HOOKS: Final = {
+    "regularise": "before_step",
+    "inspect_weights": "after_init",
+    "absorb": "after_shift",
+    "follow": "after_cut",
+    "follow_move": "after_move",
+    "start_again": "after_restart",
+    "parameters_added": "after_parameters_added",
+    "answer": "finalize",
+}
+"""The hook for each name that is refused, because a method of that name would silently do nothing."""
 
 
 class StepHook:
@@ -23,6 +37,10 @@ class StepHook:
     """Whether :meth:`finalize` loads averaged weights or their statistics, which must not be done twice."""
     can_move = False
     """Whether the model may go to another device. If the hook holds tensors, it implements :meth:`after_move`."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        refuse_renamed_methods(cls, RENAMED_HOOKS)
 
     def bind(self, optimizer: "Optimizer") -> None:
         """Receive the optimizer, before its first step."""

@@ -34,8 +34,8 @@ _ADVICE: Final = {
     **dict.fromkeys(("loss", "penalty"), "add its gradient in before_step, or write a regularizer"),
     **dict.fromkeys(("scores", "importance", "criterion", "prune"), "call it from plan"),
     "on_epoch_end": "did you mean after_epoch?",
-    "after_backward": "did you mean before_step?",
-    "restructured": "did you mean after_cut?",
+    **dict.fromkeys(("after_backward", "regularise"), "did you mean before_step?"),
+    **dict.fromkeys(("restructured", "follow"), "did you mean after_cut?"),
 }
 
 

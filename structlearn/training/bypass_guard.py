@@ -41,7 +41,6 @@ class _Reservation:
 
 _RESERVED: Final[Any] = WeakIdKeyDictionary()
 """Reservations by module and parameter name. They outlive a Training, of which a program may keep only the model."""
-_STAND_INS: Final[weakref.WeakKeyDictionary[Optimizer, nn.Module]] = weakref.WeakKeyDictionary()
 _CHECKED: Final[weakref.WeakKeyDictionary[Optimizer, int]] = weakref.WeakKeyDictionary()
 """Optimizers that may step, with their number of parameter groups at the time."""
 _STEPPED: Final[weakref.WeakSet[Optimizer]] = weakref.WeakSet()
@@ -66,12 +65,6 @@ def reserve_for_optimizer(model: nn.Module, owner: Optimizer) -> None:
     _STEP_CHECK.keep_for(owner)
     owner.register_step_pre_hook(lambda optimizer, *_: _STEPPING.add(optimizer))
     owner.register_step_post_hook(lambda optimizer, *_: _STEPPING.discard(optimizer))
-
-
-def refuse_others(mine: Optimizer) -> None:
-    """Do as :func:`reserve_for_optimizer` without a model: a module that lives as long as the optimizer stands in."""
-    _STAND_INS[mine] = nn.ParameterList(_optimizer_parameters(mine))
-    reserve_for_optimizer(_STAND_INS[mine], mine)
 
 
 def other_optimizers(mine: Optimizer) -> list[Optimizer]:

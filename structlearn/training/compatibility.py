@@ -44,7 +44,7 @@ class IncompatibleMethodError(ValueError):
 
 
 @contextmanager
-def attribute_errors_to(method: Method, model: nn.Module | None = None) -> Iterator[None]:  # noqa: ARG001  a released argument
+def attribute_errors_to(method: Method) -> Iterator[None]:
     """Add the method's name to the errors raised in the block."""
     try:
         yield

@@ -4,7 +4,6 @@ import inspect
 from types import MethodType
 from typing import Final
 
-from structlearn._compat.old_names import STEP_HOOK_METHODS
 from structlearn.arguments.hook_names import uncalled_hook_problem
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.custom_pruning import CustomPrunerMethod
@@ -53,7 +52,7 @@ def method_hook_problem(cls: type[Method]) -> str:
             f"{cls.__name__} has prune, which is called only for the built-in pruning methods; give budget a "
             f'criterion, or subclass structlearn.CustomPruner and name it in pruning: {{name: "module:Class"}}'
         )
-    return uncalled_hook_problem(cls, _METHOD_HOOKS, _METHOD_ADVICE, is_new_kind=False)
+    return uncalled_hook_problem(cls, _METHOD_HOOKS, _METHOD_ADVICE)
 
 
 def regularizer_hook_problem(cls: type) -> str:
@@ -62,7 +61,7 @@ def regularizer_hook_problem(cls: type) -> str:
         return (
             f"attach returned {cls.__name__}; return an instance of a subclass of structlearn.regularizers.Regularizer"
         )
-    return uncalled_hook_problem(cls, _hooks_of(Regularizer), _REGULARIZER_ADVICE, is_new_kind=False)
+    return uncalled_hook_problem(cls, _hooks_of(Regularizer), _REGULARIZER_ADVICE)
 
 
 def step_hook_problem(cls: type) -> str:
@@ -70,8 +69,7 @@ def step_hook_problem(cls: type) -> str:
     if issubclass(cls, Regularizer):
         acts = hasattr(cls, "before_step") or hasattr(cls, "after_step")
         return "" if acts else f"act returned the regularizer {cls.__name__}, whose loss is never called; use attach"
-    old_names = [name for name in STEP_HOOK_METHODS if name in dir(cls) and not issubclass(cls, StepHook)]
-    return uncalled_hook_problem(cls, [*_hooks_of(StepHook), *old_names], _STEP_HOOK_ADVICE, is_new_kind=False)
+    return uncalled_hook_problem(cls, _hooks_of(StepHook), _STEP_HOOK_ADVICE)
 
 
 def named_class_problem(cls: type[Method]) -> str:

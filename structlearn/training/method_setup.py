@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from torch import distributed, nn
 
-from structlearn._compat.old_methods import adapt_step_hook
+from structlearn.arguments.hook_names import renamed_method_problem
 from structlearn.interfaces.process_group import is_distributed
 from structlearn.interfaces.replicas import Replicas
-from structlearn.interfaces.step_hook import StepHook
+from structlearn.interfaces.step_hook import RENAMED_HOOKS, StepHook
 from structlearn.methods.method import Method, Setting
 from structlearn.regularizers import InputNoise, Regularizer, Regularizers, Shade
 from structlearn.regularizers.parameter_state import ParameterStateHook, check_parameter_state
@@ -126,8 +126,7 @@ def create_step_hooks(
             hook = method.act(model, replace(setting, ranks=replicas))
         if hook is None:
             continue
-        refuse_hook_problem(method, step_hook_problem(type(hook)))
-        adapt_step_hook(hook)
+        refuse_hook_problem(method, renamed_method_problem(hook, RENAMED_HOOKS) or step_hook_problem(type(hook)))
         add_missing_hooks(hook, StepHook)
         of_methods.append(hook)
         if method.chooses_lr:

@@ -7,7 +7,7 @@ from typing import Final
 from torch import Tensor, nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, mse_loss
 
-from structlearn.tasks.objective import Criterion as Criterion  # noqa: PLC0414 - a public name of this module
+from structlearn.tasks.objective import Criterion as Criterion  # noqa: PLC0414 - imported from here
 from structlearn.tasks.target_kinds import TARGET_KINDS, TargetKind
 
 TASK_LOSSES: Final[Mapping[str, Criterion]] = {name: kind.loss for name, kind in TARGET_KINDS.items()}

@@ -12,6 +12,9 @@ import pytest
 
 from tests.compat.archive import relocate, unpack
 
+UPGRADE_STEPS = {".regularise(": ".before_step(", "\nimport analysis\n": "\nfrom structlearn import analysis\n"}
+"""What the changelog tells users to replace in the programs that load their stored files."""
+
 
 @pytest.fixture(scope="session")
 def unpacked(tmp_path_factory):
@@ -19,6 +22,9 @@ def unpacked(tmp_path_factory):
     def folder_of(release):
         folder = tmp_path_factory.mktemp("release")
         unpack(release, folder)
+        for program in folder.glob("programs/*.py"):
+            for old, new in UPGRADE_STEPS.items():
+                program.write_text(program.read_text().replace(old, new))
         return folder
 
     return folder_of

@@ -1,4 +1,4 @@
-"""Store what this version writes and offers in ``releases/VERSION``: python -m tests.compat.store"""
+"""Store what this version writes in ``releases/VERSION``, and what it offers: python -m tests.compat.store"""
 
 import os
 import shlex
@@ -15,7 +15,7 @@ from PIL import Image
 from structlearn import __version__, analysis
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from tests.compat.archive import NEXT, RELEASES, pack
-from tests.compat.surface import whole_surface
+from tests.compat.surface import SURFACE, whole_surface
 
 FINISHED = {"alrao": 2, "pruned": 2, "photos": 1, "table": 1}
 """Runs that are stored at their end, with their numbers of ranks."""
@@ -138,8 +138,7 @@ def main():
     release = RELEASES / __version__
     if release.exists():
         sys.exit(f"{release} exists; set the new version first, or remove that folder if it was never released")
-    earlier = {line for file in RELEASES.glob("*/surface.txt") for line in file.read_text().splitlines()}
-    added = sorted(whole_surface() - earlier)
+    surface = sorted(whole_surface())
     with tempfile.TemporaryDirectory() as temporary:
         folder = shutil.copytree(NEXT, Path(temporary, "example").resolve())
         make_data(folder)
@@ -149,7 +148,7 @@ def main():
         make_lengths(folder)
         shutil.copytree(NEXT, release)
         pack(folder, release)
-    (release / "surface.txt").write_text("".join(f"{line}\n" for line in added))
+    SURFACE.write_text("".join(f"{line}\n" for line in surface))
     print(f"stored {release}; now run: pytest tests/compat -k {__version__}")
 
 

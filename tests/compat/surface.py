@@ -16,6 +16,8 @@ from structlearn.jobs.sweep.file.expansion import SweepFile
 from structlearn.jobs.sweep.file.script_runs import ScriptOptions
 
 INTERNAL = ("structlearn.hpc", "structlearn.jobs")
+SURFACE = Path(__file__).with_name("surface.txt")
+"""Those of the last release."""
 REFERENCE = Path(__file__).parents[2] / "docs/reference/python"
 
 

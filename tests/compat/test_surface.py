@@ -1,46 +1,22 @@
-"""Every name, argument, command, flag and key of each release is still offered."""
+"""Every name, argument, command, flag and key of the last release is still offered, or the changelog names it."""
 
-from importlib import import_module
-from operator import attrgetter
+import re
+from pathlib import Path
 
-import pytest
+from structlearn import __version__
+from tests.compat.surface import SURFACE, whole_surface
 
-from tests.compat.archive import RELEASES
-from tests.compat.surface import command_lines, configuration_keys, documented_name, exported_names
-
-
-def each_release(name):
-    return pytest.mark.parametrize("file", sorted(RELEASES.glob(f"*/{name}")), ids=lambda file: file.parent.name)
+CHANGELOG = Path(__file__).parents[2] / "CHANGELOG.md"
 
 
-@pytest.fixture(scope="module")
-def flags_and_keys():
-    return {*command_lines(), *configuration_keys()}
+def words(text):
+    return re.findall(r"\w+", text.replace("--", " ").replace("-", "_"))
 
 
-@each_release("surface.txt")
-def test_exported_names_flags_and_keys_are_offered(file, flags_and_keys):
-    missing = set(file.read_text().splitlines()) - flags_and_keys
-    for path in {line.split()[1].partition("(")[0] for line in missing if line.startswith("documented ")}:
-        missing -= set(documented_name(path))
-    for module in {line.partition(":")[0] for line in missing if " " not in line}:
-        missing -= set(exported_names(module))
-    assert not missing, "\n".join(sorted(missing))
-
-
-@each_release("modules.txt")
-def test_modules_and_their_names_can_be_imported(file):
-    missing = []
-    for line in file.read_text().splitlines():
-        module_name, *names = line.split()
-        try:
-            module = import_module(module_name)
-        except ModuleNotFoundError as error:
-            missing.append(f"{module_name} ({error})")
-            continue
-        for name in names:
-            try:
-                attrgetter(name)(module)
-            except AttributeError:
-                missing.append(f"{module_name}:{name}")
-    assert not missing, "\n".join(missing)
+def test_what_is_gone_is_named_in_the_changelog():
+    gone = set(SURFACE.read_text().splitlines()) - whole_surface()
+    # A name also stands for its members, arguments, flags and keys.
+    roots = [line for line in gone if not any(line.startswith((f"{name}.", f"{name}(", f"{name} ")) for name in gone)]
+    since_release = set(words(CHANGELOG.read_text("utf-8").partition(f"\n## {__version__}")[0]))
+    unexplained = sorted(line for line in roots if words(line)[-1] not in since_release)
+    assert not unexplained, "\n".join(unexplained)

@@ -85,7 +85,7 @@ def test_no_signature_names_an_import_for_the_type_checker_without_quotes():
 
 
 def test_the_users_code_is_not_given_to_inspect_signature():
-    """Its annotations may not evaluate: take `read_signature`. `old_methods.py` inspects only our own functions."""
+    """Its annotations may not evaluate: take `read_signature`."""
     files = [file for package in PACKAGES for file in source_files(package)]
     callers = [file.name for file in files if "inspect.signature(" in file.read_text(encoding="utf-8")]
-    assert callers == ["old_methods.py", "signatures.py"]
+    assert callers == ["signatures.py"]

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
-PACKAGE = {"structlearn", "structlearn._compat", "structlearn._compat.old_names"}
+PACKAGE = {"structlearn"}
 OPTIONS = {
     f"structlearn.arguments{name}"
     for name in ("", ".auto_declarations", ".method_defaults", ".option_error", ".prior_data", ".sizes", ".spellings")
 }
 OPTIONS |= {"structlearn.interfaces", "structlearn.interfaces.step_hook", "structlearn.interfaces.weight_average"}
-OPTIONS |= {"structlearn.arguments.signatures"}
+OPTIONS |= {"structlearn.arguments.hook_names", "structlearn.arguments.signatures"}
 LABELS = {
     "structlearn.arguments.code_versions",
     "structlearn.arguments.conditions",
@@ -133,13 +133,12 @@ def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
     assert "torch" in loaded
     ours = {name for name in loaded if name.startswith("structlearn.") and name.split(".")[1] != "_compat"}
     assert ours == {*methods(loaded), *OPTIONS}
-    assert "structlearn._compat.auto" not in loaded
     assert not loaded & {"mpi4py", "h5py", "pydantic", "yaml", "typer"}
 
 
 def test_structlearn_names_torch_numpy_and_the_standard_library_only() -> None:
     """The import rules can only forbid what somebody thought of; this allows what is allowed."""
-    allowed = sys.stdlib_module_names | {"torch", "numpy", "structlearn", "_structlearn_aliases"}
+    allowed = sys.stdlib_module_names | {"torch", "numpy", "structlearn"}
     options = {f"methods/{path.name}" for path in (ROOT / "structlearn" / "methods").glob("*.py")}
     named: dict[str, set[str]] = {}
     for path in (ROOT / "structlearn").rglob("*.py"):

@@ -53,9 +53,10 @@ def test_the_sdist_builds_a_complete_wheel_that_trains(cold: dict[str, str], tmp
     wheel = build("wheel", next(tmp_path.glob("structlearn-*")), env)
     with zipfile.ZipFile(wheel) as archive:
         names = {name for name in archive.namelist() if not name.startswith("structlearn-")}
+        assert not [name for name in archive.namelist() if name.endswith(".pth")], "it would run in every Python"
         metadata = archive.read(next(name for name in archive.namelist() if name.endswith("/METADATA"))).decode()
     files = {path.relative_to(expected.parent).as_posix() for path in expected.rglob("*") if path.is_file()}
-    assert names == files | {"_structlearn_aliases.py"}
+    assert names == files
     assert "](" not in metadata, "a package index cannot resolve relative links"
 
     venv.create(tmp_path / "venv", symlinks=True)
@@ -68,8 +69,8 @@ def test_the_sdist_builds_a_complete_wheel_that_trains(cold: dict[str, str], tmp
     env["LD_LIBRARY_PATH"] = str(Path(sys.prefix, "lib"))  # the MPI library is not in site-packages
     work = tmp_path / "work"
     work.mkdir()
-    old_name = run(python, "-c", "import hpc.errors; print(hpc.errors.__file__)", cwd=work, env=env)
-    assert Path(old_name.strip()) == packages / "structlearn" / "hpc" / "runtime" / "errors.py"
+    found = run(python, "-c", "import structlearn.hpc; print(structlearn.hpc.__file__)", cwd=work, env=env)
+    assert Path(found.strip()) == packages / "structlearn" / "hpc" / "__init__.py"
     train = ("train", ROOT / "examples" / "demo.yaml", "--epochs", "3", "--progress", "none", "--json")
     assert json.loads(run(python.with_name("structlearn"), *train, cwd=work, env=env))["test_accuracy"] > 0.8
 

@@ -18,7 +18,7 @@ import os
 import sys
 
 from .patches import Overlay
-from .programs import OVERLAY_VARIABLE, STARTUP_FOLDER, STARTUP_VARIABLE
+from .programs import OVERLAY_VARIABLE, STARTUP_FOLDER
 from .project import SubmittedProject
 
 TYPE_CHECKING = False
@@ -35,19 +35,23 @@ def overlay_variables(
     """
     return {
         OVERLAY_VARIABLE: json.dumps([snapshot_file, journal_file, only]),
-        STARTUP_VARIABLE: STARTUP_FOLDER,
         "PYTHONPATH": os.pathsep.join(filter(None, [STARTUP_FOLDER, environ.get("PYTHONPATH")])),
     }
 
 
+def install_overlay() -> Overlay:
+    """Install the overlay of :func:`overlay_variables` for the rest of this process."""
+    overlay = Overlay(SubmittedProject(*json.loads(os.environ[OVERLAY_VARIABLE])))
+    overlay.install()
+    atexit.register(overlay.observer.note_exit)
+    overlay.observer.note_redirected_output()
+    return overlay
+
+
 def install_from_environment() -> None:
-    """Install the overlay of :func:`overlay_variables` in a Python that is starting."""
+    """Install it, if there is one, in a Python that has yet to read its script."""
     if OVERLAY_VARIABLE in os.environ:
-        overlay = Overlay(SubmittedProject(*json.loads(os.environ[OVERLAY_VARIABLE])))
-        overlay.install()
-        atexit.register(overlay.observer.note_exit)
-        overlay.observer.note_redirected_output()
-        overlay.redirect_script(sys.argv[0])
+        install_overlay().redirect_script(sys.argv[0])
 
 
 @contextlib.contextmanager

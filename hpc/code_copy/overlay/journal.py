@@ -100,7 +100,7 @@ class Journal:
             for line in complete.splitlines():
                 with contextlib.suppress(ValueError):
                     entry = json.loads(line)
-                    # Version 0.3 has written only the names of files.
+                    # A line may be just the name of a file.
                     self._events.append(entry if isinstance(entry, dict) else {"event": "name", "file": entry})
             self._position = position + len(complete)
         return [entry for entry in self._events if entry.get("event") in kinds]

@@ -2,8 +2,7 @@
 
 Mount namespaces would need no patches, but many clusters forbid them. Each item says what would happen without it:
 
-- `sitecustomize` on `PYTHONPATH`, or through `structlearn.pth`: torchrun's ranks, spawned workers and a wrapper's
-  Pythons would have no overlay.
+- `sitecustomize` on `PYTHONPATH`: torchrun's ranks, spawned workers and a wrapper's Pythons would have no overlay.
 - a path hook, once, if the script has changed: the interpreter would read its script itself.
 - `SourceFileLoader.get_code`: imports would take the original's `.pyc`, or replace it.
 - `open`, `os.open`: settings, tracebacks and `runpy` would read the original.

@@ -6,7 +6,6 @@ import contextlib
 import io
 import os
 import re
-import sys
 
 from .files import unobserved
 
@@ -17,9 +16,8 @@ if TYPE_CHECKING:
 
 OVERLAY_VARIABLE = "STRUCTLEARN_CODE_OVERLAY"
 """Environment variable with the arguments of a subprocess's overlay, as JSON."""
-STARTUP_VARIABLE = "STRUCTLEARN_CODE_STARTUP"
-"""Environment variable with the folder `startup`, for `_structlearn_aliases.py`: a shell may replace PYTHONPATH."""
 STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "startup")
+KEEP_PYTHONPATH = "a Python gets the copy only with the run's variables, so write PYTHONPATH=FOLDER:$PYTHONPATH"
 
 _PROBES = frozenset({
     "git", "uname", "hostname", "ldconfig", "lscpu", "nproc", "sysctl", "file", "which", "nvidia-smi", "rocm-smi",
@@ -85,7 +83,5 @@ def _loses_overlay(words: Sequence[str], env: Mapping[str, str]) -> bool:
         return True
     if is_python_name(words[0]) and len(words) > 1 and re.fullmatch(r"-[bBdOPqsuv]*[EIS][A-Za-z]*", words[1]):
         return True
-    if any(folder.endswith(os.path.join("code_copy", "startup")) for folder in env.get("PYTHONPATH", "").split(":")):
-        return False
-    has_structlearn = words[0] == sys.executable and "_structlearn_aliases" in sys.modules
-    return not (has_structlearn and STARTUP_VARIABLE in env)
+    folders = env.get("PYTHONPATH", "").split(os.pathsep)
+    return not any(folder.endswith(os.path.join("code_copy", "startup")) for folder in folders)

@@ -239,6 +239,6 @@ class SubmittedProject:
 
 
 def _without_stamps(snapshot: dict[str, Any]) -> dict[str, list[Any]]:
-    """Return stamps that match no file, for a snapshot of version 0.3. A copy's folder is named by its hash."""
+    """Return stamps that match no file, for a snapshot that has none. A copy's folder is named by its hash."""
     copies = snapshot["copies"]
     return {name: [-1, -1, os.path.dirname(copies.get(name, ""))] for name in (*snapshot["checksums"], *copies)}

@@ -3,7 +3,7 @@
 import re
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, Self
+from typing import Annotated, Final, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Tag
 from pydantic_core import PydanticCustomError
@@ -16,6 +16,7 @@ from structlearn.hpc.config.sections.data_common import (
     DataSection,
     MoveChannels,
     Normalize,
+    TextEncoding,
     as_text,
     image_facts,
 )
@@ -145,18 +146,16 @@ class SequenceFiles(DataSection):
 class TextFiles(SequenceFiles):
     """Text for a character model: one file, or one each for training, validation and test (Penn Treebank's form).
 
-    Windows of ``length`` characters are the samples; the target of each character is the next one. Files are in UTF-8,
-    UTF-16, UTF-32 or Windows-1252. Binary files, such as token numbers or archives, are refused. A file above 16 MiB
-    is read as needed, and must not change during the run.
+    Windows of ``length`` characters are the samples; the target of each character is the next one. Binary files, such
+    as token ids or archives, are refused. A file above 16 MiB is read as needed, and must not change during the run.
     """
 
     name: Literal["text"] = "text"
     root: PathText
     """A text file, whose last two twentieths are the validation and the test split; or a folder of three .txt files
     with `train`, `valid` and `test` in their names. Of the Penn Treebank, `ptb.*` are read and `ptb.char.*` skipped."""
-    legacy_reader: Flag = False
-    """Read any valid UTF-8 as such, as earlier versions did, even if it is binary data or UTF-16. Their runs set this
-    by themselves when they resume, and say if it matters."""
+    encoding: TextEncoding = "utf-8"
+    """The encoding of the files, as for `tabular`."""
 
 
 @section
@@ -206,9 +205,6 @@ class TokenFiles(SequenceFiles):
     vocab_size: Count | None = None
     """Size of the tokenizer's vocabulary, and so of a built-in model's; null: the largest id in the files, plus 1.
     To find that, a new run reads all files, so give it for a large corpus."""
-    legacy_reader: Flag = False
-    """Read a large corpus as earlier versions did: check all ids at each start, and shuffle a list of all samples.
-    Their runs set this by themselves when they resume."""
 
 
 Cell = Annotated[str, BeforeValidator(as_text)]
@@ -229,7 +225,7 @@ class Tabular(DataSection):
     """Rows of a table, to predict one or more columns.
 
     Files are text (.csv, .tsv, .txt, .data) or JSON (.jsonl, .ndjson, .json), also gzipped; or .xlsx, .npz or .parquet,
-    which needs pyarrow. Separator, decimal mark, encoding and header are detected. Whether 1.234 has thousands is
+    which needs pyarrow. Separator, decimal mark and header are detected. Whether 1.234 has thousands is
     decided by its column, by the other columns, or by the size of the training values. A cell that stays ambiguous,
     also 1/2/2024, gets a message that names the key to set. A run first prints how it has read the table.
 
@@ -258,6 +254,11 @@ class Tabular(DataSection):
     root: PathText
     """A file, which is split by the seed; or a folder of files with `train`, `test` and optionally `valid`, `val` or
     `dev` in their names, or with `NAME.data` and `NAME.test`."""
+    encoding: TextEncoding = "utf-8"
+    """The encoding of text and JSON files, by any of Python's names: `cp1252` for Excel's CSV on a Western Windows,
+    `cp1251` on a Cyrillic one, `utf-16` for its Unicode text. `utf-8` skips a byte-order mark. The encoding is never
+    guessed. A file that does not decode is refused, and so is one in UTF-8 that another encoding would garble. The key
+    is no part of a run's identity. `evaluate` and `predict` use the run's, unless you give them `--data.encoding`."""
     task: Literal["classification", "regression", "multilabel"] = "classification"
     """`classification`: the distinct values of the target are the classes; `regression`: predict the values of the
     targets; `multilabel`: each target column is a label (1 or 0, true or false, yes or no; -100: unknown)."""
@@ -289,9 +290,6 @@ class Tabular(DataSection):
     """As for custom data: whether the images of an .npz file are stored as (height, width, channels) or (height,
     width), and the model gets them as (channels, height, width). For the built-in image models, and those of
     torchvision and timm, the default is `auto`, which decides by their shape."""
-    legacy_reader: Flag = False
-    """Read as earlier versions did: a workbook's first sheet, and 1.234 as a fraction unless plain numbers at the start
-    of a text file have decimal commas. Their runs set this by themselves when they resume, and say if it matters."""
 
     @property
     def facts(self) -> DataFacts:
@@ -299,24 +297,18 @@ class Tabular(DataSection):
         return DataFacts("arrays", self.task, {"root": Path(self.root).name}, None, self.test, excludes_overlap=True)
 
 
-def is_collate_name(value: Any) -> bool:
-    """Return whether a value is one that ``data.collate`` takes."""
-    return isinstance(value, str) and re.fullmatch(r"pad|[A-Za-z_][\w.]*:[A-Za-z_][\w.]*", value) is not None
+def _is_collate_name(value: str) -> bool:
+    return re.fullmatch(r"pad|[A-Za-z_][\w.]*:[A-Za-z_][\w.]*", value) is not None
 
 
 def _check_collate(value: str | None) -> str | None:
-    if value is not None and not is_collate_name(value):
+    if value is not None and not _is_collate_name(value):
         raise PydanticCustomError("collate", "write pad, or package.module:function")
     return value
 
 
-def is_part_collate_name(value: Any) -> bool:
-    """Return whether a value is one that ``data.valid_collate`` and ``data.test_collate`` take."""
-    return value in ("auto", "stack") or is_collate_name(value)
-
-
 def _check_part_collate(value: str) -> str:
-    if not is_part_collate_name(value):
+    if value not in {"auto", "stack"} and not _is_collate_name(value):
         raise PydanticCustomError("collate", "write auto, stack, pad, or package.module:function")
     return value
 
@@ -505,9 +497,6 @@ class CustomData(CustomSection, DataSection):
     If the data function has a parameter `workers`, it gets this key instead. To use both, put the function's into
     `options`.
     """
-    legacy_reader: Flag = False
-    """Read as earlier versions did: train on samples that `valid` or `test` has too, and number the classes of all but
-    pairs from 0 to the largest target. Their runs set this by themselves when they resume, and say if it matters."""
 
     @property
     def collate_functions(self) -> dict[str, str]:

@@ -19,8 +19,8 @@ from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods.final_model import load_finished_run, selected_plan_of
 from structlearn.hpc.run import train_run
 from structlearn.inspection.is_pretrained import has_learned_structure
-from structlearn.seeding import make_generator
 from structlearn.structure import Plan
+from structlearn.torch_utils.seeding import make_generator
 
 SEED = 3
 CLASSES = 3

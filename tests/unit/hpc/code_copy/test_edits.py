@@ -13,11 +13,14 @@ from structlearn.hpc.code_copy import comparison
 from structlearn.hpc.code_copy.checksums import file_checksum
 from structlearn.hpc.code_copy.run_code import update_run_code
 from structlearn.hpc.run_folder import CODE_READS_LOG
+from structlearn.hpc.runtime.errors import RunError
 
 WAIT = "print(flush=True); input()\n"
 MODEL = {"model.py": "V = 1\n", "train.py": "import model\nprint(model.V)\n"}
 NEW_MODEL = {"model.py": "V = 9\n\n"}  # of another size, or a .pyc of the same second would stand for it
 CHILD = "import model, subprocess, sys\nsubprocess.run([sys.executable, 'train.py'], env={})"
+REPLACE = "NAME=PYTHONPATH; export $NAME=$PWD"
+"""Replaces the variable as a container does: the command does not show it."""
 REGISTRY = "import glob, importlib, os, pathlib, pkgutil\nR = {{}}\nfor name in sorted({}):\n"
 REGISTRY += "    if name != '__init__': importlib.import_module('models.' + name)\n"
 
@@ -108,8 +111,8 @@ import lib
 @pytest.mark.parametrize(
     ("command", "files"),
     [
-        ("sh run.sh", {"run.sh": "python -c pass\nexport PYTHONPATH=$PWD\npython train.py"}),
-        ("sh run.sh", {"run.sh": "python first.py\nexport PYTHONPATH=$PWD\npython -m train", "first.py": ""}),
+        ("sh run.sh", {"run.sh": f"python -c pass\n{REPLACE}\npython train.py"}),
+        ("sh run.sh", {"run.sh": f"python first.py\n{REPLACE}\npython -m train", "first.py": ""}),
         ("python -I ./start.py", {"start.py": "import sys\nsys.path.append('.')\nimport train"}),
         ("python start.py", {"start.py": CHILD}),
     ],
@@ -127,9 +130,70 @@ def test_a_python_that_has_lost_the_copy_is_not_silent(project, command, files):
     assert run.files.get("model.py") != submitted["model.py"]
 
 
+@pytest.mark.parametrize(
+    ("command", "script"),
+    [
+        ("sh run.sh", "export PYTHONPATH=$PWD\npython train.py"),
+        ("sh run.sh", "unset PYTHONPATH\npython -m train"),
+        ("env PYTHONPATH=. python train.py", ""),
+    ],
+)
+def test_a_command_that_replaces_pythonpath_does_not_start_with_edited_code(project, command, script):
+    project.write(MODEL | {"run.sh": script, "unused.py": ""})
+    project.submit(command)
+    project.write({"model.py": "V = 1  # only a comment\n", "unused.py": "V = 9\n"})
+    assert project.run().printed == "1"
+    project.write(NEW_MODEL)
+    with pytest.raises(RunError, match=r"model\.py.*PYTHONPATH"):
+        project.run()
+
+
+@pytest.mark.parametrize(
+    "line", ["export PYTHONPATH=lib:$PYTHONPATH", 'export PYTHONPATH="${PYTHONPATH}:lib"', "# export PYTHONPATH=lib"]
+)
+def test_a_command_may_extend_pythonpath(project, line):
+    project.write(MODEL | {"run.sh": f"{line}\npython train.py"})
+    project.submit("sh run.sh")
+    project.write(NEW_MODEL)
+    assert project.run().printed == "1"
+
+
+def test_a_python_that_has_lost_the_copy_gets_it_when_it_imports_structlearn(project):
+    train = "import structlearn, subprocess, model\nprint(model.V, flush=True)\nsubprocess.run(['python', 'child.py'])"
+    files = {"run.sh": f"{REPLACE}\n{sys.executable} train.py", "train.py": train, "child.py": MODEL["train.py"]}
+    project.write(MODEL | files)
+    submitted = checksums("model.py", "train.py")
+    project.submit("sh run.sh")
+    project.write(NEW_MODEL)
+    run = project.run()
+    assert (run.printed, run.warnings) == ("1 1", "")
+    assert submitted.items() <= run.files.items()
+
+
+@pytest.mark.parametrize("edited", ["model.py", "train.py"])
+def test_it_stops_there_if_it_has_already_loaded_an_edit(project, edited):
+    wrapper = f"{REPLACE}\n{sys.executable} train.py 2>&1\necho code $?"
+    project.write(MODEL | {"run.sh": wrapper, "train.py": "import model, structlearn\nprint('trained')\n"})
+    project.submit("sh run.sh")
+    project.write({edited: Path(edited).read_text() + "W = 9\n"})
+    printed = project.run().printed
+    assert (edited in printed, "trained" in printed, printed.endswith("code 1")) == (True, False, True)
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize("name", ["local_config.yaml", "../conf/params.yaml"])
+def test_edited_settings_without_a_copy_are_named_with_the_remedy(project, name):
+    project.write({"train.py": f"print(open({name!r}).read())", name: "1", ".gitignore": "local*\nruns"})
+    project.commit()
+    project.submit("python train.py")
+    project.write({name: "9"})
+    run = project.run()
+    assert (run.printed, Path(name).name in run.warnings, "code.include" in run.warnings) == ("9", True, True)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_a_lost_python_is_seen_although_the_same_script_has_run_with_the_copy(project):
-    wrapper = "python train.py > /dev/null < /dev/null\nPYTHONPATH=. python train.py wait\ntrue"
+    wrapper = f"python train.py > /dev/null < /dev/null\n{REPLACE}\npython train.py wait\ntrue"
     project.write(MODEL | {"run.sh": wrapper, "train.py": f"import model, sys\nif sys.argv[1:]: {WAIT}print(model.V)"})
     project.submit("sh run.sh")
     project.write(NEW_MODEL)

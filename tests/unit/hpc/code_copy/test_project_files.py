@@ -52,17 +52,7 @@ def test_ignored_files_that_a_run_names_or_imports_are_copied_but_no_secret(proj
     project.write(dict.fromkeys(["local.py", "local.json", "local_config.yaml", "local_other.yaml"], ""))
     project.commit()
     further = copied(["train.py", "local.json", "secrets.yaml"]) - copied()
-    assert further == {"local.py", "local.json", "local_config.yaml"}
-
-
-@pytest.mark.needs("git")
-@pytest.mark.parametrize(
-    ("name", "is_copied"), [("local_config_sizes.yaml", True), ("local_config_secret.yaml", False)]
-)
-def test_settings_that_only_the_code_names_are_copied_unless_they_are_secret(project, name, is_copied):
-    project.write({"train.py": f"open({name!r})", name: ""})
-    project.commit()
-    assert (name in copied(["train.py"])) == is_copied
+    assert further == {"local.py", "local.json"}
 
 
 def test_include_adds_and_exclude_overrules(project):

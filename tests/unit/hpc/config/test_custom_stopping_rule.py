@@ -1,4 +1,4 @@
-"""A custom pruner may have its own option `stopping_rule`, which was no key of its section in 0.3.0."""
+"""A custom pruner may have its own option `stopping_rule`, although that is a key of its section."""
 
 import sys
 from pathlib import Path
@@ -43,7 +43,7 @@ def _module(tmp_path, monkeypatch):
     sys.modules.pop("ruled", None)
 
 
-@pytest.mark.parametrize("name", ["Named", "Inherited", "Keywords", "Fields"])
+@pytest.mark.parametrize("name", ["Named", "Inherited", "Fields"])
 @pytest.mark.parametrize("value", ["default", "plateau", None, {"patience": 3}, {"below": 0.1}])
 def test_a_pruner_keeps_its_own_option_also_in_a_stored_run(name, value):
     options = {} if value == "default" else {"stopping_rule": value}
@@ -58,7 +58,10 @@ def test_a_pruner_keeps_its_own_option_also_in_a_stored_run(name, value):
         assert resolve_for_resume(given, config_from_stored(stored)) == config
 
 
-@pytest.mark.parametrize("pruner", [{"name": "ruled:Plain"}, {"name": "ruled:Named", "options": {"stopping_rule": 1}}])
+@pytest.mark.parametrize(
+    "pruner",
+    [{"name": "ruled:Plain"}, {"name": "ruled:Keywords"}, {"name": "ruled:Named", "options": {"stopping_rule": 1}}],
+)
 def test_the_run_gets_a_rule_that_the_pruner_does_not_take(pruner):
     config = resolve_config({"pruning": pruner | {"stopping_rule": {"patience": 3}}})
     assert load_pruning_method(config).stopping_rule.patience == 3

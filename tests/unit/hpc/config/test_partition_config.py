@@ -52,8 +52,6 @@ def test_a_name_has_any_case_and_a_functions_options_keep_theirs():
     [
         ("partition_code:released", {"name": "random"}, True),
         ("partition_code:released", 3, True),
-        ("forwarding_code:forwards", "random", True),
-        ("forwarding_code:forwards", {"train": 0.8}, True),
         ("forwarding_code:forwards", SKEWED, False),
         ("partition_code:plain", {"name": "random"}, False),
     ],
@@ -63,6 +61,12 @@ def test_a_data_function_keeps_its_own_parameter_partition(function, value, is_o
     assert config.data.options == ({"partition": value} if is_option else {})
     assert (config.data.partition is None) == is_option
     assert config_from_stored(config_to_dict(config)) == config
+
+
+@pytest.mark.parametrize("value", [3, {"train": 0.8}])
+def test_kwargs_get_no_value_that_the_run_refuses(value):
+    with pytest.raises(ConfigError, match=r"data\.partition"):
+        partitioned(value, {"name": "forwarding_code:forwards"})
 
 
 def test_a_data_function_can_have_both():

@@ -34,14 +34,14 @@ FEW = {"name": "digits", "train_size": 320}
 WARM_UP = """
 from structlearn.methods.method import Method
 from structlearn.methods.options import section
-from structlearn.step_hook import Acting
+from structlearn.interfaces.step_hook import StepHook
 
 
-class Growing(Acting):
+class Growing(StepHook):
     def __init__(self, model):
         self.model, self.steps = model, 0
 
-    def regularise(self):
+    def before_step(self):
         self.steps += 1
         for each in self.model.parameters():
             each.grad.mul_(min(1.0, self.steps / 50))

@@ -137,21 +137,6 @@ def test_a_launcher_does_not_inherit_the_binding_of_one_rank(gpus):
     assert options == [f"--gpus-per-task={4 * gpus}", f"--gpu-bind=per_task:{4 * gpus}"]
 
 
-@pytest.mark.parametrize(
-    ("keys", "released"),
-    [
-        ({"gpus_per_rank": 1}, ["--gpus-per-task=1", "--gpu-bind=none"]),
-        ({"gpus_per_rank": 1, "sbatch": {"gpu-bind": "per_task:1"}}, ["--gpus-per-task=1"]),
-        ({"gpus_per_rank": 2}, ["--gpus-per-task=2"]),
-        ({"gpus_per_rank": 2, "side_by_side": 2}, ["--gpus-per-task=2"]),
-    ],
-)
-def test_a_job_that_was_queued_with_gpus_per_task_keeps_its_step(keys, released):
-    needs, exported = Resources(ranks=2, **keys), {"SLURM_GPUS_PER_TASK": str(keys["gpus_per_rank"])}
-    assert [word for word in srun_prefix(needs, "pmi2", exported) if "gpu" in word] == released
-    assert "--gpu-bind=none" not in srun_prefix(needs, "pmi2", exported | {"SLURM_GPUS_PER_NODE": "2"})
-
-
 def test_a_login_node_needs_neither_torch_nor_the_containers_modules(dry_run, monkeypatch):
     monkeypatch.setitem(sys.modules, "torch", None)
     assert "has no torch" not in dry_run("python: shifter python", keys="model: {name: 'only_inside:build'}")

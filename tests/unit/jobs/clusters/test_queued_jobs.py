@@ -18,8 +18,8 @@ from structlearn.jobs.sweep.file.resources import Resources
     [
         ("clusters.slurm", "_on", slurm._on),
         ("clusters.slurmjob", "SlurmJob", SlurmJob),
-        ("doctor.trial", "Trial", Trial),
-        ("sweep.resources", "Resources", Resources),
+        ("doctor.slurm_test_job", "Trial", Trial),
+        ("sweep.file.resources", "Resources", Resources),
     ],
 )
 def test_pickled_names_resolve(module, name, current) -> None:
@@ -31,7 +31,9 @@ def test_pickled_attributes_keep_their_names() -> None:
     assert [field.name for field in fields(Trial)] == ["folder", "resources", "mpi"]
 
 
-@pytest.mark.parametrize("module", ["jobs.clusters.runner", "jobs.commands.promote", "jobs.ranks.script", "hpc.rank"])
+@pytest.mark.parametrize(
+    "module", ["jobs.clusters.local_runner", "jobs.commands.promote", "jobs.ranks.python_api", "hpc.rank"]
+)
 def test_modules_that_running_jobs_start_are_still_executable(module) -> None:
     spec = find_spec(f"structlearn.{module}")
     assert "__main__" in spec.loader.get_code(spec.name).co_consts

@@ -339,7 +339,7 @@ def test_a_shell_script_runs_as_submitted_and_warns_of_what_it_reads_itself(whil
     Path("train.py").write_text("import own_level, sys\nprint(own_level.LEVEL, open(sys.argv[1]).read())\n")
     Path("run.sh").write_text(
         'cd "$(dirname "${BASH_SOURCE[0]}")"\nMADE=made.yaml\necho fresh > "$MADE"\n'
-        "PYTHONPATH=. python train.py made.yaml > seen\ncat base.yaml >> seen\n"
+        "python train.py made.yaml > seen\ncat base.yaml >> seen\n"
     )
     for name in ("base.yaml", "made.yaml"):
         Path(name).write_text("old")
@@ -350,6 +350,16 @@ def test_a_shell_script_runs_as_submitted_and_warns_of_what_it_reads_itself(whil
     assert [("made.yaml" in text, "base.yaml" in text) for text in state.warnings] == [(True, False), (False, True)]
     files = RunCode.read(Path("runs", state.id)).files
     assert {file for file in files if files[file] == [file_checksum(Path(file))]} == {"made.yaml", "base.yaml"}
+
+
+def test_a_run_fails_if_its_wrapper_would_make_it_train_an_edit(while_queued):
+    Path("train.py").write_text("import own_level\nopen('seen', 'w').write(str(own_level.LEVEL))\n")
+    Path("run.sh").write_text("PYTHONPATH=. python train.py\n")
+    while_queued(lambda: Path("own_level.py").write_text("LEVEL = 9\n"))
+    assert submit({"command": "bash run.sh"}) == 1
+    (state,) = states()
+    assert (state.stage, Path("seen").exists()) == ("failed", False)
+    assert "own_level.py" in Path("runs", state.id, "status.json").read_text()
 
 
 def test_a_module_is_found_in_folders_that_are_no_packages(tmp_path):

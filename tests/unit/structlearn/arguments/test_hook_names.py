@@ -38,6 +38,9 @@ def test_a_class_may_use_such_a_method_or_declare_it(tmp_path, addition, caplog)
     assert (problem(tmp_path, f"{CLASS}    {addition}\n"), caplog.text) == ("", "")
 
 
-def test_a_released_program_that_calls_it_from_outside_only_gets_a_warning(tmp_path, caplog):
-    assert problem(tmp_path, CLASS, "from mine import Mine\nMine().befor_step()") == ""
-    assert "not_hooks" in caplog.text
+def test_a_call_from_outside_the_class_does_not_turn_the_check_off(tmp_path):
+    assert "not_hooks" in problem(tmp_path, CLASS, "from mine import Mine\nMine().befor_step()")
+
+
+def test_a_method_that_only_names_itself_is_no_helper(tmp_path):
+    assert "before_step" in problem(tmp_path, "class Mine:\n    def befor_step(self): self.inner.befor_step()\n")

@@ -20,7 +20,7 @@ def new_pruner():
 def gather(pruner, loss_scale=1.0):
     pruner.structure.model.zero_grad()
     (loss_scale * pruner.structure.model(X).square().mean()).backward()
-    pruner.regularise()
+    pruner.before_step()
     return pruner.statistics().clone()
 
 

@@ -13,6 +13,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from structlearn import sparse
 from structlearn.gradients import sample_variance, smoothness
 from structlearn.gradients.smoothness import LR_MULTIPLES
+from structlearn.sparse.prunable_layers import prunable_layers
 
 
 def flat_gradient(model, loss):
@@ -113,7 +114,7 @@ def test_pruned_weights_neither_move_nor_count():
     torch.manual_seed(0)
     model, x, y = nn.Sequential(nn.Linear(6, 1, bias=False)).double(), torch.randn(9, 6).double(), torch.randn(9, 1)
     kept = torch.tensor([True, False, True, True, False, False])
-    masks = sparse.masks.Masks(sparse.layers.prunable_layers(model))
+    masks = sparse.masks.Masks(prunable_layers(model))
     masks.put({"0": kept[None]})
     masks.on_weights()
     small = nn.Linear(3, 1, bias=False).double()

@@ -47,7 +47,7 @@ def test_a_method_gives_the_weights_that_it_gives_with_dense_gradients(methods):
 def test_clipping_adds_up_repeated_rows_and_leaves_the_gradient_sparse():
     table = nn.Embedding(3, 1, sparse=True)
     table(torch.tensor([0, 0, 0, 2, 2, 2, 2])).sum().backward()
-    factor = m.clip(norm=1.0).act(table, None).regularise()
+    factor = m.clip(norm=1.0).act(table, None).before_step()
     assert table.weight.grad.is_sparse
     torch.testing.assert_close(table.weight.grad.to_dense(), torch.tensor([[0.6], [0.0], [0.8]]))
     assert float(factor) == pytest.approx(0.2)

@@ -184,7 +184,7 @@ def test_given_factors_are_of_the_layers_that_are_named(name):
     found = penalise(net.double(), name, factors={"2": 3}, strength=2.0)
     assert found.layers == ["2"]
     assert found.value().item() == pytest.approx(2 * by_hand(layers, name, {"2": 3.0}), rel=1e-12)
-    found.regularise()
+    found.before_step()
     assert all(parameter.grad is None for parameter in net.parameters())
 
 
@@ -211,7 +211,7 @@ def test_values_and_gradients_of_linear_layers_of_any_width(widths, name, factor
     assert penalty.value().item() == pytest.approx(value(weights), rel=1e-10)
     for parameter in net.parameters():
         parameter.grad = torch.zeros_like(parameter)
-    penalty.regularise()
+    penalty.before_step()
     number = chance.randrange(len(weights))
     place = tuple(chance.randrange(size) for size in weights[number].shape)
     if abs(weights[number][place]) > 1e-3:
@@ -238,7 +238,7 @@ def test_the_closed_gradient_is_that_of_the_value(kind, name):
     wanted = torch.autograd.grad(penalty.value(), parameters, allow_unused=True)
     for parameter in parameters:
         parameter.grad = torch.ones_like(parameter)
-    penalty.regularise()
+    penalty.before_step()
     for parameter, own in zip(parameters, wanted, strict=True):
         expected = torch.ones_like(parameter) + (0 if own is None else own)
         torch.testing.assert_close(parameter.grad, expected, rtol=0, atol=1e-12)
@@ -276,7 +276,7 @@ def test_the_proximal_step_is_the_least_of_its_objective(kind, name, factors):
     optimizer = torch.optim.SGD(parameters, lr=2.0, momentum=0.5, dampening=0.0)
     for parameter in parameters:
         parameter.grad = torch.zeros_like(parameter)
-    penalty.regularise()
+    penalty.before_step()
     assert all((parameter.grad == 0).all() for parameter in parameters)
     penalty.after_step(optimizer)  # of length 2 / (1 - 0.5)
     assert any(((p == 0) & (w != 0)).any() for p, w in zip(parameters, start, strict=True))
@@ -320,7 +320,7 @@ def test_a_step_of_sgd_is_that_of_the_penalised_loss(name):
             loss = nn.functional.cross_entropy(net(x), y)
             if closed:
                 loss.backward()
-                penalty.regularise()
+                penalty.before_step()
             else:
                 (loss + penalty.value()).backward()
             optimizer.step()
@@ -346,7 +346,7 @@ def test_after_a_cut_it_is_that_of_the_network_as_it_is_now(name, factors):
     for each in (penalty, fresh):
         for parameter in net.parameters():
             parameter.grad = torch.zeros_like(parameter)
-        each.regularise()
+        each.before_step()
         gradients.append([parameter.grad for parameter in net.parameters()])
     assert all(map(torch.equal, *gradients, strict=True))
     conv, hidden, last = (array(net[number].weight) for number in (0, 3, 5))
@@ -374,7 +374,7 @@ def test_frozen_and_shared_weights():
 def test_a_weight_without_gradient_is_left_alone():
     net = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 2))
     net[1].weight.grad = torch.zeros_like(net[1].weight)
-    penalise(net, "group_lasso", strength=1.0).regularise()
+    penalise(net, "group_lasso", strength=1.0).before_step()
     assert net[0].weight.grad is None
     assert (net[1].weight.grad != 0).all()
 
@@ -432,5 +432,5 @@ def test_a_layer_that_is_replaced_loaded_or_thawed_is_penalised_from_then_on():
     net.requires_grad_(requires_grad=True)
     net(torch.randn(2, 4)).sum().backward()
     before = net[0].weight.grad.clone()
-    penalty.regularise()
+    penalty.before_step()
     assert torch.equal(net[0].weight.grad, before)

@@ -125,7 +125,7 @@ def test_a_network_of_which_nothing_is_trained_is_refused(penalty):
 @pytest.mark.parametrize("penalty", [*INCOMING, "reversed_group_lasso"])
 def test_where_no_weight_has_a_gradient_none_is_added(penalty):
     pruner, model, _ = norm("mlp", penalty=penalty)
-    pruner.regularise()
+    pruner.before_step()
     assert all(parameter.grad is None for parameter in model.parameters())
 
 

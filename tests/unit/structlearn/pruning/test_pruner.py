@@ -43,7 +43,7 @@ class Training:
         for _ in range(3):
             self.optimizer.zero_grad()
             nn.functional.cross_entropy(self.model(self.batch), self.targets).backward()
-            self.pruner.regularise()
+            self.pruner.before_step()
             self.optimizer.step()
             self.pruner.after_step(self.optimizer)
         self.pruner.cut(self.pruner.plan(), self.optimizer)
@@ -58,7 +58,7 @@ def test_regularise_adds_the_penaltys_gradient(method, name):
     nn.functional.cross_entropy(model(batch), torch.arange(len(batch)) % 3).backward()
     before = {key: parameter.grad.clone() for key, parameter in parameters.items()}
     added = torch.autograd.grad(pruner.penalty(), list(parameters.values()), allow_unused=True)
-    pruner.regularise()
+    pruner.before_step()
     assert any(each is not None for each in added)
     for (key, parameter), own in zip(parameters.items(), added, strict=True):
         wanted = before[key] if own is None else before[key] + own
@@ -71,7 +71,7 @@ def test_proximal_steps_take_the_place_of_the_gradient(method):
     model(batch).sum().backward()
     gradients = [parameter.grad.clone() for parameter in model.parameters()]
     before, value = copy.deepcopy(model.state_dict()), pruner.penalty().item()
-    pruner.regularise()
+    pruner.before_step()
     assert all(torch.equal(parameter.grad, one) for parameter, one in zip(model.parameters(), gradients, strict=True))
     assert all(torch.equal(before[name], each) for name, each in model.state_dict().items())
     pruner.after_step(torch.optim.SGD(model.parameters(), lr=0.5))
@@ -91,7 +91,7 @@ def test_proximal_steps_end_where_the_penalty_has_its_minimum_whatever_the_momen
     for _ in range(700):  # the error falls by about 5 % a step, to below 1e-12
         optimizer.zero_grad()
         sum((w - a).square().sum() / 2 for w, a in zip(model.parameters(), wanted, strict=True)).backward()
-        pruner.regularise()
+        pruner.before_step()
         optimizer.step()
         pruner.after_step(optimizer)
     for parameter, a in zip(model.parameters(), wanted, strict=True):
@@ -156,7 +156,7 @@ def test_a_step_waits_for_nothing(method, proximal):
     pruner.penalty()  # indices are made after a cut, once
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with NoWaiting():
-        pruner.regularise()
+        pruner.before_step()
         pruner.after_step(optimizer)
     with pytest.raises(AssertionError), NoWaiting():
         model(batch).sum().item()
@@ -194,7 +194,7 @@ def test_fine_tuning_leaves_everything_alone(method):
     assert pruner.phase == "fine_tuning"
     model(training.batch).sum().backward()
     gradients = [parameter.grad.clone() for parameter in model.parameters()]
-    pruner.regularise()
+    pruner.before_step()
     pruner.after_step(training.optimizer)
     assert pruner.penalty().item() == 0
     assert not pruner.plan()

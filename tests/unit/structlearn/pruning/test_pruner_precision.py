@@ -71,7 +71,7 @@ def test_penalties_and_their_gradients_in_half_precision(kind, penalty):
         values.append(pruner.penalty())
         for parameter in model.parameters():
             parameter.grad = torch.zeros_like(parameter)
-        pruner.regularise()
+        pruner.before_step()
     close(*values)
     for parameter, other in zip(half.parameters(), exact.parameters(), strict=True):
         torch.testing.assert_close(parameter.grad.double(), other.grad, rtol=0.01, atol=1e-5)
@@ -83,7 +83,7 @@ def test_a_group_with_one_tiny_weight_has_a_finite_gradient_in_half_precision():
         model[0].weight[2] = 0.0
         model[0].weight[2, 0, 1, 1] = 6e-6  # 1 / its norm is above what float16 can hold
     model[0].weight.grad = torch.zeros_like(model[0].weight)
-    Norm(Structure(model, batch), strength=0.5).regularise()
+    Norm(Structure(model, batch), strength=0.5).before_step()
     wanted = torch.zeros(3, 3, dtype=torch.float16)
     wanted[1, 1] = 0.5 * 9**0.5
     torch.testing.assert_close(model[0].weight.grad[2, 0], wanted)
@@ -100,7 +100,7 @@ def test_a_network_of_several_types(method, proximal):
     for _ in range(2):
         optimizer.zero_grad()
         model(batch).square().mean().backward()
-        pruner.regularise()
+        pruner.before_step()
         optimizer.step()
         pruner.after_step(optimizer)
     wanted = {name: parameter.dtype for name, parameter in model.named_parameters()}

@@ -44,7 +44,7 @@ def test_the_penalty_is_what_it_says_and_regularise_adds_its_gradient(p) -> None
     loss = model(x).square().sum()
     with_penalty = torch.autograd.grad(loss + pruner.penalty(), list(model.parameters()), retain_graph=True)
     loss.backward()
-    pruner.regularise()
+    pruner.before_step()
     for parameter, expected in zip(model.parameters(), with_penalty, strict=True):
         torch.testing.assert_close(parameter.grad, expected)
 
@@ -100,7 +100,7 @@ def test_never_below_one_unit_and_the_record_knows() -> None:
     for _ in range(5):
         optimizer.zero_grad()
         pruner.structure.model(x).square().mean().backward()
-        pruner.regularise()
+        pruner.before_step()
         optimizer.step()
         pruner.after_step(optimizer)
     assert pruner.floor == ("features.1", "features.4")
@@ -124,7 +124,7 @@ def train(rule: str, *, cutting: bool, steps: int = 120) -> tuple[ShrinkNets, Te
     for step in range(steps):
         optimizer.zero_grad()
         cross_entropy(net(x), y).backward()
-        pruner.regularise()
+        pruner.before_step()
         optimizer.step()
         pruner.after_step(optimizer)
         if cutting and step % 20 == 19:
@@ -197,7 +197,7 @@ def test_only_the_switches_are_trained() -> None:
     torch.testing.assert_close(pruner.penalty(), 0.01 * sum(theta.abs().sum() for theta in thetas))
     for theta in thetas:
         theta.grad = torch.zeros_like(theta)
-    pruner.regularise()
+    pruner.before_step()
     for theta in thetas:
         torch.testing.assert_close(theta.grad, 0.01 * theta.detach().sign())
 
@@ -210,7 +210,7 @@ def test_deviations_of_variational_inference_are_not_shrunk() -> None:
     pruner = ShrinkNets(Structure(net, x), **SETTINGS)
     for each in net.parameters():
         each.grad = torch.zeros_like(each)
-    pruner.regularise()
+    pruner.before_step()
     pushed = {name: bool(each.grad.any()) for name, each in net.named_parameters()}
     assert [moved for name, moved in pushed.items() if name.endswith("log_deviation")] == [False, False]
     assert [moved for name, moved in pushed.items() if name.endswith(".weight")] == [True, True]

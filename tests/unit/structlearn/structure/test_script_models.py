@@ -2,7 +2,6 @@
 
 import copy
 import linecache
-import pickle
 from collections import deque
 
 import pytest
@@ -209,10 +208,6 @@ def test_a_custom_cell_with_its_state_is_cut():
     structure.apply(plan)
     torch.testing.assert_close(model(X, hidden[:, ::2]), (output, state[:, ::2]))
     torch.testing.assert_close(model(X, hidden), (output, state[:, ::2]))
-
-
-def test_the_helper_for_torchscript_in_an_old_pickle_of_a_cut_cell_is_found():
-    assert callable(pickle.loads(b"cstructlearn.structure.recurrent_state.state_hook\n_without_hook\n."))
 
 
 def test_a_state_of_a_literal_size_and_a_learned_one_are_cut(tmp_path):

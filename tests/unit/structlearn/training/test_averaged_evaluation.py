@@ -16,7 +16,7 @@ import structlearn
 from structlearn import methods as m
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
-from structlearn.training import averaged_evaluation
+from structlearn.training.user_loop import averaged_evaluation
 
 INPUTS = torch.randn(12, 16, 6, generator=torch.Generator().manual_seed(0))
 CLASSES = INPUTS[..., :3].argmax(-1)

@@ -180,17 +180,6 @@ def test_plain_is_the_old_name_of_export_model():
     torch.testing.assert_close(run.plain().state_dict(), run.export_model().state_dict(), rtol=0, atol=0)
 
 
-def test_an_optimizer_can_be_protected_without_its_model():
-    from structlearn.training.fit import refuse_others  # as released
-
-    model = nn.Linear(6, 3)
-    mine, other = (torch.optim.SGD(model.parameters()) for _ in range(2))
-    refuse_others(mine=mine)
-    step(model, mine)
-    with pytest.raises(RuntimeError, match="another optimizer"):
-        step(model, other)
-
-
 def test_a_training_can_be_sent_to_a_spawned_process():
     assert pickle.dumps(prepared(m.ema()))
 

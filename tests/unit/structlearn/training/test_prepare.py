@@ -78,7 +78,7 @@ def test_a_loop_is_bit_for_bit_the_one_by_hand_in_the_right_order():
         optimizer.step()
         optimizer.zero_grad()
         (cross_entropy(model(x), y) + shade.loss()).backward()
-        penalty.regularise()
+        penalty.before_step()
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         stepper.step()
         stepper.zero_grad()
@@ -576,7 +576,7 @@ def test_a_method_of_ones_own_is_a_class_and_nothing_more():
     class Halved(Method):
         def act(self, model, setting):
             class Halving(StepHook):
-                def regularise(self):
+                def before_step(self):
                     for each in model.parameters():
                         each.grad.mul_(0.5)
 

@@ -9,9 +9,9 @@ from torch import nn
 from structlearn import evaluate, predict
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.data import build_loader, load_dataset
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run import train_run
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import load_exportable
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.tasks.batch_tree import split_batch

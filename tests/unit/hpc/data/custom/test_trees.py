@@ -15,6 +15,7 @@ from torch.utils.data import Subset, TensorDataset, default_collate
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_to_dict, resolve_config
 from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.config.user_code import call_user_function
 from structlearn.hpc.data import DataSet, PriorTraining, build_loader, limit_evaluation_samples, load_dataset
 from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
@@ -280,8 +281,8 @@ def test_hugging_face_datasets(load_custom: Loaded) -> None:
         ("def load(collate=None): ...", "pad", True),
         ("def load(*, collate=True): ...", None, True),
         ("class load:\n def __init__(self, collate): ...", "a:b", True),
-        ("def load(**more): return more['collate']", "pad", True),
-        ("from elsewhere import load", True, True),
+        ("def load(**more): return more['collate']", "pad", False),
+        ("from elsewhere import load", "pad", False),
         ("def load(**more): ...", "pad", False),
         ("def load(): ...\ndef collate(samples): ...", "shadowing:collate", False),
     ],
@@ -297,6 +298,17 @@ def test_an_option_named_collate_stays_an_option(
     assert config_to_dict(config)["data"]["collate"] == (None if is_option else value)
     for each in (config, resolve_config({"data": {"name": "shadowing:load"}})):
         assert resolve_config(config_to_dict(each)) == each
+
+
+def test_a_parameter_that_is_defined_elsewhere_does_not_lose_its_value(tmp_path, monkeypatch) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "reexporting.py").write_text("from defining import load")
+    (tmp_path / "defining.py").write_text("def load(collate=None): return collate")
+    section = {"name": "reexporting:load"}
+    assert call_user_function("data", resolve_config({"data": section | {"options": {"collate": 3}}}).data, {}) == 3
+    for value in ("pad", 3):
+        with pytest.raises(ConfigError, match=r"data\.collate: .*data\.options"):
+            call_user_function("data", resolve_config({"data": section | {"collate": value}}).data, {})
 
 
 def test_a_parameter_named_collate_may_keep_its_default(load_custom: Loaded) -> None:

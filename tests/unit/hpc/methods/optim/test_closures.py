@@ -217,7 +217,7 @@ def test_what_cannot_work_is_refused(tmp_path, sections, message):
 @pytest.mark.parametrize("name", ["Base", "Derived"])
 @pytest.mark.parametrize(
     ("parameter", "value", "is_option"),
-    [("closure=None", True, True), ("closure=True", False, True), ("**more", "tight", True), ("**more", True, False)],
+    [("closure=None", True, True), ("closure=True", False, True), ("**more", True, False)],
 )
 def test_a_constructor_keeps_its_own_option_named_closure(name, parameter, value, is_option, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

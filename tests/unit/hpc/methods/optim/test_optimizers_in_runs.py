@@ -373,15 +373,18 @@ def test_a_custom_model_is_frozen_unless_its_function_has_a_parameter_for_that(t
     assert model[1].weight.requires_grad == (function == "freezing_model") == (getattr(model, "given", 0) == ["1.*"])
 
 
-def test_a_function_that_reads_freeze_from_its_kwargs_keeps_values_that_are_no_patterns(tmp_path, monkeypatch):
+def test_a_function_that_reads_freeze_from_its_kwargs_keeps_what_it_has_frozen(tmp_path, monkeypatch):
     (tmp_path / "own_freezing.py").write_text(
         "from torch import nn\n"
         "def build(**options):\n"
-        "    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10).requires_grad_(options['freeze'] == 'none'))\n"
+        "    body = nn.Linear(64, 10).requires_grad_(options['freeze'] != 'body')\n"
+        "    return nn.Sequential(nn.Flatten(), body, nn.Linear(10, 10))\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    model = start(tmp_path / "run", model={"name": "own_freezing:build", "freeze": "none"}).components.model
-    assert model[1].weight.requires_grad
+    model = start(tmp_path / "run", model={"name": "own_freezing:build", "freeze": "body"}).components.model
+    assert [each.weight.requires_grad for each in model[1:]] == [False, True]
+    with pytest.raises(ConfigError, match=r"model\.freeze"):  # it matches nothing, and nothing is frozen
+        start(tmp_path / "other", model={"name": "own_freezing:build", "freeze": "none"})
 
 
 def overflowing(engine):

@@ -26,6 +26,7 @@ from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult
 from structlearn.hpc.trained.score_samples import evaluate
 from structlearn.jobs.cli import main
+from structlearn.landscape.mode_connectivity import DEFAULT_LR, DEFAULT_STEPS
 from tests.support.with_sgd import resolve_with_sgd
 
 OWN = """
@@ -136,7 +137,7 @@ def test_defaults_are_those_of_the_slices():
         made = subject_of(*names, **options)
         assert made.result.axes == [axis.tolist() for axis in made.slice.axes()]
     defaults = LandscapeRequest(("a", "b"), bend=True).options()
-    assert (defaults["bend_steps"], defaults["bend_lr"]) == (landscape.bend.DEFAULT_STEPS, landscape.bend.DEFAULT_LR)
+    assert (defaults["bend_steps"], defaults["bend_lr"]) == (DEFAULT_STEPS, DEFAULT_LR)
 
 
 def test_a_regression_of_another_split_answers_in_the_same_units(tmp_path, capsys):
