@@ -59,7 +59,7 @@ def modules_of(*packages: str) -> list[str]:
 
 def methods(names: set[str]) -> set[str]:
     """Of the modules, those that a network is trained with: structlearn without options and the rest of the house."""
-    rest = {"hpc", "jobs", "analysis", "methods", "training", "_compat", "huggingface", "lightning"}
+    rest = {"hpc", "jobs", "analysis", "methods", "training", "migrations", "huggingface", "lightning"}
     names = names - OPTIONS - LABELS
     return {name for name in names if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 

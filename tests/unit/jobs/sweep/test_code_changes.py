@@ -358,8 +358,8 @@ def test_a_run_fails_if_its_wrapper_would_make_it_train_an_edit(while_queued):
     while_queued(lambda: Path("own_level.py").write_text("LEVEL = 9\n"))
     assert submit({"command": "bash run.sh"}) == 1
     (state,) = states()
-    assert (state.stage, Path("seen").exists()) == ("failed", False)
-    assert "own_level.py" in Path("runs", state.id, "status.json").read_text()
+    assert (state.kind, Path("seen").exists()) == ("failed", False)
+    assert "own_level.py" in state.error
 
 
 def test_a_module_is_found_in_folders_that_are_no_packages(tmp_path):
