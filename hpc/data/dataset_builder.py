@@ -30,8 +30,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn._compat.data.overlap import overlap_handler
-from structlearn._compat.data.streams import stream_policy
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import check_padding
@@ -109,10 +107,10 @@ def load_dataset(
     data_seed = pretrained.data_seed(config, seed) if pretrained else seed
     source = read_dataset(config, data_seed, prior, check_files=check_files, comm=comm, report=report, limits=limits)
     if config.facts.excludes_overlap:
-        source = mark_overlap(source, config, overlap_handler(config))
+        source = mark_overlap(source, config)
     if source.train.is_stream:  # the data's seed holds out what pretrained weights have not seen
         assert isinstance(config, CustomData)
-        partition = split_stream(source, config, data_seed, limits, stream_policy(config))
+        partition = split_stream(source, config, data_seed, limits)
     else:
         partition = split_dataset(source, config, seed, pretrained)
     build = _tree_dataset if source.train.is_tree else _pair_dataset
@@ -131,7 +129,7 @@ def load_dataset(
 def _with_earlier_training(dataset: DataSet, pretrained: PretrainedData) -> DataSet:
     """Add where the weights' training has ended, and a warning if a large corpus is another than theirs."""
     notes = dataset.notes
-    if dataset.train.is_large and pretrained.metadata.get("split", {}).get("checksum") != dataset.fingerprint():
+    if dataset.train.is_large and pretrained.metadata["split"].get("checksum") != dataset.fingerprint():
         notes += (unknown_history_warning(pretrained),)
     return replace(dataset, notes=notes, order=pretrained.metadata.get("order", {}))
 
@@ -290,11 +288,10 @@ def read_dataset(  # noqa: PLR0911 - one for each kind of data
                 config, seed, prior, check_files=check_files, comm=comm, report=report
             )
         case TextFiles():
-            from structlearn._compat.data.text import text_opener
             from structlearn.hpc.data.published import character_text
 
             source = character_text.read_character_text(
-                files, config.length, all_characters=bool(prior.evaluated), opener=text_opener(config)
+                files, config.length, config.encoding, all_characters=bool(prior.evaluated)
             )
             return _with_unread_files(source, config, files)
         case TokenFiles():

@@ -17,7 +17,6 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from structlearn._compat.data.images import CONVERSION_NOTE, fixed_conversion, scan_policy, trained_ranges
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, used_normalize
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, CustomImages, ImageColumns, ImageFolders, ImageNet
@@ -81,7 +80,6 @@ class ImageSamples(LazySamples):
         seed: the master seed, which determines all augmentation.
         keys: returns the content keys of all images of the source; None: they are computed when first needed.
         ranges: black and white of images of more than 8 bits. If there are any, all images are read as float32.
-        clips_cutmix: as in ``BatchMixer``.
     """
 
     def __init__(
@@ -92,15 +90,13 @@ class ImageSamples(LazySamples):
         seed: int,
         keys: Callable[[], Keys] | None = None,
         ranges: PixelRanges | None = None,
-        *,
-        clips_cutmix: bool = True,
     ) -> None:
         self.ranges = ranges or {}
         self._dtype = np.float32 if ranges else np.uint8
         self._keys = keys or cache(partial(content_keys, source))
         self.source, self.indices, self.config, self._seed = source, indices, config, seed
         self._classes = source.listing.labels[indices].astype(np.int64)
-        self._mixing = BatchMixer(config.augment, len(source.listing.classes), clips_cutmix=clips_cutmix)
+        self._mixing = BatchMixer(config.augment, len(source.listing.classes))
         self.mixes_with_predecessor = self._mixing.soft
         self._buffers = BufferPool(config.prefetch + 2)  # for the batches ahead, the one in work, and the next
         self._scaled: _Scaling | None = None
@@ -119,8 +115,8 @@ class ImageSamples(LazySamples):
 
     def select(self, index: Tensor) -> Self:
         """Return the images with these indices."""
-        indices, clips = self.indices[index.numpy()], self._mixing.clips_cutmix
-        return type(self)(self.source, indices, self.config, self._seed, self._keys, self.ranges, clips_cutmix=clips)
+        indices = self.indices[index.numpy()]
+        return type(self)(self.source, indices, self.config, self._seed, self._keys, self.ranges)
 
     def fingerprint(self) -> str:
         """Return a string that changes with the names, the labels and the selection of images."""
@@ -329,8 +325,9 @@ def read_image_dataset(
     if prior.evaluated:
         open_source = partial(open_images_to_score, classes=prior.evaluated["labels"])
     source = open_source(
-        Path(config.root), imagenet=isinstance(config, ImageNet), policy=scan_policy(config),
-        columns=_named_columns(config), read_table=read_path_table,
+        Path(config.root), imagenet=isinstance(config, ImageNet),
+        columns=_named_columns(config), read_table=partial(read_path_table, encoding=config.encoding),
+        encoding=config.encoding,
     )  # fmt: skip
     if check_files and not isinstance(source, PackedFile) and len(source.listing) <= MAX_PRECHECKED_FILES:
         _check_not_damaged(source, config)
@@ -340,11 +337,12 @@ def read_image_dataset(
         keys = cache(partial(content_keys, source, rank=comm.rank, gather=comm.all_gather, report=report))
         keys()  # now, while all ranks are here
     metadata = prior.evaluated or prior.pretrained_metadata
-    ranges, scaled = _pixel_ranges(source, config, metadata, retraining=prior.evaluated is None)
+    if prior.pixel_ranges:
+        ranges, scaled = _pixel_ranges(source, config, {"default_pixel_ranges": prior.pixel_ranges})
+    else:
+        ranges, scaled = _pixel_ranges(source, config, metadata, retraining=prior.evaluated is None)
     items = {
-        part: ImageSamples(
-            source, np.arange(indices.start, indices.stop), config, seed, keys, ranges, clips_cutmix=prior.clips_cutmix
-        )
+        part: ImageSamples(source, np.arange(indices.start, indices.stop), config, seed, keys, ranges)
         for part, indices in source.listing.parts.items()
     }
     found = source.listing
@@ -405,7 +403,8 @@ def read_unlabelled_images(
     """
     source: ImageSource
     notes, config = list[str](), replace(config, root=str(path))
-    if listed := open_unlabelled(path, _named_columns(config), read_path_table):
+    read_table = partial(read_path_table, encoding=config.encoding)
+    if listed := open_unlabelled(path, _named_columns(config), read_table, config.encoding):
         source = listed
     elif path.is_file() and not is_image(os.fsencode(path)):
         source = PackedFile(path)
@@ -429,9 +428,9 @@ def _pixel_ranges(
     source: ImageSource, config: ImageFolders, metadata: Mapping[str, Any], *, retraining: bool = False
 ) -> tuple[PixelRanges, list[str]]:
     """Return black and white for images of more than 8 bits, and a note. A trained model's ranges take precedence."""
-    measured, trained = measure_ranges(source), metadata.get("pixel_ranges", {})
-    if fixed_conversion(config) is not None:
-        return {}, [f"{config.root}: {CONVERSION_NOTE}"] if measured else []
+    measured = measure_ranges(source)
+    stored = {name: old for name, old in metadata.get("default_pixel_ranges", {}).items() if name in measured}
+    trained = stored = stored | metadata.get("pixel_ranges", {})
     if retraining:
         trained = {name: old for name, old in trained.items() if name in measured and range_fits(old, measured[name])}
     ranges = measured | trained
@@ -439,8 +438,7 @@ def _pixel_ranges(
     if measured.keys() <= trained.keys():
         remark = ", as in training"
     else:
-        before = trained_ranges(metadata)
-        changed = retraining and metadata and any(ranges[name] != before.get(name) for name in measured)
+        changed = retraining and metadata and any(ranges[name] != stored.get(name) for name in measured)
         remark = "; model.weights was not trained with this range" if changed else ""
     return ranges, [f"{config.root}: {used}{remark}"] * bool(used)
 

@@ -39,7 +39,9 @@ class PredictionInputs(NamedTuple):
     """The name of each sample: the path of an image, or else its index."""
 
 
-def read_prediction_inputs(given: Any, config: DataConfig, metadata: dict[str, Any]) -> PredictionInputs:
+def read_prediction_inputs(
+    given: Any, config: DataConfig, metadata: dict[str, Any], encoding: str | None = None
+) -> PredictionInputs:
     """Read inputs in the form that a run's model was trained on, not yet normalized.
 
     Args:
@@ -47,6 +49,7 @@ def read_prediction_inputs(given: Any, config: DataConfig, metadata: dict[str, A
             DataFrame, whose columns are matched by name.
         config: the run's ``data`` section.
         metadata: the metadata of the run's training data.
+        encoding: that of a table, for a section without this key; None: UTF-8.
 
     Raises:
         ConfigError: the path does not exist, or the samples have the wrong shape.
@@ -54,6 +57,7 @@ def read_prediction_inputs(given: Any, config: DataConfig, metadata: dict[str, A
     """
     known, names = TableSchema.from_metadata(metadata), metadata.get("input_names", ())
     options = TableOptions.from_config(config)._replace(plain=known is None, every_row=True)
+    options = options._replace(encoding=options.encoding or encoding or "utf-8")
     if not isinstance(given, str | Path):
         given = _without_targets(given, sample_shape(metadata))
         given = arrays.select_columns(_as_frame(given), names, "the inputs")

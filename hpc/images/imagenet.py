@@ -12,11 +12,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.data_files.locate import IMAGENET_SOURCE
-from structlearn.hpc.config.data_files.text_decoding import detect_wide_encoding
+from structlearn.hpc.config.data_files.plain_text import read_text
 from structlearn.hpc.images.file_scan import (
-    DEFAULT_POLICY,
     FolderNode,
-    ScanPolicy,
     format_some,
     loose_file_notes,
     scan_images,
@@ -47,15 +45,13 @@ _UNPACK: Final = {
 _UNPACK_CLASSES: Final = 'for f in n*.tar; do mkdir "${f%.tar}" && tar -xf "$f" -C "${f%.tar}" && rm "$f"; done'
 
 
-def open_imagenet(
-    root: Path, *, policy: ScanPolicy = DEFAULT_POLICY, read_table: TableReader | None = None
-) -> ImageFolder:
+def open_imagenet(root: Path, *, read_table: TableReader | None = None) -> ImageFolder:
     """List the images of ImageNet, or of some of its classes.
 
     Raises:
         ConfigError: something is missing. The message says which file, where it was looked for, and where it is from.
     """
-    base, train = _find_training_folder(root, policy=policy)
+    base, train = _find_training_folder(root)
     if tars := sorted(path.name for path in train.path.glob("n*.tar")):
         raise ConfigError(
             f"{train.path}: {len(tars):,} archives of classes ({format_some(tars)}) are not unpacked yet; "
@@ -79,9 +75,9 @@ def open_imagenet(
     if not is_unsorted:
         raise ConfigError(f"{validation}: has no images; it needs those of ILSVRC2012_img_val.tar")
     if top.folders or (validation / TINY_LABELS).is_file():
-        labels = read_table_labels(base, validation, train.folders, read_table, policy=policy)
+        labels = read_table_labels(base, validation, train.folders, read_table)
     else:
-        labels = read_published_labels(root, base, validation, train.folders, policy=policy)
+        labels = read_published_labels(root, base, validation, train.folders)
     return ImageFolder(base, list_classes(base, {"train": train}, loose_file_notes(train), {"test": labels}))
 
 
@@ -98,10 +94,10 @@ def are_wordnet_ids(classes: Sequence[str]) -> bool:
     return bool(classes) and all(map(_WORDNET.fullmatch, classes))
 
 
-def _find_training_folder(root: Path, *, policy: ScanPolicy) -> tuple[Path, FolderNode]:
+def _find_training_folder(root: Path) -> tuple[Path, FolderNode]:
     """Return the folder that holds the parts, and that of the training images."""
     if (found := find_part_folder(root, TRAIN)) is not None:
-        return found.parent, FolderNode.scan(found, policy=policy)
+        return found.parent, FolderNode.scan(found)
     if any(_WORDNET.fullmatch(name) for name in FolderNode.scan(root).folders):
         raise ConfigError(
             f"{root}: holds class folders, but the validation images are needed as well; give the folder that has "
@@ -133,9 +129,7 @@ def is_published_validation(folder: Path) -> bool:
     return any(folder.glob("ILSVRC2012_val_0*"))
 
 
-def read_published_labels(
-    root: Path, base: Path, validation: Path, class_names: Sequence[str], *, policy: ScanPolicy
-) -> TableLabels:
+def read_published_labels(root: Path, base: Path, validation: Path, class_names: Sequence[str]) -> TableLabels:
     """Sort the images of a flat validation folder by their published labels.
 
     Args:
@@ -143,13 +137,12 @@ def read_published_labels(
         base: the folder that the names of the images are relative to.
         validation: the folder of the images.
         class_names: the WordNet ids that are trained on.
-        policy: which files count as images.
 
     Raises:
         ConfigError: labels are missing or damaged.
     """
     classes = {name: label for label, name in enumerate(class_names)}
-    images, skipped = scan_images(base, validation, policy=policy)
+    images, skipped = scan_images(base, validation)
     wordnet = _validation_labels(root, base, validation)
     by_class: dict[int, list[bytes]] = {}
     unknown, others = [], 0
@@ -207,8 +200,8 @@ def _find_file(folders: Sequence[Path], name: str) -> Path | None:
 
 
 def _read_text(path: Path) -> str:
-    content = path.read_bytes()
-    return content.decode(detect_wide_encoding(content[:4096]) or "utf-8-sig", errors="replace")
+    with path.open("rb") as file:
+        return read_text(path, file, None)
 
 
 def _read_kaggle_labels(path: Path) -> dict[int, str]:

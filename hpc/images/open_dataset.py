@@ -6,7 +6,7 @@ from pathlib import Path
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern, is_shard
 from structlearn.hpc.config.data_files.unread_files import unread_files_note
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, ImageColumns
-from structlearn.hpc.images.file_scan import DEFAULT_POLICY, FolderNode, ScanPolicy, format_some
+from structlearn.hpc.images.file_scan import FolderNode, format_some
 from structlearn.hpc.images.image_folder import ImageFolder, open_folder
 from structlearn.hpc.images.image_source import ImageListing, ImageSource
 from structlearn.hpc.images.imagenet import open_imagenet
@@ -28,9 +28,9 @@ def open_images(
     root: Path,
     *,
     imagenet: bool = False,
-    policy: ScanPolicy = DEFAULT_POLICY,
     columns: ImageColumns = NO_COLUMNS,
     read_table: TableReader | None = None,
+    encoding: str | None = None,
 ) -> ImageSource:
     """Open a data set of image files.
 
@@ -38,9 +38,9 @@ def open_images(
         root: a folder with a folder for each class, with or without parts; a file that ``data pack`` has written; or
             tar shards or tables of paths: one file, a pattern, or a folder of them.
         imagenet: the folder is laid out as ImageNet (ILSVRC 2012) is published; its validation images are the test.
-        policy: which files of a folder count as images, and which subfolders as splits.
         columns: the columns of a table, if the user has named them.
         read_table: reads a table; None: tables are not recognized.
+        encoding: that of the labels in tar shards; None: UTF-8, and no key can change that.
 
     Raises:
         ConfigError: there is nothing there, or it is laid out differently.
@@ -54,23 +54,23 @@ def open_images(
             f"images, without --imagenet"
         )
     if shards:
-        return _open_shards(root, shards, columns)
+        return _open_shards(root, shards, columns, encoding)
     if tables and read_table:
         return open_path_tables(root, tables, columns, read_table)
     if root.is_file():
         return _with_unused_columns(root, open_packed(root, imagenet=imagenet), columns)
     if imagenet:
-        return open_imagenet(root, policy=policy, read_table=read_table)
-    return _open_any_folder(root, columns, read_table, policy=policy)
+        return open_imagenet(root, read_table=read_table)
+    return _open_any_folder(root, columns, read_table, encoding)
 
 
-def open_unlabelled(root: Path, columns: ImageColumns, read_table: TableReader) -> ImageSource | None:
+def open_unlabelled(root: Path, columns: ImageColumns, read_table: TableReader, encoding: str) -> ImageSource | None:
     """Open tar shards or tables of paths for prediction, in their order; None if `root` names neither."""
     shards, tables = _named_files(root)
     if root.is_dir() and not FolderNode.scan(root).images:
         shards = find_shards(root)
     if shards:
-        return TarShards(root, shards, labelled=False)
+        return TarShards(root, shards, encoding=encoding, labelled=False)
     return open_unlabelled_tables(tables, columns, read_table) if tables else None
 
 
@@ -83,10 +83,10 @@ def _named_files(root: Path) -> tuple[list[Path], list[Path]]:
     return shards, tables
 
 
-def _open_shards(root: Path, shards: list[Path], columns: ImageColumns) -> TarShards:
+def _open_shards(root: Path, shards: list[Path], columns: ImageColumns, encoding: str | None) -> TarShards:
     if columns.path or columns.split:
         raise ConfigError(f"data.columns: path and split are for a table, but {root} has tar files; set them to null")
-    source = TarShards(root, shards, columns.label)
+    source = TarShards(root, shards, columns.label, encoding=encoding)
     if not root.is_file():
         for note in unread_files_note(root, shards):
             _add_note(source, note)
@@ -94,7 +94,7 @@ def _open_shards(root: Path, shards: list[Path], columns: ImageColumns) -> TarSh
 
 
 def _open_any_folder(
-    root: Path, columns: ImageColumns, read_table: TableReader | None, *, policy: ScanPolicy
+    root: Path, columns: ImageColumns, read_table: TableReader | None, encoding: str | None
 ) -> ImageSource:
     """Open class folders, or else the shards or tables in a folder. Naming a column gives tables precedence."""
     tables = find_tables(root) if read_table else []
@@ -103,10 +103,10 @@ def _open_any_folder(
     splits = {split_from_name(table.name) for table in tables}
     try:
         # If the training images have a table too, all images are read from the tables.
-        folder = open_folder(root, policy=policy, read_table=None if "train" in splits else read_table)
+        folder = open_folder(root, read_table=None if "train" in splits else read_table)
     except ConfigError as error:
         if shards := find_shards(root):
-            return _open_shards(root, shards, columns)
+            return _open_shards(root, shards, columns, encoding)
         if not read_table or not tables:
             raise
         problems = error.problems

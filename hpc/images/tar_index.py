@@ -12,9 +12,12 @@ import posixpath
 import tarfile
 import time
 from collections import Counter
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
+from structlearn.hpc.config.data_files.plain_text import codec_name, decoding_error
 from structlearn.hpc.images.file_scan import SETTLED_NS, has_image_suffix, is_system_name
 from structlearn.hpc.images.label_table import LABEL_NAMES, fold_name
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -31,6 +34,8 @@ _COMPRESSIONS: Final = {b"\x1f\x8b": "gunzip", b"BZh": "bunzip2", b"\xfd7zXZ": "
 
 _Members = dict[str, tuple[int, int]]
 """The offset and size of each member."""
+_LabelReader = Callable[[str, str, tuple[int, int]], str]
+"""Returns the label in a member, given its key, its suffix, and its offset and size."""
 
 
 class TarIndex(NamedTuple):
@@ -48,21 +53,22 @@ class TarIndex(NamedTuple):
     file_size: int
 
 
-def read_tar_index(path: Path, label_key: str | None = None) -> TarIndex:
+def read_tar_index(path: Path, label_key: str | None = None, encoding: str | None = None) -> TarIndex:
     """Return the index of a tar file.
 
     Args:
         path: the file.
         label_key: the key of the label in .json members; None: .cls, a usual key in .json, or .txt.
+        encoding: that of .cls and .txt members; None: UTF-8, and no key can change that.
 
     Raises:
-        ConfigError: the file cannot be opened, or is compressed.
+        ConfigError: the file cannot be opened or is compressed, or a label does not decode.
         RunError: it is truncated or damaged.
     """
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
-            name = hashlib.sha256(os.fsencode(path.resolve()) + repr(label_key).encode()).hexdigest()[:32]
+            name = hashlib.sha256(os.fsencode(path.resolve()) + repr((label_key, encoding)).encode()).hexdigest()[:32]
             cache = Path(os.path.expanduser(CACHE_FOLDER), name)  # noqa: PTH111 - never raises
             stamp = b"%d %d %d %d" % (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
             with contextlib.suppress(OSError):
@@ -70,7 +76,8 @@ def read_tar_index(path: Path, label_key: str | None = None) -> TarIndex:
                 if content[:32] == hashlib.sha256(stamp + content[32:]).digest():
                     return TarIndex(*json.loads(content[32:]))
             settled = abs(time.time_ns() - status.st_ctime_ns) >= SETTLED_NS
-            index = _index_images(file, *_read_headers(path, file, status.st_size), label_key, status.st_size)
+            read_label = partial(_read_label, path, file, label_key, encoding)
+            index = _index_images(read_label, *_read_headers(path, file, status.st_size), label_key, status.st_size)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read ({error.strerror or error}); see that you may read it") from None
     if settled and len(index.names) >= CACHE_FROM_IMAGES:
@@ -139,7 +146,7 @@ def _no_archive_error(path: Path, file: BinaryIO, error: BaseException) -> Confi
 
 
 def _index_images(
-    file: BinaryIO, members: _Members, skipped: Counter[str], label_key: str | None, file_size: int
+    read_label: _LabelReader, members: _Members, skipped: Counter[str], label_key: str | None, file_size: int
 ) -> TarIndex:
     """Pair the images with their labels."""
     images = [name for name in members if has_image_suffix(name)]
@@ -147,7 +154,7 @@ def _index_images(
     for candidate in (".json",) if label_key else LABEL_SUFFIXES:
         sidecars = {name[: -len(candidate)]: each for name, each in members.items() if name.lower().endswith(candidate)}
         found = {
-            image: key and _parse_label(os.pread(file.fileno(), *_label_span(*sidecars[key])), candidate, label_key)
+            image: key and read_label(key, candidate, sidecars[key])
             for image, key in _match_keys(images, sidecars).items()
         }
         if any(found.values()):
@@ -164,8 +171,20 @@ def _index_images(
     return TarIndex(kept, offsets, sizes, [labels.get(name) or "" for name in kept], suffix, dict(skipped), file_size)
 
 
-def _label_span(offset: int, size: int) -> tuple[int, int]:
-    return min(size, MAX_LABEL_BYTES), offset
+def _read_label(
+    path: Path,
+    file: BinaryIO,
+    label_key: str | None,
+    encoding: str | None,
+    key: str,
+    suffix: str,
+    span: tuple[int, int],
+) -> str:
+    offset, size = span
+    try:
+        return _parse_label(os.pread(file.fileno(), min(size, MAX_LABEL_BYTES), offset), suffix, label_key, encoding)
+    except UnicodeError:
+        raise decoding_error(f"{path}: its member {key}{suffix}", encoding) from None
 
 
 def _match_keys(images: list[str], sidecars: _Members) -> dict[str, str | None]:
@@ -185,14 +204,10 @@ def _match_keys(images: list[str], sidecars: _Members) -> dict[str, str | None]:
     return keys
 
 
-def _parse_label(content: bytes, suffix: str, label_key: str | None) -> str:
+def _parse_label(content: bytes, suffix: str, label_key: str | None, encoding: str | None) -> str:
     """Return the label in a member's content; empty if it has none."""
     if suffix != ".json":
-        utf16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))
-        try:
-            return content.decode("utf-16" if utf16 else "utf-8-sig").strip()[:MAX_LABEL_LENGTH]
-        except UnicodeDecodeError:
-            return content.decode("cp1252", "replace").strip()[:MAX_LABEL_LENGTH]
+        return content.decode(codec_name(encoding)).strip()[:MAX_LABEL_LENGTH]
     try:
         value = json.loads(content)
     except ValueError, RecursionError:

@@ -43,6 +43,7 @@ class TarShards:
         root: the data set as the user named it, for messages.
         files: the shards.
         label_key: the key of the label in .json members; None: it is found.
+        encoding: as in `read_tar_index`.
         labelled: false lists all images in the order of the shards, without classes, for prediction.
 
     Attributes:
@@ -55,11 +56,17 @@ class TarShards:
     """
 
     def __init__(
-        self, root: Path, files: Sequence[Path], label_key: str | None = None, *, labelled: bool = True
+        self,
+        root: Path,
+        files: Sequence[Path],
+        label_key: str | None = None,
+        *,
+        encoding: str | None = None,
+        labelled: bool = True,
     ) -> None:
         self._files = files = [file.absolute() for file in files]
         self.root = common_folder(files)
-        indexes = [read_tar_index(file, label_key) for file in files]
+        indexes = [read_tar_index(file, label_key, encoding) for file in files]
         self._file_sizes = [index.file_size for index in indexes]
         shards = [number for number, index in enumerate(indexes) for _ in index.names]
         members = [name for index in indexes for name in index.names]

@@ -13,7 +13,9 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.config.data_files.plain_text import parse_encoding
+from structlearn.hpc.config.sections.data import CustomData, Tabular, TextFiles
+from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.channels_first import choose_channels
 from structlearn.hpc.data.dataset import Samples, TensorSamples
@@ -174,6 +176,7 @@ def predict(
     probabilities: bool = False,
     size: float | str | None = None,
     ensemble: bool = False,
+    encoding: str | None = None,
 ) -> Arrays:
     """Return the predictions of a run's trained model, on a GPU if there is one.
 
@@ -190,6 +193,7 @@ def predict(
         probabilities: also return the probabilities of all classes.
         size: one of the run's `pruning.sizes`; None: the last.
         ensemble: average the finished seeds of a sweep of one setting, or of the setting of this run of a sweep.
+        encoding: that of the text files that are read, as in `data.encoding`; None: the run's, or else UTF-8.
 
     Returns:
         Arrays with a row for each sample. `sample`: its index from 0, or the path of an image. For classification:
@@ -202,14 +206,23 @@ def predict(
         RunError: the run has not ended, its data have changed, or a file is damaged.
         ConfigError: there is no run, the inputs do not fit the model, or the members do not fit each other.
     """
-    return predict_batches(run_dir, inputs, probabilities=probabilities, size=size, ensemble=ensemble).concatenate()
+    found = predict_batches(
+        run_dir, inputs, probabilities=probabilities, size=size, ensemble=ensemble, encoding=encoding
+    )
+    return found.concatenate()
 
 
 def predict_to_file(
-    run_dir: RunFolders, inputs: Any, out: Path, *, probabilities: bool, size: float | str | None = None
+    run_dir: RunFolders,
+    inputs: Any,
+    out: Path,
+    *,
+    probabilities: bool,
+    size: float | str | None = None,
+    encoding: str | None = None,
 ) -> int:
     """Write the result of :func:`predict` batch by batch, as .csv or .npz, and return the number of samples."""
-    found = predict_batches(run_dir, inputs, probabilities=probabilities, size=size)
+    found = predict_batches(run_dir, inputs, probabilities=probabilities, size=size, encoding=encoding)
     write_batches(found, out)
     return found.samples
 
@@ -221,12 +234,15 @@ def predict_batches(
     probabilities: bool = False,
     size: float | str | None = None,
     ensemble: bool = False,
+    encoding: str | None = None,
 ) -> PredictionBatches:
     """Return the result of :func:`predict` as lazily computed batches."""
     inputs = expand_user_path(inputs) if isinstance(inputs, str | Path) else inputs
+    encoding = None if encoding is None else parse_encoding(encoding)
     if ensemble or not isinstance(run_dir, str | PathLike):
-        return _predict_ensemble(find_members(run_dir), inputs, size, probabilities=probabilities)
+        return _predict_ensemble(find_members(run_dir), inputs, size, encoding, probabilities=probabilities)
     network = TrainedModel(expand_user_path(run_dir), size=size)
+    _set_encoding(network, encoding)
     if inputs is None:
         dataset = network.original_data("name inputs")
         if not len(dataset.test):
@@ -237,7 +253,14 @@ def predict_batches(
                 "each sample is predicted from a zero state, whereas the run's scores carry the state along the text "
                 "(data.carry)"
             )
-    return _predict_model(network, inputs, probabilities=probabilities)(network.model)
+    return _predict_model(network, inputs, encoding, probabilities=probabilities)(network.model)
+
+
+def _set_encoding(network: TrainedModel, encoding: str | None) -> None:
+    """Put a given encoding in the place of the run's, if its kind of data has that key."""
+    data = network.config.data
+    if encoding is not None and isinstance(data, Tabular | TextFiles | ImageFolders):
+        network.config = replace(network.config, data=replace(data, encoding=encoding))
 
 
 class _TestSamples(NamedTuple):
@@ -248,18 +271,19 @@ class _TestSamples(NamedTuple):
 
 
 def _predict_ensemble(
-    members: Sequence[Path], inputs: Any, size: float | str | None, *, probabilities: bool
+    members: Sequence[Path], inputs: Any, size: float | str | None, encoding: str | None, *, probabilities: bool
 ) -> PredictionBatches:
     """Run the members one after the other, and return the predictions of their mean."""
     runs = Ensemble(members, size)
-    shared = runs.shared_samples(None, ["test"]) if inputs is None else None
+    shared = runs.shared_samples({"encoding": encoding} if encoding else None, ["test"]) if inputs is None else None
     with ExitStack() as stack:
         mean = stack.enter_context(OutputMean())
         for network in runs.load_each():
+            _set_encoding(network, encoding)
             if shared is not None:
                 (split,) = shared.splits_of(network)
                 inputs = _TestSamples(split.samples, shared.test_indices)
-            predictions = _predict_model(network, inputs, probabilities=probabilities)
+            predictions = _predict_model(network, inputs, encoding, probabilities=probabilities)
             with mean.adding(network) as model:
                 deque(predictions(model).batches, maxlen=0)
         found, cleanup = predictions(mean.replay(network)), stack.pop_all()
@@ -272,7 +296,7 @@ def _predict_ensemble(
 
 
 def _predict_model(
-    network: TrainedModel, inputs: Any, *, probabilities: bool
+    network: TrainedModel, inputs: Any, encoding: str | None, *, probabilities: bool
 ) -> Callable[[ForwardFn], PredictionBatches]:
     """Read the inputs, and return a function that predicts them with the run's model, or with one in its place."""
     config, finished, samples = network.config.data, network.finished, None
@@ -280,10 +304,10 @@ def _predict_model(
     if with_targets:
         samples, names = inputs
     elif _are_tree_samples(inputs, network):
-        inputs = open_samples(inputs)
+        inputs = open_samples(inputs, encoding or "utf-8")
         names = np.arange(len(inputs))
     else:
-        samples, names = read_prediction_inputs(inputs, config, network.about)
+        samples, names = read_prediction_inputs(inputs, config, network.about, encoding)
     task, labels = network.prediction_task(), network.about["labels"]
 
     def batches(model: ForwardFn) -> Iterator[Arrays]:

@@ -158,6 +158,9 @@ def predict(
     *,
     ensemble: EnsembleFlag = False,
     others: MembersOption = None,
+    encoding: Annotated[
+        str | None, typer.Option("--data.encoding", help="The encoding of a text table; default: the run's.")
+    ] = None,
 ) -> None:
     """Write the predictions of a run's final model for samples, which need no targets."""
     from structlearn.jobs.commands.predict import predict_command
@@ -166,7 +169,14 @@ def predict(
         _use_trained_code(context, run_dir)
     typer.echo(
         predict_command(
-            run_dir, inputs, out, probabilities=probabilities, size=size, ensemble=ensemble, others=others or ()
+            run_dir,
+            inputs,
+            out,
+            probabilities=probabilities,
+            size=size,
+            ensemble=ensemble,
+            others=others or (),
+            encoding=encoding,
         )
     )
 

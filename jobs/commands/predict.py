@@ -19,6 +19,7 @@ def predict_command(
     size: str | None = None,
     ensemble: bool = False,
     others: Sequence[Path] = (),
+    encoding: str | None = None,
 ) -> str:
     """Write the predictions, and return a description of the file.
 
@@ -31,6 +32,7 @@ def predict_command(
         size: one of the run's `pruning.sizes`; None: the last.
         ensemble: average the seeds of a sweep, or of this run's setting.
         others: runs to average with this one.
+        encoding: that of the text files that are read; None: the run's.
 
     Raises:
         ConfigError: the folder does not exist, or a file has an unsupported type.
@@ -44,5 +46,7 @@ def predict_command(
     from structlearn.hpc.trained.predictions import predict_to_file
 
     members = find_members([run_dir, *others] if others else run_dir) if ensemble or others else []
-    samples = predict_to_file(members or run_dir, inputs, out, probabilities=probabilities, size=size)
+    samples = predict_to_file(
+        members or run_dir, inputs, out, probabilities=probabilities, size=size, encoding=encoding
+    )
     return f"predict: {out} ({samples:,} samples{f', the mean of {len(members):,} runs' * bool(members)})"

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -109,7 +110,8 @@ def images_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
 
     section = validate_config({"data": {**given, "name": "images", "root": str(root)}}).data
     assert isinstance(section, CustomImages)
-    source = open_images(root, columns=section.columns, read_table=read_path_table)
+    read_table = partial(read_path_table, encoding=section.encoding)
+    source = open_images(root, columns=section.columns, read_table=read_table, encoding=section.encoding)
     summary = summarize_images(source)
     side = summary.pixels["median"][0]
     size = given.get("size", max(8, min(side, _LARGEST_SIDE)))
@@ -176,7 +178,7 @@ def text_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
     """Return the starting file for a text, with the longest usual context that each of its splits has room for."""
     length, samples = _longest_context({**given, "name": "text", "root": str(root)}, _CONTEXT_LENGTHS)
     if not samples:
-        raise ConfigError(f"{root}: is too short to train on, or not in UTF-8; give a longer text, saved in UTF-8")
+        raise ConfigError(f"{root}: is too short to train on; give a longer text")
     data: DataKeys = {
         "name": ("text", "predict each next character"),
         "root": (str(root), "the last tenth is for validation and test" if root.is_file() else ""),

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern, is_shard
 from structlearn.hpc.config.data_files.locate import UNSUPPORTED_SUFFIXES, is_table, list_corpus_folder
+from structlearn.hpc.config.data_files.plain_text import parse_encoding
 from structlearn.hpc.config.data_files.token_shards import select_token_files
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.starter.for_data import digits_file, images_file, table_file, text_file, tokens_file
@@ -55,7 +56,7 @@ def starter_for(path: Path | None, given: Mapping[str, Any]) -> StarterFile:
         return tokens_file(path, given)
     if path.is_dir():
         return _folder_file(path, given)
-    kind = _kind_of_file(path) if path.is_file() else "images"
+    kind = _kind_of_file(path, given) if path.is_file() else "images"
     if kind != "script":
         return _DATA_KINDS[kind](path, given)
     if given:
@@ -106,7 +107,7 @@ def _folder_file(folder: Path, given: Mapping[str, Any]) -> StarterFile:
     entries = sorted(each for each in folder.iterdir() if not _NOTES.match(each.name))
     files = [each for each in entries if is_table(each) and each.is_file()]
     training = [each for each in files if "train" in each.name.lower() or each.suffix == ".data"]
-    kind = _kind_of_file((training or files)[0]) if files else "images"
+    kind = _kind_of_file((training or files)[0], given) if files else "images"
     if kind == "images":
         return images_file(folder, given)
     image_problem = ""
@@ -129,7 +130,7 @@ def _has_images_below(folder: Path) -> bool:
     return any(_IMAGE_PATH.search(name) for _, _, names in os.walk(folder) for name in names)
 
 
-def _kind_of_file(path: Path) -> str:
+def _kind_of_file(path: Path, given: Mapping[str, Any]) -> str:
     suffix = path.suffix.lower()
     if is_shard(path) or suffix in {".h5", ".hdf5"}:
         return "images"
@@ -141,7 +142,8 @@ def _kind_of_file(path: Path) -> str:
         raise ConfigError(f"{path}: the kind of this file is not known; {_EXPECTED}, or set --data.name")
     from structlearn.hpc.data.tables.csv_dialect import first_characters
 
-    lines = [line for line in first_characters(path).splitlines() if line.strip()][:_LINES_LOOKED_AT]
+    encoding = parse_encoding(given.get("encoding", "utf-8"))
+    lines = [line for line in first_characters(path, encoding).splitlines() if line.strip()][:_LINES_LOOKED_AT]
     if sum(bool(_IMAGE_PATH.search(line)) for line in lines) > len(lines) / 2 and _lists_images(path):
         return "images"
     return "text" if suffix in _TEXT_SUFFIXES and not _looks_like_table(lines) else "tabular"

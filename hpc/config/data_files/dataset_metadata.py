@@ -16,11 +16,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.data_files.channel_axis import channels_first_shape, moves_channels
-from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
+from structlearn.hpc.config.data_files.plain_text import check_text, codec_name
 from structlearn.hpc.config.data_files.token_shards import shards_by_split
 from structlearn.hpc.config.sections.data import DataConfig, Digits, ImageFiles, MnistM, Tabular, TextFiles, TokenFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.runtime.errors import RunError
 
 _CIFAR_RECORD: Final = {"cifar10": 1 + 3072, "cifar100": 2 + 3072}
 """Bytes of a sample: its labels, and 3 x 32 x 32 pixels."""
@@ -45,7 +44,11 @@ class _UnknownSize(Exception):  # noqa: N818 - not an error for the user
 
 
 def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> DatasetMetadata:  # noqa: PLR0911
-    """Return the sizes of a data set, given the files that ``locate_data_files`` has found."""
+    """Return the sizes of a data set, given the files that ``locate_data_files`` has found.
+
+    Raises:
+        ConfigError: a file's content is not of the kind or the encoding that the section names.
+    """
     try:
         match config:
             case Digits():
@@ -91,7 +94,7 @@ def _window_metadata(config: TextFiles | TokenFiles, files: Mapping[str, Path]) 
         shards = shards_by_split(files)
         sizes = {name: sum(read_token_layout(path, config.dtype).tokens for path in shards[name]) for name in shards}
     else:
-        sizes = {name: _count_characters(path) for name, path in files.items()}
+        sizes = {name: _count_characters(path, config.encoding) for name, path in files.items()}
     counts = {part: (len(span) - 1) // config.length for part, (_, span) in split_sequences(sizes).items()}
     train, valid, test = _nonempty_counts(counts["train"], counts["valid"], counts.get("test"))
     return DatasetMetadata((train, valid, test or 0))
@@ -168,13 +171,12 @@ def _count_mat_images(path: Path) -> int:
     return shapes["X"][3]
 
 
-def _count_characters(path: Path) -> int:
+def _count_characters(path: Path, encoding: str) -> int:
     """Count the characters of a text as its reader does."""
-    try:
-        with path.open(encoding=detect_text_encoding(path)) as file:
-            return sum(map(len, iter(lambda: file.read(1 << 20), "")))
-    except RunError as error:
-        raise _UnknownSize from error
+    with path.open("rb") as raw:
+        check_text(path, raw, encoding)
+    with path.open(encoding=codec_name(encoding)) as file:
+        return sum(map(len, iter(lambda: file.read(1 << 20), "")))
 
 
 def _npz_shape(path: Path) -> Any:

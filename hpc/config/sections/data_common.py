@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from typing import Annotated, Any, Final, Literal, NamedTuple, Self
 
-from pydantic import BeforeValidator, Discriminator, Field, Strict, Tag, model_validator
+from pydantic import AfterValidator, BeforeValidator, Discriminator, Field, Strict, Tag, model_validator
 
 from structlearn.arguments.used_values import IfNull
 from structlearn.hpc.config.sections.data_partition import PartitionConfig
@@ -114,6 +114,18 @@ def as_text(value: Any) -> Any:
 
 
 ColumnName = Annotated[Text, BeforeValidator(as_text)]
+
+
+def check_encoding(name: str) -> str:
+    """Return the name of a text encoding. Raises ValueError if Python has none of that name."""
+    try:
+        "a".encode(name)
+    except LookupError, ValueError:
+        raise ValueError("write the name of one of Python's text encodings, such as utf-8, cp1252 or utf-16") from None
+    return name
+
+
+TextEncoding = Annotated[Text, BeforeValidator(as_text), AfterValidator(check_encoding)]
 
 
 def _as_list(value: Any) -> Any:

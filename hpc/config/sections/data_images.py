@@ -6,7 +6,14 @@ from typing import Annotated, Final, Literal
 from pydantic import Field, Strict
 
 from structlearn.arguments.used_values import OFF, IfNull
-from structlearn.hpc.config.sections.data_common import ColumnName, DataFacts, DataSection, Normalize, image_facts
+from structlearn.hpc.config.sections.data_common import (
+    ColumnName,
+    DataFacts,
+    DataSection,
+    Normalize,
+    TextEncoding,
+    image_facts,
+)
 from structlearn.methods.options import (
     IMPORT_PATH,
     Count,
@@ -71,6 +78,8 @@ class ImageFolders(DataSection):
     root: PathText
     """The folder, or a file from `structlearn data pack`. For `images` also tar shards, or tables of paths and labels:
     one file, a folder of them, or a pattern such as "train-{000..009}.tar"."""
+    encoding: TextEncoding = "utf-8"
+    """The encoding of tables that list images, and of the .cls and .txt labels in tar shards, as for `tabular`."""
     size: Count = 224
     """Side of the images that the model gets, in pixels."""
     train_crop_size: Count | None = None
@@ -106,10 +115,6 @@ class ImageFolders(DataSection):
     """A folder on each node's local disk, such as `$TMPDIR`. A packed file is copied there before the run, once per
     node. A node without enough space reads from `root`, and the run reports it. A folder in RAM counts against
     the job's memory, of which the copy may take half. null: no copy."""
-    legacy_reader: Flag = False
-    """Read images as earlier versions did: only the usual extensions and split names, and only the upper 8 of 16 bits.
-    Their runs set this by themselves when they resume. Until its next checkpoint, such a run has a checksum of the file
-    names only."""
 
     @property
     def user_functions(self) -> dict[str, str]:

@@ -14,7 +14,7 @@ import os
 import sys
 import weakref
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -24,7 +24,7 @@ import numpy.typing as npt
 import torch
 
 from structlearn.hpc.config.data_files.dataset_metadata import split_sequences
-from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
+from structlearn.hpc.config.data_files.plain_text import check_text, codec_name
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 from structlearn.hpc.data.published.token_windows import Ids, Spans, count_windows, lazy_windows
 from structlearn.hpc.data.reading import lazy_rows
@@ -47,9 +47,10 @@ class TextFile:
     """
 
     def __init__(self, path: Path, encoding: str) -> None:
-        self.path, self.size, self._encoding = path, 0, encoding
+        self.path, self.size, self._encoding = path, 0, codec_name(encoding)
         self._file = path.open("rb")
         weakref.finalize(self, self._file.close)
+        check_text(path, self._file, encoding)
         decoder, occurs = self._new_decoder(), np.zeros(sys.maxunicode + 1, np.bool_)
         # Before each page: the number of characters, and the decoder's state, such as half a character or line end.
         self._page_starts, self._states = list[int](), list[tuple[bytes, int]]()
@@ -103,22 +104,12 @@ class TextFile:
         return line
 
 
-TextOpener = Callable[[Path], tuple[TextFile, tuple[str, ...]]]
-
-
 def _code_points(text: str) -> Codes:
     return np.frombuffer(text.encode("utf-32-le"), np.uint32)
 
 
-def open_text(path: Path) -> tuple[TextFile, tuple[str, ...]]:
-    """Return the text of a file, and notes for the user."""
-    encoding = detect_text_encoding(path)
-    notes = () if encoding.startswith("utf") else (f"{path}: not in UTF-8, read as {encoding}",)
-    return TextFile(path, encoding), notes
-
-
 def read_character_text(
-    files: Mapping[str, Path], length: int, *, all_characters: bool = False, opener: TextOpener = open_text
+    files: Mapping[str, Path], length: int, encoding: str = "utf-8", *, all_characters: bool = False
 ) -> RawDataset:
     """Read windows of characters: inputs int64 (N, T), and as targets the next character at each position.
 
@@ -128,22 +119,19 @@ def read_character_text(
     Args:
         files: the path of each part's file.
         length: T, the characters per window.
+        encoding: that of the files.
         all_characters: take the vocabulary from all files, for a trained model that has its own.
-        opener: opens a file in its encoding.
 
     Raises:
-        RunError: a file is no text, is too short, or has a character that is not in the training file.
+        RunError: a file is no text in that encoding, is too short, or has a character that is not in the training file.
     """
-    texts, notes = dict[str, TextFile](), tuple[str, ...]()
-    for name, path in files.items():
-        texts[name], file_notes = opener(path)
-        notes += file_notes
+    texts = {name: TextFile(path, encoding) for name, path in files.items()}
     known = [text.characters for name, text in texts.items() if all_characters or name in {"all", "train"}]
     vocabulary, parts = np.unique(np.concatenate(known)), {}
     for part, (name, span) in split_sequences({name: text.size for name, text in texts.items()}).items():
         _check_characters(texts[name], vocabulary, files)
         parts[part] = _cut_windows(texts[name], span, vocabulary, length)
-    return RawDataset(parts["train"], parts["valid"], parts["test"], tuple(map(chr, vocabulary)), "sequence", notes)
+    return RawDataset(parts["train"], parts["valid"], parts["test"], tuple(map(chr, vocabulary)), "sequence")
 
 
 def _check_characters(text: TextFile, vocabulary: Indices, files: Mapping[str, Path]) -> None:

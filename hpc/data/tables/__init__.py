@@ -3,8 +3,8 @@
 from pathlib import Path
 
 
-def read_path_table(path: Path) -> dict[str, list[str]]:
+def read_path_table(path: Path, encoding: str | None = None) -> dict[str, list[str]]:
     """Read a table of image paths as text, by column. Images without such a table need no pandas."""
     from structlearn.hpc.data.tables.table_file import read_text_columns
 
-    return read_text_columns(path)
+    return read_text_columns(path, encoding)

@@ -1,6 +1,5 @@
-"""Detection of a text table's dialect (encoding, separator, decimal mark, header) from the start of the file."""
+"""Detection of a text table's dialect (separator, decimal mark, header) from the start of the file."""
 
-import codecs
 import csv
 import gzip
 import io
@@ -12,7 +11,7 @@ from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import IO, Final, cast
 
-from structlearn.hpc.config.data_files.text_decoding import detect_wide_encoding
+from structlearn.hpc.config.data_files.plain_text import check_text, codec_name, decode_start, read_text
 from structlearn.hpc.data.tables import header_detection
 from structlearn.hpc.data.tables.cells import (
     DecimalMark,
@@ -61,7 +60,7 @@ class Dialect:
     """The dialect of a text table.
 
     Attributes:
-        encoding: Python's name for its encoding.
+        encoding: the codec that reads it.
         separator: the character between cells, or ``BLANKS``.
         decimal: the decimal mark; None: no number at the start of the file shows it.
         skipped: number of lines before the first row of values.
@@ -87,6 +86,7 @@ class Dialect:
 
 def detect_dialect(
     path: Path,
+    encoding: str | None,
     decimal: DecimalMark | None,
     usual: DecimalMark | None,
     *,
@@ -97,6 +97,7 @@ def detect_dialect(
 
     Args:
         path: the file, optionally compressed with gzip.
+        encoding: its encoding, in which all of it is checked; None: UTF-8, and no key can change that.
         decimal: the decimal mark, if configured.
         usual: the decimal mark to assume if the file is ambiguous.
         header: whether there is a row of names, if configured.
@@ -104,9 +105,11 @@ def detect_dialect(
 
     Raises:
         RunError: the file holds no table, or its first line is neither names nor values.
-        ConfigError: the decimal mark is ambiguous.
+        ConfigError: the file is no text in the encoding, or the decimal mark is ambiguous.
     """
-    encoding, lines = _read_first_lines(path)
+    lines = _read_first_lines(path, encoding)
+    with open_binary(path) as file:
+        check_text(path, file, encoding)
     hint = _SEPARATOR_HINT.fullmatch(lines[0]) if lines else None
     if hint:
         lines[0] = "\n"
@@ -135,15 +138,13 @@ def detect_dialect(
 
     skipped += len(list(takewhile(is_spare, lines[skipped:])))
     mark, guessed = (decimal, False) if decimal else _detect_decimal_mark(path, found[top.rows :], separator, usual)
-    notes = (*top.notes(), *_dialect_notes(encoding, separator if width > 1 else ",", mark))
-    every_row = expected is not None
-    return Dialect(encoding, separator, mark, skipped, hashes, top.names, notes, top.units, every_row, guessed)
+    notes = (*top.notes(), *_dialect_notes(separator if width > 1 else ",", mark))
+    codec, every_row = codec_name(encoding), expected is not None
+    return Dialect(codec, separator, mark, skipped, hashes, top.names, notes, top.units, every_row, guessed)
 
 
-def _dialect_notes(encoding: str, separator: str, mark: DecimalMark | None) -> Iterator[str]:
+def _dialect_notes(separator: str, mark: DecimalMark | None) -> Iterator[str]:
     """Yield notes on how a file differs from a usual csv file."""
-    if not encoding.startswith("utf"):
-        yield f"not in UTF-8, read as {encoding}"
     if separator != ",":
         yield f"divided by {_SEPARATOR_NAMES.get(separator, separator)}"
     if mark == ",":
@@ -160,33 +161,30 @@ def _is_one_column(lines: Sequence[str], separator: str, expected: TableSchema, 
     return separator == "," == decimal and (named or is_number(lines[0].strip()))
 
 
-def first_characters(path: Path) -> str:
-    """Return the start of a text file. Raises RunError if it is not text."""
-    return "".join(_read_first_lines(path)[1])
+def first_characters(path: Path, encoding: str | None) -> str:
+    """Return the start of a text file, to recognize its form. Raises RunError if it is not text."""
+    return "".join(_read_first_lines(path, encoding))
 
 
-def whole_text(path: Path) -> str:
-    """Return the content of a text file. Raises RunError if it is not text."""
+def whole_text(path: Path, encoding: str | None) -> str:
+    """Return the content of a text file. Raises RunError if it is not text in the encoding."""
     with open_binary(path) as file:
-        content = file.read()
-    try:
-        return content.decode(_detect_encoding(path, content))
-    except UnicodeDecodeError as error:
-        raise RunError(f"{path}: a part of it is not in {error.encoding}; save it in UTF-8") from None
+        return read_text(path, file, encoding)
 
 
-def _read_first_lines(path: Path) -> tuple[str, list[str]]:
-    """Return the encoding of a file and its first lines. Raises RunError if it is not text."""
+def _read_first_lines(path: Path, encoding: str | None) -> list[str]:
+    """Return the first lines of a file. Raises RunError if it is not text."""
     head, whole = _read_head(path)
     for magic, kind in _OTHER_FORMATS.items():
         if head.lstrip().startswith(magic):
             raise RunError(f"{path}: this is no text table, but {kind}; save the table as csv")
-    encoding = _detect_encoding(path, head)
-    text = codecs.getincrementaldecoder(encoding)(errors="replace").decode(head, final=whole)
+    text = decode_start(path, head, encoding)
+    if "\0" in text[:1000]:
+        raise RunError(f"{path}: this is no text; save the table as csv")
     lines = list(io.StringIO(text, newline=""))
     if not whole and len(lines) > 1:
         lines.pop()  # it may be cut
-    return encoding, lines
+    return lines
 
 
 def _read_head(path: Path) -> tuple[bytes, bool]:
@@ -237,22 +235,6 @@ def comment_lines(path: Path, dialect: Dialect) -> list[int]:
     with open_at_first_row(path, dialect) as file:
         lines, width = enumerate(file, dialect.skipped + 1), dialect.hashes * len(dialect.names)
         return [number for number, line in lines if _is_comment(line, dialect.separator, width)]
-
-
-def _detect_encoding(path: Path, head: bytes) -> str:
-    if head.startswith(codecs.BOM_UTF8):
-        return "utf-8-sig"
-    if wide := detect_wide_encoding(head[:_CHUNK_BYTES]):
-        return wide
-    if b"\0" in head[:1000]:
-        raise RunError(f"{path}: this is no text; save the table as csv")
-    for name in ("utf-8", "cp1252"):
-        try:
-            codecs.getincrementaldecoder(name)().decode(head)
-        except UnicodeDecodeError:
-            continue
-        return name
-    return "latin-1"
 
 
 def _split_rows(

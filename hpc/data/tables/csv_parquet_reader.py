@@ -39,8 +39,6 @@ class Frame(NamedTuple):
     """Whether the file has a row of units below the names."""
     hint: str = ""
     """What to add to an error in these rows: the other sheets of a workbook."""
-    may_differ: bool = False
-    """Whether ``TableOptions.is_literal`` may matter for this file."""
 
     def select_rows(self, rows: npt.NDArray[np.intp]) -> Frame:
         """Return the frame with only these rows."""
@@ -98,17 +96,11 @@ def from_dataframe(cells: pd.DataFrame) -> Frame:
 def read_text_table(path: Path, dialect: Dialect, wanted: CellSelection) -> Frame:
     """Read a text table. Raises RunError if it is damaged."""
     notes = dialect.notes
-    try:
-        cells = None if dialect.every_row and len(dialect.names) == 1 else _read_regular(path, dialect, wanted)
-        if cells is None:
-            cells = parse_rows(_cleaned_rows(path, dialect), dialect.names, dialect.decimal, wanted)
-            if dialect.every_row and (lines := csv_dialect.comment_lines(path, dialect)):
-                notes += (f"{SKIPPED} the comment in line {format_names([str(line) for line in lines])}",)
-    except UnicodeDecodeError as error:  # the first part was plain
-        if (later := {"utf-8": "cp1252", "cp1252": "latin-1"}.get(dialect.encoding)) is None:
-            raise RunError(f"{path}: a part of it is not in {error.encoding}; save it as csv in UTF-8") from None
-        notes = (*dialect.notes, f"not in UTF-8, read as {later}")
-        return read_text_table(path, replace(dialect, encoding=later, notes=notes), wanted)
+    cells = None if dialect.every_row and len(dialect.names) == 1 else _read_regular(path, dialect, wanted)
+    if cells is None:
+        cells = parse_rows(_cleaned_rows(path, dialect), dialect.names, dialect.decimal, wanted)
+        if dialect.every_row and (lines := csv_dialect.comment_lines(path, dialect)):
+            notes += (f"{SKIPPED} the comment in line {format_names([str(line) for line in lines])}",)
 
     def locate(row: int, column: int) -> tuple[str, str]:
         for found in islice(csv_dialect.iter_rows(path, dialect), row, None):

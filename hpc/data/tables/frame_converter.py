@@ -34,19 +34,22 @@ class TableOptions(NamedTuple):
     day_first: bool | None = None
     unlabelled: Literal["refuse", "drop"] = "refuse"
     header: bool | None = None
+    encoding: str | None = None
+    """None: UTF-8, where no key can name another."""
     plain: bool = False
     """Use the inputs as numbers without any encoding, for a trained model whose columns are unknown."""
     every_row: bool = False
     """Keep empty rows and totals rows, so that each input row gets a prediction."""
-    is_literal: bool = False
-    """Read a workbook's first sheet, and do not look for thousands separators."""
     na_classes: frozenset[str] = frozenset()
     """Marks of a missing cell that are classes in a target of words."""
+    trained_marks: frozenset[str] = frozenset()
+    """Those that the model has as classes. They stay classes in any target."""
 
     @property
     def missing_in_targets(self) -> Sequence[str] | None:
         """The strings that mean "missing" in a target; None: the defaults."""
-        return sorted(cells.missing_cells(self.missing) - self.na_classes) if self.na_classes else self.missing
+        classes = self.na_classes | self.trained_marks
+        return sorted(cells.missing_cells(self.missing) - classes) if classes else self.missing
 
     @classmethod
     def from_config(cls, config: DataConfig) -> TableOptions:
@@ -55,7 +58,7 @@ class TableOptions(NamedTuple):
             return cls()
         return cls(
             config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
-            config.unlabelled, config.header,
+            config.unlabelled, config.header, config.encoding,
         )  # fmt: skip
 
 
@@ -83,10 +86,7 @@ class FrameConverter:
         self._cells = self._read_cells()
         if not options.every_row:
             self._check_no_totals_row()
-        absent = {
-            i: _missing_targets(self._cells[i], numeric=numeric, configured=options.missing is not None)
-            for i in roles.targets
-        }
+        absent = {i: _missing_targets(self._cells[i], options, numeric=numeric) for i in roles.targets}
         for number, rows in absent.items():
             if rows.any() and (options.unlabelled == "refuse" or rows.all()):
                 self._raise_unlabelled(number, int(rows.argmax()), numeric=numeric)
@@ -211,13 +211,14 @@ class FrameConverter:
             self._raise_at_cell(0, len(first.codes) - 1, "begins a row of sums, which is no sample; remove it")
 
 
-def _missing_targets(content: ColumnCells, *, numeric: bool, configured: bool) -> npt.NDArray[np.bool_]:
-    """Return a mask of missing targets. "None" is a class among words, and if ``data.missing`` is `configured`."""
+def _missing_targets(content: ColumnCells, options: TableOptions, *, numeric: bool) -> npt.NDArray[np.bool_]:
+    """Return a mask of missing targets. "None" is a class among words, and if ``data.missing`` is set."""
     if not isinstance(content, TextColumn):
         return np.isnan(content)
     others = [text for text in content.uniques if not cells.is_missing(text)]
-    if numeric or (not configured and len(others) > 1 and all(map(cells.is_amount, others))):
-        return np.array([*map(cells.is_missing, content.uniques), True])[content.codes]
+    if numeric or (options.missing is None and len(others) > 1 and all(map(cells.is_amount, others))):
+        marks = [cells.is_missing(text) and text not in options.trained_marks for text in content.uniques]
+        return np.array([*marks, True])[content.codes]
     return content.codes < 0
 
 

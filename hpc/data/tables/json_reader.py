@@ -17,11 +17,11 @@ _START: Final = re.compile(r'\s*(?:(?:\[\s*)?\{\s*(?:"(?:[^"\\]|\\.)*"\s*:|\})|\
 _BLANKS: Final = re.compile(r"\s*")
 
 
-def is_json(path: Path) -> bool:
+def is_json(path: Path, encoding: str | None) -> bool:
     """Return whether a file holds JSON, by its ending or by its content."""
     if Path(path.name.lower().removesuffix(".gz")).suffix in ENDINGS:
         return True
-    start = csv_dialect.first_characters(path)
+    start = csv_dialect.first_characters(path, encoding)
     if _START.match(start):
         return True
     try:
@@ -31,14 +31,14 @@ def is_json(path: Path) -> bool:
     return isinstance(first, list) and len(first) > 1
 
 
-def read_json(path: Path) -> Grid:
+def read_json(path: Path, encoding: str | None) -> Grid:
     """Read a JSON table. The keys of nested objects become columns such as ``address.city``.
 
     Raises:
         RunError: the file is not valid JSON, or holds no table.
     """
     lines, values = [], []
-    for line, value in _iter_documents(path):
+    for line, value in _iter_documents(path, encoding):
         lines.append(line)
         values.append(value)
     unit, names = "line", None
@@ -63,9 +63,9 @@ def read_json(path: Path) -> Grid:
     return Grid(values, lines, unit, names)
 
 
-def _iter_documents(path: Path) -> Iterator[tuple[int, Any]]:
+def _iter_documents(path: Path, encoding: str | None) -> Iterator[tuple[int, Any]]:
     """Yield the top-level JSON values with their first lines. Unlike pandas' parser, errors name the line."""
-    text, decoder = csv_dialect.whole_text(path), json.JSONDecoder()
+    text, decoder = csv_dialect.whole_text(path, encoding), json.JSONDecoder()
     line, start, end = 1, 0, 0
     while (blanks := _BLANKS.match(text, end)) and blanks.end() < len(text):
         line, start = line + text.count("\n", start, blanks.end()), blanks.end()

@@ -47,8 +47,6 @@ class Table:
         inputs: float32 (N, C) with NaN for missing cells; or with more axes, in which case uint8 is kept.
         targets: float64 (N, D) and finite as float32 if numeric targets were requested; otherwise the classes.
         notes: what was guessed or skipped, for the user.
-        warnings: reasons not to trust the samples.
-        may_differ: whether ``TableOptions.is_literal`` may matter for this file.
     """
 
     path: Path
@@ -56,8 +54,6 @@ class Table:
     inputs: npt.NDArray[Any]
     targets: npt.NDArray[np.float64] | TextColumn
     notes: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
-    may_differ: bool = False
 
     @property
     def columns(self) -> tuple[Column, ...]:
@@ -129,7 +125,7 @@ def read_column_names(
     return _read_frame(path, lambda _: csv_parquet_reader.CellSelection([0], [0], None), None, options, targets).names
 
 
-def read_text_columns(path: Path) -> dict[str, list[str]]:
+def read_text_columns(path: Path, encoding: str | None) -> dict[str, list[str]]:
     """Read every cell of a table as text, by column. Integers get their shortest form, and missing cells are empty.
 
     The columns of a text file or a workbook are numbered from 0, and its first row is among the cells: if all rows are
@@ -142,9 +138,9 @@ def read_text_columns(path: Path) -> dict[str, list[str]]:
     def select_cells(names: tuple[str, ...]) -> csv_parquet_reader.CellSelection:
         return csv_parquet_reader.CellSelection(range(len(names)), range(len(names)), ())
 
-    if lines := _single_column(path):
+    if lines := _single_column(path, encoding):
         return {"0": lines}
-    frame = _read_frame(path, select_cells, None, TableOptions(header=False, decimal=".", is_literal=True), ())
+    frame = _read_frame(path, select_cells, None, TableOptions(header=False, decimal=".", encoding=encoding), ())
     columns = {}
     for number, name in enumerate(frame.names):
         codes, uniques = as_text_column(cells_from_series(frame.cells[number], ()))
@@ -154,12 +150,12 @@ def read_text_columns(path: Path) -> dict[str, list[str]]:
     return columns
 
 
-def _single_column(path: Path) -> list[str]:
+def _single_column(path: Path, encoding: str | None) -> list[str]:
     """Return the lines of a text file with one column, whose blanks belong to the cells; nothing for other tables."""
     with contextlib.suppress(RunError, EOFError, OSError, zlib.error):  # the reader of tables reports these
-        start = csv_dialect.first_characters(path).strip()
+        start = csv_dialect.first_characters(path, encoding).strip()
         if not re.search(r'[,;|\t"#]', start) and " " not in start.partition("\n")[0].strip():
-            return [line.strip() for line in csv_dialect.whole_text(path).splitlines() if line.strip()]
+            return [line.strip() for line in csv_dialect.whole_text(path, encoding).splitlines() if line.strip()]
     return []
 
 
@@ -181,25 +177,25 @@ def _parse_frame(
     expected = (known or TableSchema((), units=False)) if options.every_row else None
     if xlsx_reader.is_workbook(path):
         names = [column.name for column in known.columns] if known else targets
-        grid = xlsx_reader.read_workbook(path, None if options.is_literal else names)
-    elif json_reader.is_json(path):
-        grid = json_reader.read_json(path)
+        grid = xlsx_reader.read_workbook(path, names)
+    elif json_reader.is_json(path, options.encoding):
+        grid = json_reader.read_json(path, options.encoding)
     else:
         usual = known.decimal if known else None
-        dialect = csv_dialect.detect_dialect(path, options.decimal, usual, header=options.header, expected=expected)
+        dialect = csv_dialect.detect_dialect(
+            path, options.encoding, options.decimal, usual, header=options.header, expected=expected
+        )
         wanted = select_cells(dialect.names)
         frame = csv_parquet_reader.read_text_table(path, dialect, wanted)
-        if dialect.guessed_decimal and not options.is_literal:
+        if dialect.guessed_decimal:
             return csv_parquet_reader.revise_decimal_mark(path, dialect, wanted, frame, known)
-        return frame._replace(may_differ=dialect.guessed_decimal)
+        return frame
     with _adding_hint(grid.hint):
         top = cell_grid.find_grid_header(path, grid, has_header=options.header, expected=expected)
         wanted = select_cells(top.names)
-    mark = None
-    if not options.is_literal:
-        grid, mark = cell_grid.parse_text_numbers(grid, top, wanted, options.decimal, known)
+    grid, mark = cell_grid.parse_text_numbers(grid, top, wanted, options.decimal, known)
     frame = cell_grid.grid_to_frame(grid, top, wanted, options.decimal, every_row=options.every_row)
-    return frame._replace(decimal=mark or frame.decimal, may_differ=True)
+    return frame._replace(decimal=mark or frame.decimal)
 
 
 def table_from_frame(
@@ -231,7 +227,7 @@ def table_from_frame(
         )
     wanted = targets or known.targets if known else ()
     layout = TableSchema(columns, frame.names, wanted or [frame.names[i] for i in outs], frame.decimal, frame.units)
-    return Table(Path(path), layout, inputs, target_values, tuple(converter.notes), may_differ=frame.may_differ)
+    return Table(Path(path), layout, inputs, target_values, tuple(converter.notes))
 
 
 def _column_roles(

@@ -14,18 +14,17 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from structlearn._compat.data.tables import read_as_begun, read_run_table, run_table_options
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
-from structlearn.hpc.data.tables.cells import NA_WORDS, fold_spelling, quote_short
+from structlearn.hpc.data.tables.cells import NA_WORDS, fold_spelling, is_missing, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
 from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError
 from structlearn.hpc.data.tables.header_detection import NO_HEADER
-from structlearn.hpc.data.tables.table_file import Table
+from structlearn.hpc.data.tables.table_file import Table, read_table
 from structlearn.hpc.data.tables.target_classes import (
     check_classes,
     class_indices,
@@ -59,13 +58,13 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
         RunError: a file is damaged or has unsuitable values, or the files do not match each other.
     """
     known = TableSchema.from_metadata(prior.evaluated or {})
-    options = run_table_options(config, prior)._replace(plain=prior.evaluated is not None and known is None)
+    options = TableOptions.from_config(config)._replace(plain=prior.evaluated is not None and known is None)
     if config.task == "classification" and config.missing is None and config.unlabelled == "refuse":
         allowed = NA_WORDS.intersection(prior.evaluated["labels"]) if prior.evaluated else NA_WORDS
-        options = options._replace(na_classes=allowed)
+        options = options._replace(na_classes=allowed, trained_marks=frozenset(filter(is_missing, prior.classes)))
     pretrained = TableSchema.from_metadata(prior.pretrained_metadata)
     inherited = _read_tables_like(config, files, pretrained, options) if pretrained else None
-    tables = inherited or read_as_begun(partial(_read_tables, config, files, known), options, prior)
+    tables = inherited or _read_tables(config, files, known, options)
     first, main = next(iter(tables.items()))
     labels, targets = _table_targets(config, tables, prior)
     inputs = {part: encode_table(table) if known else table.inputs for part, table in tables.items()}
@@ -84,8 +83,7 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     parts = {part: TensorSamples(torch.from_numpy(inputs[part]), torch.from_numpy(targets[part])) for part in tables}
     path = main.path if first == "all" else main.path.parent
     finish = partial(_encode_parts, path, main.layout, labels, notes, learn=not inherited)
-    misread = tuple(warning for table in tables.values() for warning in table.warnings)
-    doubts = (*misread, *na_class_notes(main)) if options.na_classes else misread
+    doubts = tuple(na_class_notes(main)) if options.na_classes else ()
     valid, test, chosen = parts.get("valid"), parts.get("test"), _detected_options(main)
     return RawDataset(parts[first], valid, test, labels, config.task, doubts, finish=finish, chosen=chosen)
 
@@ -176,7 +174,7 @@ def _read_tables(
 def _read_part(config: Tabular, path: Path, known: TableSchema | None, options: TableOptions) -> Table:
     """Read one table. NA stays text only if a target has it, because the parser then keeps it in all columns."""
     targets = (config.target,) if isinstance(config.target, str) else config.target or None
-    read = partial(read_run_table, path, targets, numeric=config.task != "classification", known=known)
+    read = partial(read_table, path, targets, numeric=config.task != "classification", known=known)
     try:
         return read(options=options._replace(na_classes=frozenset()))
     except UnlabelledError:

@@ -7,7 +7,6 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from structlearn._compat.data.metadata import stored_spellings
 from structlearn.hpc.data.integer_targets import MAX_UNCHECKED_CLASSES, are_mostly_distinct, look_like_quantities
 from structlearn.hpc.data.tables import cells
 from structlearn.hpc.data.tables.cells import TextColumn
@@ -61,8 +60,9 @@ def na_class_notes(table: Table) -> list[str]:
 
 
 def spell_as_trained(names: Sequence[str], known: Sequence[str]) -> tuple[str, ...]:
-    """Spell classes as the trained model does, if it knows them."""
-    numbers = stored_spellings(filter(_is_float, names), filter(_is_float, known))
+    """Spell classes as the trained model does, if it knows them. Numbers match by value: 0.50 is its 0.5."""
+    by_value = {float(name): name for name in known if _is_float(name)}
+    numbers = {name: by_value.get(float(name), name) for name in names if _is_float(name)}
     matches = zip(names, match_labels(names, known), strict=True)
     return tuple(known[index] if index >= 0 else numbers.get(name, name) for name, index in matches)
 

@@ -28,12 +28,12 @@ def is_workbook(path: Path) -> bool:
         return False
 
 
-def read_workbook(path: Path, columns: Collection[str] | None) -> Grid:
+def read_workbook(path: Path, columns: Collection[str]) -> Grid:
     """Read the visible sheet that holds the table. Formulas count with their stored results.
 
     Args:
         path: the workbook.
-        columns: names of columns that the table has, as far as they are known; None: read the first sheet with cells.
+        columns: names of columns that the table has, as far as they are known.
 
     Raises:
         RunError: openpyxl is missing, or the workbook is damaged or empty.
@@ -43,7 +43,7 @@ def read_workbook(path: Path, columns: Collection[str] | None) -> Grid:
     if not sheets:
         unhide = f", or unhide one of {_format_sheets(hidden)}" if hidden else ""
         raise RunError(f"{path}: empty; give it a sheet with one row for each sample{unhide}")
-    name = next(iter(sheets)) if columns is None else _choose_sheet(path, sheets, columns)
+    name = _choose_sheet(path, sheets, columns)
     others = [other for other in sheets if other != name]
     notes = (f"{SKIPPED} {_format_sheets(others)}: only the sheet {quote_short(name)} is read",) if others else ()
     unread = [*map(quote_short, others), *(f"{quote_short(other)} (hidden)" for other in hidden)]

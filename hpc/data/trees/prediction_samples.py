@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from structlearn.hpc.config.data_files.plain_text import check_text, codec_name
 from structlearn.hpc.data.trees.batcher import Batcher, input_shape, with_channels_first
 from structlearn.hpc.data.trees.collate import array_to_tensor, has_entries
 from structlearn.hpc.data.trees.columns import Columns, is_columns
@@ -33,10 +34,10 @@ _Form = Callable[[Any], Any]
 class _JsonLines:
     """The values in a file with one on each line, read as they are needed."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, path: Path, encoding: str) -> None:
+        self._path, self._encoding = path, codec_name(encoding)
         with path.open("rb") as file:
-            self._encoding = json.detect_encoding(file.read(4))
+            check_text(path, file, encoding)
         self._length = sum(1 for _ in self)
 
     def __len__(self) -> int:
@@ -53,14 +54,18 @@ class _JsonLines:
                     ) from None
 
 
-def open_samples(given: Any) -> Any:
+def open_samples(given: Any, encoding: str = "utf-8") -> Any:
     """Return samples with a length: those of a .jsonl or .npz file, the rows of columns, or a list or dataset.
+
+    Args:
+        given: the samples, or the path of their file.
+        encoding: that of a .jsonl file.
 
     Raises:
         ConfigError: they are none of these, or there are none.
     """
     if isinstance(given, Path):
-        given = _open_file(given)
+        given = _open_file(given, encoding)
     elif hasattr(given, "columns") and hasattr(given, "iloc"):
         given = given.to_dict("records")
     if isinstance(given, Mapping) and all(isinstance(each, list) or is_columns(each) for each in given.values()):
@@ -78,11 +83,11 @@ def open_samples(given: Any) -> Any:
     return given
 
 
-def _open_file(path: Path) -> Any:
+def _open_file(path: Path, encoding: str) -> Any:
     advice = "give a .jsonl file with a sample on each line, or an .npz file with an array for each input"
     try:
         if path.suffix.lower() in JSON_LINES:
-            return _JsonLines(path)
+            return _JsonLines(path, encoding)
         if path.suffix.lower() == ".npz":
             with path.open("rb") as file, np.load(file, allow_pickle=False) as arrays:
                 return dict(arrays)

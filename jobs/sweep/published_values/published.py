@@ -2,9 +2,9 @@
 
 ## Published values
 
-`sweep.published` names a CSV file. Its cells may be separated by commas, semicolons or tabs, in UTF-8, UTF-16 or
-Windows-1252. Empty rows and the lines above the header are skipped. A file has at most 1 MB, 2,000 rows and 100
-columns, and a cell at most 1,000 characters.
+`sweep.published` names a CSV file. Its cells may be separated by commas, semicolons or tabs, in UTF-8. Empty rows
+and the lines above the header are skipped. A file has at most 1 MB, 2,000 rows and 100 columns, and a cell at most
+1,000 characters.
 
 `sweep/published.json` has a list under `rows`. `submit` writes it from the CSV file, and `collect` copies it.
 

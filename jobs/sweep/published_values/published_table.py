@@ -13,8 +13,8 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
-from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.config.data_files.plain_text import EncodingError, read_text
+from structlearn.hpc.runtime.errors import ConfigError
 
 MAX_BYTES: Final = 1_000_000
 MAX_ROWS: Final = 2000
@@ -46,7 +46,7 @@ class Amount(NamedTuple):
 
 def read_lines(path: Path) -> tuple[Line, list[Line]]:
     """Return (the header, the rows below it with as many cells). Raises ConfigError."""
-    lines = io.StringIO(_read_text(path)).readlines()
+    lines = io.StringIO(_read_text(path), newline=None).readlines()
     start, separator = _find_header(lines)
     reader = csv.reader(lines[start:], delimiter=separator, skipinitialspace=True)
     rows, number = [], start + 1
@@ -71,11 +71,10 @@ def _read_text(path: Path) -> str:
             raise ConfigError("this is no file; give the path of a CSV file")
         if size > MAX_BYTES:
             raise ConfigError(f"it has {size:,} bytes, and {MAX_BYTES:,} are allowed; keep only the published values")
-        try:
-            encoding = detect_text_encoding(path)
-        except RunError:  # its advice is for training data
-            raise ConfigError("this is no text in UTF-8, UTF-16 or Windows-1252; save it as CSV in UTF-8") from None
-        return _INVISIBLE.sub("", path.read_text(encoding=encoding))
+        with path.open("rb") as file:
+            return _INVISIBLE.sub("", read_text(path, file, None))
+    except EncodingError as error:  # the caller names the file
+        raise ConfigError(str(error).removeprefix(f"{path}: ")) from None
     except OSError as error:
         raise ConfigError(f"it cannot be read ({error.strerror}); give the path of a CSV file") from None
 

@@ -68,8 +68,10 @@ def write_shards(folder, photos, name="{split}-{number:03}.tar", **keys):
     return folder
 
 
-def settings(root, **columns):
-    return CustomImages(root=str(root), size=8, batch_size=4, threads=1, columns=ImageColumns(**columns))
+def settings(root, encoding="utf-8", **columns):
+    return CustomImages(
+        root=str(root), size=8, batch_size=4, threads=1, encoding=encoding, columns=ImageColumns(**columns)
+    )
 
 
 def content(root, **columns):
@@ -191,7 +193,21 @@ def test_a_table_gives_the_samples_of_the_folder(photos, expected, tmp_path, nam
     root, rows = photos
     (tmp_path / "in").symlink_to(root)
     WRITERS[name](rows.assign(file="./in/" + rows.file), tmp_path / name)
-    assert content(tmp_path / name) == expected
+    encoding = {"b.csv": "cp1252", "c.tsv": "utf-16"}.get(name, "utf-8")
+    assert content(tmp_path / name, encoding=encoding) == expected
+
+
+def test_labels_of_shards_in_another_encoding_need_the_key(photos, expected, tmp_path):
+    root, rows = photos
+    for split, some in rows.groupby("split"):
+        members = [
+            (name, data.decode().encode("cp1252") if name.endswith(".cls") else data)
+            for name, data in samples(root, some)
+        ]
+        write_tar(tmp_path / f"{split}.tar", members)
+    with pytest.raises(ConfigError, match=r"\.tar: its member .*\.cls .*data\.encoding"):
+        content(tmp_path)
+    assert content(tmp_path, encoding="cp1252") == expected
 
 
 def test_tables_of_splits_with_absolute_paths_and_named_columns(photos, expected, tmp_path):

@@ -136,7 +136,7 @@ def test_the_folder_of_the_training_images(tmp_path: Path) -> None:
         open_images(tmp_path, imagenet=True)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("header", ["", "Étiquettes\n\nImageId;PredictionString\n"])
 def test_kaggles_table_is_read_as_a_spreadsheet_saves_it(tmp_path: Path, encoding: str, header: str) -> None:
     rows = f'"ILSVRC2012_val_00000002";"{IDS[0]} 1 2 3 4"\r\n;\r\n7\tILSVRC2012_val_00000001\t{IDS[1]}\n\n'
@@ -144,6 +144,9 @@ def test_kaggles_table_is_read_as_a_spreadsheet_saves_it(tmp_path: Path, encodin
     assert _read_kaggle_labels(tmp_path / KAGGLE) == {2: IDS[0], 1: IDS[1]}
     (tmp_path / KAGGLE).write_text(f"{rows}ILSVRC2012_val_00000003,", encoding)
     with pytest.raises(ConfigError, match=r"line 5: .* has no WordNet id"):
+        _read_kaggle_labels(tmp_path / KAGGLE)
+    (tmp_path / KAGGLE).write_text(header + rows, "utf-16")
+    with pytest.raises(ConfigError, match="save it as UTF-8"):
         _read_kaggle_labels(tmp_path / KAGGLE)
 
 

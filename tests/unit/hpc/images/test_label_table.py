@@ -1,5 +1,6 @@
 """Validation images in one folder get their classes from a table, as in Tiny ImageNet."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,8 @@ from tests.support.tiny_imagenet import IDS, VALIDATION, write_files, write_tiny
 ROWS = "".join(f"{name},{label}\n" for name, label in VALIDATION.items())
 
 
-def held_out(root: Path, part: str = "valid", *, imagenet: bool = False) -> dict[str, str]:
-    listing = open_images(root, imagenet=imagenet, read_table=read_path_table).listing
+def held_out(root: Path, part: str = "valid", *, imagenet: bool = False, encoding: str | None = None) -> dict[str, str]:
+    listing = open_images(root, imagenet=imagenet, read_table=partial(read_path_table, encoding=encoding)).listing
     assert listing.parts == {"train": range(3), part: range(3, len(listing))}
     return {Path(listing.name(index)).name: listing.classes[listing.labels[index]] for index in listing.parts[part]}
 
@@ -39,7 +40,7 @@ def test_the_table_may_have_another_name_and_form(tmp_path, name, text, encoding
     write_tiny_imagenet(tmp_path)
     (tmp_path / "val/val_annotations.txt").unlink()
     (tmp_path / name).write_text(text, encoding)
-    assert held_out(tmp_path) == VALIDATION
+    assert held_out(tmp_path, encoding=encoding) == VALIDATION
 
 
 def test_numbered_classes_beside_other_numbers_need_a_header(tmp_path):

@@ -156,7 +156,7 @@ def test_texts_of_any_length_are_predicted_from_lists_and_json_lines_through_the
         probability, best = model(torch.tensor([texts[row]])).logits[0].softmax(-1).max(-1)
         assert found["class"][row].tolist() == [*map(str, best.tolist()), *[""] * (5 - len(best))]
         assert found["probability"][row, : len(best)] == pytest.approx(probability.numpy(), rel=1e-4)
-    predict_to_file(run, Path("new.jsonl"), Path("new.npz"), probabilities=False)
+    predict_to_file(run, Path("new.jsonl"), Path("new.npz"), probabilities=False, encoding="utf-16")
     with np.load("new.npz") as arrays:
         np.testing.assert_equal(dict(arrays), found)
     own = structlearn.predict(run)

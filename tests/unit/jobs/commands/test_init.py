@@ -80,7 +80,7 @@ DATA = {
     "images": (lambda: images("my $photos: #1 [é]"), {"name": "images", "size": 12}),
     "a table of images": (listed_images, {"name": "images", "root": "list.csv"}),
     "awkward columns": (
-        lambda: write("it's {a}.csv", table('x;"y: #1, {z}"', lambda i: f"{i % 7},5;{'ab'[i % 2]}"), "utf-16"),
+        lambda: write("it's {a}.csv", table('x;"y: #1, {z}"', lambda i: f"{i % 7},5;{'ab'[i % 2]}"), "utf-8-sig"),
         {"target": "y: #1, {z}", "task": "classification"},
     ),
     "a regression with gaps": (
@@ -104,6 +104,17 @@ DATA = {
     "a short text": (lambda: write("a.md", PROSE[:400]), {"name": "text", "length": 16}),
     "a text in splits": (split_text, {"name": "text", "root": "ptb"}),
 }
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16"])
+@pytest.mark.parametrize("name", ["text", "tabular"])
+def test_another_encoding_is_asked_for_and_written(name, encoding):
+    rows = table("x,y", lambda i: f"{i % 7}.5,{'aé'[i % 2]}")
+    path = write("a.txt", PROSE if name == "text" else rows, encoding)
+    with pytest.raises(ConfigError, match=r"data\.encoding"):
+        init(path)
+    data = init(path, "--data.encoding", encoding)["data"]
+    assert (data["name"], data["encoding"]) == (name, encoding)
 
 
 @pytest.mark.device_ci

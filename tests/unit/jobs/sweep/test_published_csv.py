@@ -40,7 +40,14 @@ def read(tmp_path_factory: pytest.TempPathFactory) -> Read:
     return reader(tmp_path_factory.mktemp("published"), SWEEP)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+def test_another_encoding_is_refused(read: Read, encoding: str) -> None:
+    with pytest.raises(ConfigError, match=r"values\.csv.*save it as UTF-8") as error:
+        read("variant,test_accuracy,source\nSGD,0.9,Müller", encoding)
+    assert str(error.value).count("values.csv") == 1
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize(
     "text",
     [

@@ -145,6 +145,16 @@ def test_of_a_damaged_file_nothing_is_said(
     assert looked(config) == DatasetMetadata()
 
 
+def test_a_text_is_counted_in_its_encoding(tmp_path: Path) -> None:
+    text = texts(tmp_path)
+    expected = looked(text)
+    for path in tmp_path.glob("*.txt"):
+        path.write_text(path.read_text("utf-8-sig"), "cp1252")
+    assert looked(replace(text, encoding="cp1252")) == expected
+    with pytest.raises(ConfigError, match=r"\.txt: line 1 .*data\.encoding"):
+        looked(text)
+
+
 def test_of_what_a_reader_refuses_nothing_is_said(tmp_path: Path) -> None:
     config = idx(tmp_path, {"train": 30, "t10k": 7}, (6, 5))
     (tmp_path / "train-labels-idx1-ubyte").write_bytes(struct.pack(">2I", 0x801, 29) + bytes(29))
@@ -152,8 +162,6 @@ def test_of_what_a_reader_refuses_nothing_is_said(tmp_path: Path) -> None:
     assert looked(idx(tmp_path, {"train": 0, "t10k": 7}, (6, 5))) == DatasetMetadata()
     text = texts(tmp_path)
     assert looked(replace(text, length=4)) == DatasetMetadata()  # the test has 4 characters, and a sample takes 5
-    (tmp_path / "valid.txt").write_bytes(b"\xff")
-    assert looked(text) == DatasetMetadata()
     table = one_table(tmp_path)
     np.savez(tmp_path / "all.npz", x=np.array([[{}]], dtype=object), y=np.zeros(1))
     assert looked(table) == DatasetMetadata()

@@ -14,7 +14,6 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from structlearn._compat.data.text import open_as_utf8
 from structlearn.hpc.config.sections.data import TextFiles
 from structlearn.hpc.data import load_dataset
 from structlearn.hpc.data.published import character_text
@@ -72,7 +71,7 @@ def test_an_unknown_character_is_named(files: dict[str, Path]) -> None:
 def test_not_utf8(files: dict[str, Path]) -> None:
     for content in ("caf — au lait".encode().replace(b" ", b"\xe9", 1), "cafкофе с молоком".encode("cp1251")):
         files["valid"].write_bytes(content)
-        with pytest.raises(RunError, match=r"valid.txt: not UTF-8 text at byte 3"):
+        with pytest.raises(RunError, match=r"valid.txt: line 1 is not text in utf-8.*data.encoding"):
             character_text.read_character_text(files, length=3)
 
 
@@ -83,12 +82,12 @@ SCRIPTS = [WESTERN, "ACGT" * 200, "Мороз и солнце; день чуде
 
 @pytest.mark.parametrize(
     ("text", "encoding"),
-    [(WESTERN, "cp1252"), (WESTERN, "utf-8-sig"), *product(SCRIPTS, WIDE)],
+    [(WESTERN, "cp1252"), (WESTERN, "utf-8-sig"), (SCRIPTS[2], "cp1251"), *product(SCRIPTS, WIDE)],
     ids=lambda value: ascii(value[:9]),
 )
 def test_any_encoding_gives_the_samples_of_utf8(tmp_path: Path, text: str, encoding: str) -> None:
     (tmp_path / "a.txt").write_bytes(text.encode(encoding))
-    source = character_text.read_character_text({"all": tmp_path / "a.txt"}, length=5)
+    source = character_text.read_character_text({"all": tmp_path / "a.txt"}, 5, encoding)
     expected = text.replace("\r\n", "\n")
     assert source.labels == tuple(sorted(set(expected)))
     assert "".join(spell(source.train.inputs, source.labels))[:300] == expected[:300]
@@ -98,7 +97,7 @@ def test_any_encoding_gives_the_samples_of_utf8(tmp_path: Path, text: str, encod
 def test_a_large_text_is_read_as_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
     pieces = [*"plain text é", "\r", "\n", "\r\n", *("" if encoding == "cp1252" else "春😀\ufeff")]
     (tmp_path / "a.txt").write_bytes("".join(np.random.default_rng(0).choice(pieces, 12_000)).encode(encoding))
-    config = TextFiles(root=str(tmp_path / "a.txt"), length=9, batch_size=4, carry="16" in encoding)
+    config = TextFiles(root=str(tmp_path / "a.txt"), length=9, batch_size=4, carry="16" in encoding, encoding=encoding)
     held = load_dataset(config, 0)
     monkeypatch.setattr(lazy_rows, "MAX_HELD_BYTES", 0)
     monkeypatch.setattr(character_text, "_PAGE", 13)
@@ -137,10 +136,18 @@ BINARY = {
 }
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
 @pytest.mark.parametrize("kind", BINARY)
-def test_binary_files_are_refused(tmp_path: Path, kind: str) -> None:
+def test_binary_files_are_refused(tmp_path: Path, kind: str, encoding: str) -> None:
     (tmp_path / "a.txt").write_bytes(BINARY[kind])
-    with pytest.raises(ConfigError, match=r"a.txt: this is no text, but "):
+    with pytest.raises(ConfigError, match=r"a.txt: this is no text.*data.name: tokens"):
+        character_text.read_character_text({"all": tmp_path / "a.txt"}, 5, encoding)
+
+
+@pytest.mark.parametrize(("text", "encoding"), list(product(SCRIPTS, WIDE)), ids=lambda value: ascii(value[:9]))
+def test_a_wide_encoding_is_not_taken_for_utf8(tmp_path: Path, text: str, encoding: str) -> None:
+    (tmp_path / "a.txt").write_bytes(text.encode(encoding))
+    with pytest.raises(ConfigError, match=r"a.txt: .*data.encoding.*utf-16"):
         character_text.read_character_text({"all": tmp_path / "a.txt"}, length=5)
 
 
@@ -148,14 +155,6 @@ def test_a_text_may_have_some_control_characters(tmp_path: Path) -> None:
     text = "\x1b[1mone document\x1b[0m\x01and its end\0" * 30
     (tmp_path / "a.txt").write_text(text)
     assert character_text.read_character_text({"all": tmp_path / "a.txt"}, 5).labels == tuple(sorted(set(text)))
-
-
-def test_a_begun_run_keeps_its_misreading_and_says_so(tmp_path: Path, files: dict[str, Path]) -> None:
-    (tmp_path / "a.bin").write_bytes(b"\1\0\2\0" * 200)
-    source = character_text.read_character_text({"all": tmp_path / "a.bin"}, length=5, opener=open_as_utf8)
-    assert source.labels == ("\0", "\1", "\2")
-    assert "a.bin is no UTF-8 text" in source.notes[0]
-    assert character_text.read_character_text(files, length=5, opener=open_as_utf8).notes == ()
 
 
 def test_an_empty_file(files: dict[str, Path]) -> None:

@@ -127,8 +127,16 @@ def test_a_missing_target_is_named_or_left_out(cell: str, task: str) -> None:
     assert (kept.inputs.flatten().tolist(), kept.targets.flatten().tolist()) == ([0, 0.5, 1.5], [0, 1, 1])
 
 
-def test_na_is_a_class_if_the_user_says_so_or_the_run_began_so() -> None:
-    assert labels(["NA", "EU"], missing=[]) == labels(["NA", "EU"], resumed=True) == ("EU", "NA")
+def test_na_is_a_class_if_the_user_says_so() -> None:
+    assert labels(["NA", "EU"], missing=[]) == ("EU", "NA")
+
+
+@pytest.mark.parametrize("classes", [("0", "1", "NA"), ("0", "1", "?"), ("?", "EU", "NA"), ("-", "0", "1")])
+def test_a_mark_that_the_model_has_as_a_class_stays_one(classes: tuple[str, ...]) -> None:
+    with pytest.raises(RunError, match="is missing"):
+        labels(list(classes) * 3, resumed=True)
+    source = data.read_dataset(section(), 0, data.PriorTraining(resumed=True, classes=classes))
+    assert (source.labels, source.train.targets.tolist()) == (classes, [0, 1, 2] * 3)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def indexed(*index: int) -> str:
 
 
 SAME = {
-    **{name: CLEAN.encode(name) for name in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "latin-1")},
+    **{name: CLEAN.encode(name) for name in ("utf-8", "utf-8-sig")},
     **{f"divided by {each!r}": CLEAN.replace(",", each) for each in (";", "\t", "|", "  ", " \t", ", ", " , ")},
     **{f"lines end in {each!r}": CLEAN.replace("\n", each) for each in ("\r\n", "\r", "\n\n", ",\n", ",,\n")},
     "gzip": gzip.compress(CLEAN.encode()),
@@ -66,6 +66,41 @@ SAME = {
 @pytest.mark.parametrize("form", SAME)
 def test_every_form_gives_the_same_table(tmp_path: Path, form: str) -> None:
     assert seen(read(tmp_path, SAME[form])) == (["a", "b"], VALUES, ["thé", "tea"] * 2)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "latin-1", "cp1252", "mac-roman"])
+def test_another_encoding_must_be_named(tmp_path: Path, encoding: str) -> None:
+    content = CLEAN.encode(encoding)
+    assert seen(read(tmp_path, content, encoding=encoding)) == seen(read(tmp_path, CLEAN))
+    assert seen(read(tmp_path, gzip.compress(content), encoding=encoding)) == seen(read(tmp_path, CLEAN))
+    with pytest.raises(ConfigError, match=r"t.csv: .*data.encoding"):
+        read(tmp_path, content, encoding="utf-8")
+    with pytest.raises(ConfigError, match=r"t.csv: .*; save it as UTF-8$"):
+        read(tmp_path, content)
+
+
+@pytest.mark.parametrize("name", ["utf-8", "UTF8", "utf_8_sig"])
+def test_utf8_by_any_name_skips_a_byte_order_mark(tmp_path: Path, name: str) -> None:
+    assert seen(read(tmp_path, CLEAN.encode("utf-8-sig"), encoding=name)) == seen(read(tmp_path, CLEAN))
+
+
+@pytest.mark.parametrize(
+    ("content", "encoding", "message"),
+    [
+        (LONG.encode() + b"9,8,th\xe9\n", "utf-8", "line 12002 is not text"),
+        (LONG.encode() + b"9,8,th\xe9", "utf-8", "line 12002 is not text"),
+        (CLEAN.encode("cp1252") + b"9,8,\x81\n", "cp1252", "line 6 is not text"),
+        (CLEAN.encode("utf-16-le"), "utf-16", "data.encoding"),
+        (CLEAN.encode("utf-16"), "utf-16-le", "data.encoding: utf-16,"),
+        (CLEAN.encode(), "cp1252", "data.encoding: utf-8"),
+        (LONG.encode() + "9,8,с\n".encode(), "cp1252", "data.encoding: utf-8"),
+        (LONG.encode(), "utf-16-le", "data.encoding: utf-8"),
+    ],
+    ids=lambda each: ascii(each[-12:]),
+)
+def test_a_wrong_encoding_is_refused(tmp_path: Path, content: bytes, encoding: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        read(tmp_path, content, encoding=encoding)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +162,7 @@ def test_what_cannot_be_read_is_told(tmp_path: Path, content: str | bytes, messa
         read(tmp_path, content)
 
 
-@pytest.mark.parametrize("end", [b"# end\n9,8,th\xc3\xa9\n", b"9,8,th\xe9\n", b'9, 8, "th\xc3\xa9"\n'])
+@pytest.mark.parametrize("end", [b"# end\n9,8,th\xc3\xa9\n", b'9, 8, "th\xc3\xa9"\n'])
 def test_a_form_may_show_late_in_the_file(tmp_path: Path, end: bytes) -> None:
     _, values, kinds = seen(read(tmp_path, LONG.encode() + end))
     assert (len(values), values[-1], kinds[-1]) == (12001, [9, 8], "thé")

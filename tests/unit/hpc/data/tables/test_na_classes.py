@@ -21,6 +21,8 @@ def write(path, regions, **keys):
     """Write a table with three classes, whose inputs have NA too, and return its section."""
     columns = {"size": [1.5, 2.25, "NA", 4.5, 7.0] * 12, "shop": ["a", "NA", "b", "a"] * 15, "region": regions * 20}
     WRITERS.get(path.name, WRITERS["plain.csv"])(pd.DataFrame(columns), path)
+    if path.name == "windows.csv":
+        keys["encoding"] = "utf-16"
     return Tabular(name="tabular", root=str(path), **keys)
 
 

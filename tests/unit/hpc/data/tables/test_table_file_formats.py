@@ -74,12 +74,13 @@ FORMATS = {
 def test_a_format_gives_the_samples_of_the_csv_file(name: str) -> None:
     TABLE.to_csv("t.csv", index=False)
     FORMATS[name](name)
-    clean, other = data.load_dataset(section(), 0), data.load_dataset(section(name), 0)
+    sections = {"t.csv": section(), name: section(name, encoding="utf-16" if name == "lines.csv" else "utf-8")}
+    clean, other = (data.load_dataset(each, 0) for each in sections.values())
     assert (other.fingerprint(), other.metadata()) == (clean.fingerprint(), clean.metadata())
     assert ("'Notes'" in other.notes[0]) == (name == "title.xlsx")
     rows = [
-        prediction_inputs.read_prediction_inputs(path, section(), clean.metadata()).samples.inputs.tolist()
-        for path in ("t.csv", name)
+        prediction_inputs.read_prediction_inputs(path, config, clean.metadata()).samples.inputs.tolist()
+        for path, config in sections.items()
     ]
     assert (len(rows[1]), rows[1]) == (N, rows[0])
 

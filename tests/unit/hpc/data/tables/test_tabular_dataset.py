@@ -95,7 +95,8 @@ def test_regression_on_several_targets_keeps_their_values(csv: Writer) -> None:
         ("a,b\n1,\n2,1\n", "the target 'b' is missing in line 2"),
         ("a,b\n1,x\n2,x\n", "the target 'b' is 'x' in every row"),
         ("a,b\n1,.5\n2,1.5\n3,2.5\n", "3 distinct values in 3 rows, .* set data.task: regression"),
-        ("a,b\n1,\0\n", "this is no text; save the table as csv"),
+        ("a,b\n1,\0\n", "this is no text in utf-8"),
+        ("a,b\n1,x\n2,y\n3,\0\n", "this is no text; save the table as csv"),
     ],
 )
 def test_broken_csv(csv: Writer, text: str, message: str) -> None:

@@ -118,13 +118,6 @@ def test_a_small_value_of_a_column_with_fractions_stays_a_fraction(name):
     assert read_prediction_inputs(new, config, metadata).samples.inputs.tolist() == [[471, 2.125]]
 
 
-def test_a_begun_run_keeps_its_misreading_and_says_so():
-    misread = load_dataset(section(save(typed(PLAIN), "t.xlsx"), legacy_reader=True), 0)
-    assert misread.train.targets.max() < 9
-    assert "t.xlsx is misread" in misread.notes[1]
-    assert len(load_dataset(section(save(PLAIN, "t.xlsx"), legacy_reader=True), 0).notes) == 1
-
-
 def test_rows_of_the_test_file_are_not_trained_on():
     save(PLAIN, "train.csv")
     save(PLAIN[:60], "test.csv")

@@ -1,1 +1,0 @@
-"""How the runs of earlier releases read their data. A run keeps its reading, to resume on the same samples."""
