@@ -38,7 +38,7 @@ def parse_tuning_file(content: bytes | str, runs: RunReader | None = None) -> Tu
 
 def encode_tuning_file(tuning: TuningFile) -> dict[str, Any]:
     """Return the file's JSON object."""
-    values = to_json(tuning) | FORMAT_MARK
+    values: dict[str, Any] = to_json(tuning) | FORMAT_MARK
     for stored, cell in zip(values["cells"], tuning.cells, strict=True):
         stored["edges"] = cell.edges
     return values

@@ -4,14 +4,15 @@ import inspect
 import json
 from collections.abc import Iterator
 
-from structlearn.hpc.config.default_sets import DEFAULT_SETS, Changed, Corrected, Derived, latest_defaults_version
+from structlearn.hpc.config.default_sets import DEFAULT_SETS, Changed, Derived, latest_defaults_version
 from structlearn.hpc.config.derived_defaults import RULES
 
 INTRODUCTION = f"""\
 # Changed defaults
 
 Defaults come in numbered sets, and a new run takes the latest, {latest_defaults_version()}. A run or sweep that has
-begun keeps its set after an upgrade. To repeat an earlier experiment, set `defaults_version`.
+begun keeps its set after an upgrade. To get the values of an earlier set, give
+`defaults_version`. Corrections of wrong results apply to every set.
 [Upgrading](../upgrading.md#your-version) lists the set of each version. To undo a single change, give its key.
 
 The [configuration reference](configuration.md) has the current defaults. `structlearn train FILE --print-config`
@@ -19,10 +20,8 @@ prints the values that a run gets.
 """
 
 
-def describe(entry: Changed | Derived | Corrected) -> str:
+def describe(entry: Changed | Derived) -> str:
     """Return one change as a sentence."""
-    if isinstance(entry, Corrected):
-        return f"Corrected in this set: {entry.text}"
     if isinstance(entry, Derived):
         return f"New in this set: {inspect.cleandoc(RULES[entry.rule].__doc__ or entry.rule)}"
     choices = f" of {', '.join(f'`{name}`' for name in entry.names)}" if entry.names else ""

@@ -19,7 +19,6 @@ import torch
 
 from structlearn.hpc.auto_exchange.step_timing import low_rank_size, measure_codecs, measure_workload, wait_for_device
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.checks.all_checks import allowed_candidates
 from structlearn.hpc.config.exchange_choice.candidates import (
@@ -34,11 +33,10 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import AutoExchange
 from structlearn.hpc.data import BatchLoader
-from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.files.checkpoints.run_checkpoints import read_begun_state
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.run_model import RunModel
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, EXCHANGE_FILE, has_results
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.run_folder import EXCHANGE_FILE, has_results
 
 Choice = dict[str, Any]
 LABEL: Final = "measure the link (exchange.name: auto)"
@@ -149,11 +147,8 @@ def _read_choice(config: Config) -> Choice:
         build_section(stored["choice"]["exchange"])
         if stored["run_id"] == run_id or has_results(run_dir):  # else another experiment has failed in this folder
             return {key: stored["choice"][key] for key in ("exchange", "label", "reason", "measured")}
-    with suppress(RunError):  # the resume reports damaged checkpoints
-        checkpoints = CheckpointManager(run_dir / CHECKPOINTS_DIR, SingleProcess(), run_id, 1)
-        if found := checkpoints.read_shared(lazy=("network", "average", "regularizers", "answer", "sizes")):
-            return dict(found[0]["record"].get("exchange_choice", {}))
-    return {}
+    shared = read_begun_state(config)
+    return {} if shared is None else dict(shared["record"].get("exchange_choice", {}))
 
 
 def _candidates(config: Config, comm: Communicator) -> list[Candidate]:

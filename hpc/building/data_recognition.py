@@ -2,12 +2,14 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
-from structlearn._compat.data.own_generators import recognize_by_history
+import numpy as np
+
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.data.dataset import DataSet
+from structlearn.hpc.data.dataset import UNKNOWN_FINGERPRINT, DataSet
+from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
 from structlearn.hpc.data.sample_identity import EQUAL_DRAWS_WARNING, DataIdentity
 from structlearn.hpc.methods.pretrained.data_inheritance import load_history, load_identity
 from structlearn.hpc.runtime.errors import RunError
@@ -19,8 +21,20 @@ def recognize_run_data(dataset: DataSet, run_dir: Path) -> DataSet:
         with suppress(RunError):  # without the file, the fingerprints are compared as they are
             if (identity := load_identity(run_dir)) is not None:
                 return identity.recognize(dataset)
-            return recognize_by_history(dataset, load_history(run_dir))
+            return _recognize_by_history(dataset, load_history(run_dir))
     return dataset
+
+
+def _recognize_by_history(dataset: DataSet, history: SampleHistory | None) -> DataSet:
+    """Return random data without a fingerprint, if their number and the parts that do not vary are the history's."""
+    if not dataset.own_draws or dataset.split is None or history is None or history.count != dataset.split.samples:
+        return dataset
+    for (name, part), index in zip(dataset.parts().items(), dataset.split.indices, strict=True):
+        is_own = name in dataset.published and name not in dataset.own_draws
+        if is_own and not np.array_equal(sample_keys(part), history.keys[index]):
+            return dataset
+    note = "data: the run has no checksums of its varying samples, so these can be compared only by their number"
+    return replace(dataset, fixed_fingerprint=UNKNOWN_FINGERPRINT, notes=(*dataset.notes, note))
 
 
 def agree_on_data(

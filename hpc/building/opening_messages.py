@@ -18,7 +18,6 @@ from structlearn.hpc.config.checks.weak_choices import (
     weak_choice_warnings,
 )
 from structlearn.hpc.config.default_optimizer import (
-    avoids_sgd,
     describe_optimizer,
     explain_default_optimizer,
     keys_that_need_sgd,
@@ -98,7 +97,7 @@ def show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigChan
 def _slow_sgd_warnings(components: Components) -> Iterator[str]:
     """Yield a warning if SGD's default rate meets a new model of sequences, which may be the user's own."""
     config = components.config
-    if not isinstance(config.optimizer, Sgd) or config.optimizer.lr != SGD_LR or not avoids_sgd(config):
+    if not isinstance(config.optimizer, Sgd) or config.optimizer.lr != SGD_LR:
         return
     kinds = (nn.RNNBase, nn.RNNCellBase, nn.Embedding, nn.EmbeddingBag, nn.MultiheadAttention)
     has_sequences = any(isinstance(module, kinds) for module in components.model.modules())

@@ -9,7 +9,6 @@ from dataclasses import replace
 from typing import Final
 
 from structlearn.arguments.method_defaults import SGD_LR
-from structlearn.hpc.config.default_sets import active_rules
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.lr_schedule import CustomSchedule
@@ -61,15 +60,9 @@ def keys_against_auto(config: Config) -> Iterator[str]:
                 yield f"{key}.{problem.option}"
 
 
-def avoids_sgd(config: Config) -> bool:
-    """Return whether the run's set of defaults prefers `auto` and AdamW to SGD wherever it can."""
-    return "avoid_sgd_by_default" in active_rules(config.defaults_version)
-
-
-def keys_that_choose_sgd(config: Config, given: Iterable[str]) -> list[str]:
+def keys_that_choose_sgd(given: Iterable[str]) -> list[str]:
     """Return the given keys of `optimizer` that mean SGD unless its `name` says otherwise."""
-    neutral = CLIPPING_KEYS if avoids_sgd(config) else frozenset()
-    return [key for key in given if key.startswith("optimizer.") and key not in neutral]
+    return [key for key in given if key.startswith("optimizer.") and key not in CLIPPING_KEYS]
 
 
 def keys_that_need_sgd(config: Config) -> Iterator[str]:
@@ -86,9 +79,9 @@ def keys_that_replace_auto(config: Config) -> list[str]:
     """Return the dotted keys, other than those of `optimizer`, because of which the run's default is not `auto`."""
     keys, schedule = list(keys_against_auto(config)), config.schedule
     may_set_rates = isinstance(schedule, CustomSchedule) and not schedule.name.startswith(FACTOR_SCHEDULERS)
-    if avoids_sgd(config) and _peak_lr(config) is not None:
+    if _peak_lr(config) is not None:
         keys.append("schedule.max_lr")
-    elif avoids_sgd(config) and may_set_rates:
+    elif may_set_rates:
         keys.append("schedule.name")
     return keys
 
@@ -131,13 +124,11 @@ def is_default_adamw(config: Config) -> bool:
     """Return whether a run's optimizer is the AdamW that stands in for `auto`, with any clipping."""
     optimizer = config.optimizer
     unclipped = replace(optimizer, clip_norm=None, clip_proximal=False)
-    return avoids_sgd(config) and unclipped == default_adamw(config)
+    return unclipped == default_adamw(config)
 
 
 def reasons_for_optimizer(config: Config) -> list[str]:
     """Return the keys that make the run's optimizer its default in place of `auto`; empty if it is no such default."""
-    if not avoids_sgd(config):
-        return list(keys_against_auto(config)) if config.optimizer.is_sgd else []
     need_sgd = list(keys_that_need_sgd(config))
     if config.optimizer.is_sgd:
         return need_sgd
@@ -153,7 +144,7 @@ def describe_optimizer(config: Config) -> str:
 def explain_default_optimizer(config: Config) -> str:
     """Return why the run's optimizer replaces `auto` as its default, and what to do; empty if it does not."""
     keys = " and ".join(reasons_for_optimizer(config))
-    if not keys or not avoids_sgd(config):
+    if not keys:
         return ""
     reason = "which auto and adamw do not suit" if config.optimizer.is_sgd else "which auto does not suit"
     rate = "" if _peak_lr(config) is not None else f" at the rate {vars(config.optimizer)['lr']:g}"

@@ -1,7 +1,7 @@
 """Numbered sets of defaults: the one place that records how defaults have changed.
 
 A new run takes the latest set, and its frozen configuration stores the number as ``defaults_version``; so does a sweep.
-A resumed run, and a run that is added to a sweep, take the stored set, so an upgrade changes no experiment.
+A resumed run, and a run that is added to a sweep, take the stored set, so their omitted keys keep their values.
 
 - **To add a key**, add a field whose default keeps the old behavior. Nothing is needed here. If that default is
   null, ``structlearn/arguments/used_values.py`` says what the record needs.
@@ -9,7 +9,9 @@ A resumed run, and a run that is added to a sweep, take the stored set, so an up
   goes for a new key whose default is a new behavior: ``before`` is the value that gives the old one.
 - **To make a default depend on other keys**, write a rule in ``derived_defaults.py``, and add a :class:`Derived` under
   a new number. A later rule overrides an earlier one; do not edit a released rule.
-- **To correct a result that nobody would choose**, add a :class:`Corrected`, and let the code ask for it.
+
+A set holds values only. A correction of a result that nobody would choose applies to every run, so no code asks for a
+run's set. Add it to ``structlearn/migrations/corrections.py``, so that a begun run says and records the change.
 
 Entries may be added to the latest set until it is released.
 """
@@ -55,44 +57,6 @@ class Derived:
     rule: str
 
 
-@dataclass(frozen=True)
-class Corrected:
-    """A correction of results that has no key. Earlier sets do without it, so a begun study stays comparable.
-
-    Attributes:
-        text: what holds from this set on, for the reference.
-    """
-
-    text: str
-
-    def is_in(self, version: int) -> bool:
-        """Return whether a set has the correction."""
-        return any(self in entries for number, entries in DEFAULT_SETS.items() if number <= version)
-
-
-TEACHES_AS_SCORED: Final = Corrected(
-    "A run that is the teacher of `distill` predicts as it was scored: with `variational`, by the mean over draws."
-)
-COUNTS_COMPILED_ROWS: Final = Corrected("`auto` chooses the same rates with and without `compute.compile`.")
-ACCUMULATES_AS_ONE_BATCH: Final = Corrected(
-    "Under `accumulate`, `data.carry`, Mixup, CutMix and the merging of pruned units take the samples of one large "
-    "batch."
-)
-CLIPS_BY_FAN_IN: Final = Corrected(
-    "Alrao's `clip_units` takes the true fan-in of heads, embeddings, recurrent layers and transposed convolutions."
-)
-KEEPS_EACH_COLLATE: Final = Corrected("Each DataLoader that `structlearn.train` gets keeps its own collate function.")
-ADAPTS_TO_OUTPUTS: Final = Corrected(
-    "Unless `pruning.init_std` is 1, the scaled layers of `scala` and `scalp` adapt to more than ten outputs."
-)
-SYNCHRONIZES_BATCH_NORM: Final = Corrected("Under `sync`, `SyncBatchNorm` normalizes over the batches of all ranks.")
-CLIPS_CUTMIX: Final = Corrected("CutMix centers its box on any pixel and clips it at the borders, as published.")
-SEEDS_ALL_DRAWS: Final = Corrected(
-    "The generators that a map-style data set or its collate function owns are seeded for each sample, and pairs that "
-    "need torch's global generator get it."
-)
-
-
 def _prunes_units(config: Any) -> bool:
     return isinstance(config.pruning, UnitPruning)
 
@@ -111,7 +75,7 @@ def _has_min_interval(section: Any) -> bool:
 
 _PENALTIES: Final = ("l1", "l2", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")
 
-DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
+DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
     1: (),  # 0.1.0
     2: (
         Changed("answer", before="last", unless=_prunes_units),
@@ -130,7 +94,6 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
         Derived("end_pruning_before_fine_tuning"),
     ),
     4: (
-        Changed("data.legacy_reader", before=True, names=("images", "imagenet")),
         Derived("standardize_only_for_scale_free_losses"),
         Derived("stem_of_pretrained_weights"),
     ),
@@ -149,10 +112,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
         Changed("sparsity.attention", before=False),
         Changed("compute.backend", before="mpi"),
     ),
-    7: (
-        Changed("data.legacy_reader", before=True, names=("text", "tabular", "custom")),
-        Changed("exchange.bucket_mb", before=2.0, names=("sync",)),
-    ),
+    7: (Changed("exchange.bucket_mb", before=2.0, names=("sync",)),),
     8: (Derived("encode_targets_for_built_in_models"),),
     9: (
         Changed("optimizer.rule", before=1, names=("auto",)),
@@ -170,38 +130,26 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Corrected, ...]]] = {
     12: (Derived("move_channels_for_image_models"),),
     13: (
         Changed("optimizer.rule", before=3, names=("auto",)),
-        Changed("data.legacy_reader", before=True, names=("tokens",)),
         Derived("evaluate_beginning_of_text"),
         Derived("continue_order_of_pretrained_weights"),
         Derived("judge_language_models_by_loss"),
     ),
     14: (
-        COUNTS_COMPILED_ROWS,
-        ACCUMULATES_AS_ONE_BATCH,
         Derived("lr_scale_for_wide_scalp"),
         Derived("limit_evaluation_of_text"),
     ),
     15: (
         Changed("pruning.factors", before="usual", names=("norm",)),
-        CLIPS_BY_FAN_IN,
-        ADAPTS_TO_OUTPUTS,
-        SYNCHRONIZES_BATCH_NORM,
-        TEACHES_AS_SCORED,
         Derived("adapt_scaled_layers_to_outputs"),
         Derived("keep_augmenting_collate_to_training"),
-        KEEPS_EACH_COLLATE,
         Derived("normalize_as_model_states"),
-        CLIPS_CUTMIX,
         Derived("avoid_sgd_by_default"),
         Changed("sparsity.scope", before="global", names=("magnitude",)),
-        SEEDS_ALL_DRAWS,
     ),
 }
 """What each set changed from the one before."""
 
 VERSION_KEY: Final = "defaults_version"
-LAST_UNNUMBERED: Final = 4
-"""The last set from before the number was stored. A run or sweep without a number has this set or an earlier one."""
 
 
 def latest_defaults_version() -> int:

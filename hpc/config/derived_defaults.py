@@ -362,7 +362,7 @@ def normalize_as_model_states(config: Config, given: Collection[str]) -> Mapping
 @_rule
 def avoid_sgd_by_default(config: Config, given: Collection[str]) -> Mapping[str, Any]:
     """Keep `auto` beside a `schedule` or `optimizer.clip_norm`, and replace it by AdamW unless a key needs SGD."""
-    if keys_that_choose_sgd(config, given) or any(keys_that_need_sgd(config)):
+    if keys_that_choose_sgd(given) or any(keys_that_need_sgd(config)):
         return {}
     chosen = default_adamw(config) if keys_that_replace_auto(config) else _auto_optimizer(config)["optimizer"]
     chosen = replace(chosen, clip_norm=config.optimizer.clip_norm, clip_proximal=config.optimizer.clip_proximal)

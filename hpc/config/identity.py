@@ -3,7 +3,7 @@
 Checkpoints and the folders of a sweep are named by it, so it must not change when the program does. A key is therefore
 hashed only where it differs from its *original* default: that of its field or, if the default has changed since, the
 oldest value in ``default_sets.py``. Adding a key leaves all identities as they are, and changing a default changes
-only those of new runs. The keys of the released versions, which are always hashed, are in ``_compat/identity_keys.py``.
+only those of new runs. The keys of the released versions, which are always hashed, are in ``identity_keys.py``.
 """
 
 import hashlib
@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from typing import Any, Final
 
-from structlearn._compat.identity_keys import ALWAYS_HASHED
 from structlearn.arguments.exchange_labels import respell_exchanges
 from structlearn.hpc.config.default_sets import VERSION_KEY, first_change
 from structlearn.hpc.config.dotted_keys import FoundSection, flatten_keys, iter_sections
+from structlearn.hpc.config.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.input_paths import with_original_paths
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import HOST_BUCKET_MB, Sync
@@ -36,8 +36,8 @@ NON_IDENTITY_KEYS: Final = frozenset(
         "data.threads",
         "data.workers",
         "data.stage",
-        # How runs of earlier versions read their data: the fingerprint shows whether the samples are the same.
-        "data.legacy_reader",
+        # How a file's bytes become text: the fingerprint shows whether the samples are the same.
+        "data.encoding",
         # How often checkpoints are written, and how many are kept.
         "checkpoint.every_epochs",
         "checkpoint.every_steps",

@@ -10,13 +10,11 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from structlearn._compat.unnumbered_runs import keys_with_old_defaults, upgrade_stored_config
 from structlearn.arguments.spellings import ALIASES, KeyAlias, ValueAlias
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.default_optimizer import is_default_adamw, keys_that_choose_sgd
 from structlearn.hpc.config.default_sets import (
     VERSION_KEY,
-    active_rules,
     latest_defaults_version,
     restore_earlier_defaults,
 )
@@ -24,7 +22,6 @@ from structlearn.hpc.config.derived_defaults import (
     STEM_KEY,
     UNTIL_EPOCH_KEY,
     apply_derived_defaults,
-    auto_where_allowed,
 )
 from structlearn.hpc.config.dotted_keys import flatten_keys, replace_dotted_key
 from structlearn.hpc.config.error_messages import explain_validation_error
@@ -39,6 +36,7 @@ from structlearn.hpc.config.yaml_limits import verify_keys
 from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
+from structlearn.migrations.run_config import keys_with_old_defaults, upgrade_config, upgrade_if_stored
 
 
 @cache
@@ -79,7 +77,7 @@ def resolve_config(values: Mapping[str, Any], defaults_version: int | None = Non
             "with structlearn submit (--cluster debug runs it right here), or resume it with structlearn retry"
         )
     has_every_key = VERSION_KEY in values  # as a run's config.yaml has
-    values = {VERSION_KEY: defaults_version or latest_defaults_version(), **normalize_input(values)}
+    values = {VERSION_KEY: defaults_version or latest_defaults_version(), **normalize_input(upgrade_if_stored(values))}
     config, given = validate_config(values), flatten_keys(values, into_lists=True)
     lengths = [key for key in LENGTH_KEYS if values.get(key) is not None]
     if {"steps", EVERY_STEPS_KEY} <= given.keys() and given.get("epochs") == config.epochs:
@@ -108,10 +106,10 @@ def _check_consensus_keys(config: Config, given: Mapping[str, Any], *, has_every
 
 def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
     """Resolve user input for a run that has begun: omitted keys get the defaults that it began with."""
+    values = upgrade_if_stored(values)
     config = resolve_config(values, begun.defaults_version)
     given, stored = flatten_keys(normalize_input(values), into_lists=True), _flat_values(begun)
-    has_choice = auto_where_allowed.__name__ in active_rules(config.defaults_version)
-    if has_choice and not keys_that_choose_sgd(config, given) and config.optimizer.name != begun.optimizer.name:
+    if not keys_that_choose_sgd(given) and config.optimizer.name != begun.optimizer.name:
         # The choice depends on keys that may change, such as `schedule`, but the optimizer may not change.
         config = resolve_config(_with_optimizer_of(begun, normalize_input(values)), begun.defaults_version)
     # These defaults depend on what may change meanwhile: the run's length, and the file of weights, which may be gone.
@@ -122,9 +120,7 @@ def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
         kept |= {SAMPLES_KEY, SUBSET_KEY} - given.keys()
     if given.get(STEM_KEY, "auto") == "auto" and getattr(config.model, "weights", None) is not None:
         kept.add(STEM_KEY)
-    kept |= keys_with_old_defaults(
-        stored, given, begun.defaults_version, lambda version: _flat_values(resolve_config(values, version))
-    )
+    kept |= keys_with_old_defaults(stored, given, lambda version: _flat_values(resolve_config(values, version)))
     current = _flat_values(config)
     for key in sorted(kept & stored.keys() & current.keys()):
         if stored[key] != current[key]:
@@ -144,7 +140,7 @@ def _with_optimizer_of(begun: Config, values: dict[str, Any]) -> dict[str, Any]:
 
 def config_from_stored(values: Mapping[str, Any]) -> Config:
     """Load a frozen configuration. It has every key that existed then, so missing keys get their original default."""
-    config = validate_config(upgrade_stored_config(values) if isinstance(values, Mapping) else values)
+    config = validate_config(upgrade_config(values) if isinstance(values, Mapping) else values)
     restored: Config = restore_earlier_defaults(config, 0, flatten_keys(values, into_lists=True))
     return restored
 

@@ -8,7 +8,6 @@ from pydantic import AfterValidator
 
 from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.default_sets import (
-    ACCUMULATES_AS_ONE_BATCH,
     check_defaults_version,
     latest_defaults_version,
 )
@@ -181,7 +180,7 @@ class Config:
     """Devices, precision and communication of the ranks."""
     defaults_version: Annotated[Count, AfterValidator(check_defaults_version)] = latest_defaults_version()
     """The numbered set of defaults for all keys that are omitted. A new run takes the latest set. A resumed run and a
-    sweep keep the one that they began with. Give an earlier number to repeat an earlier version's experiment."""
+    sweep keep the one that they began with. An earlier number gives that set's values, with today's corrections."""
     original_paths: tuple[tuple[PathText, PathText], ...] = ()
     """Pairs `[present path, path when the run began]` for weights, teachers, masks or a gossip matrix that have moved.
     The run's identity and its record keep the second path. `train` and `submit` fill this in for an input with the same
@@ -215,11 +214,6 @@ class Config:
         if self.record.consensus_every != "auto":
             return self.record.consensus_every
         return getattr(self.exchange, "consensus_every", DEFAULT_CONSENSUS_EVERY)
-
-    @property
-    def batch_parts(self) -> int:
-        """How many successive batches of a rank stand for one large batch, where that decides on the samples."""
-        return self.accumulate if ACCUMULATES_AS_ONE_BATCH.is_in(self.defaults_version) else 1
 
     @property
     def length_key(self) -> str:

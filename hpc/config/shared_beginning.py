@@ -40,9 +40,10 @@ class, so its runs still wait for each other, unless you switch sharing off.
 
 The checkpoint only saves time. A run takes that of an even shorter run, or begins at its first step, if the checkpoint
 is gone or damaged, or if the shorter run had other data, starting weights, ranks or code of yours. The same holds if
-that run has diverged, was resumed with other keys, or has drawn from torch's random generator in an evaluation. A
-custom model or task must not change its own state in an evaluation in any other way. As for any resume, all state that
-its training depends on, such as a counter of steps, must be in its `state_dict`.
+that run has diverged, was resumed with other keys, has trained before a correction of structlearn, or has drawn from
+torch's random generator in an evaluation. A custom model or task must not change its own state in an evaluation in any
+other way. As for any resume, all state that its training depends on, such as a counter of steps, must be in its
+`state_dict`.
 
 A checkpoint from before the run's end is kept in addition to `checkpoint.keep`. `clean` keeps it only while a longer
 run waits.

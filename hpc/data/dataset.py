@@ -27,6 +27,9 @@ InputType = Literal["float32", "int64"]
 MAX_SURVEYED_TARGETS: Final = 1 << 24
 """A part of a large corpus with more targets is represented by an eighth of this number."""
 
+UNKNOWN_FINGERPRINT: Final = "unknown"
+"""The fingerprint of samples that cannot be compared. It matches every other."""
+
 
 @dataclass(frozen=True, eq=False)
 class TensorSamples(Samples):
@@ -323,3 +326,10 @@ class DataSet:
         for part in self.parts().values():
             digest = part.update_checksum(digest)
         return f"{digest:08x}-{self.content}" if self.content else f"{digest:08x}"
+
+
+def fingerprints_match(first: str, second: str) -> bool:
+    """Return whether two fingerprints agree as far as both go: one may be unknown, or lack the content of files."""
+    if UNKNOWN_FINGERPRINT in {first, second}:
+        return True
+    return all(ours == theirs for ours, theirs in zip(first.split("-"), second.split("-"), strict=False))

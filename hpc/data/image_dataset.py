@@ -430,7 +430,8 @@ def _pixel_ranges(
     """Return black and white for images of more than 8 bits, and a note. A trained model's ranges take precedence."""
     measured = measure_ranges(source)
     stored = {name: old for name, old in metadata.get("default_pixel_ranges", {}).items() if name in measured}
-    trained = stored = stored | metadata.get("pixel_ranges", {})
+    stored |= metadata.get("pixel_ranges", {})
+    trained = stored
     if retraining:
         trained = {name: old for name, old in trained.items() if name in measured and range_fits(old, measured[name])}
     ranges = measured | trained

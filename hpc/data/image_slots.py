@@ -11,7 +11,6 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from structlearn._compat.data.images import fixed_conversion
 from structlearn.hpc.config.sections.data_images import ImageAugment, ImageFolders
 from structlearn.hpc.data.image_transform import ImageTransform, TrialChecksums
 from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS
@@ -86,7 +85,7 @@ class SlotFiller:
         else:
             choose = partial(center_box, fraction=self._config.centre)
         try:
-            decode_box(content, choose, pixels, self._ranges, fixed_conversion(self._config))
+            decode_box(content, choose, pixels, self._ranges)
         except ImageError as error:
             raise RunError(f"{describe()} {error}. {self._advice}") from None
         if not row:
@@ -109,7 +108,7 @@ def filling_job(config: ImageFolders, ranges: PixelRanges, advice: str, mean_std
     Its arguments are the shape of the slots, the encoded images, their draws, their names, and the checksums of the
     rank's transform. It returns the slots.
     """
-    keys = {name: getattr(config, name) for name in ("root", "centre", "legacy_reader")}
+    keys = {name: getattr(config, name) for name in ("root", "centre")}
     setup = {"keys": keys, "augment": asdict(config.augment), "ranges": ranges, "advice": advice, "mean_std": mean_std}
     return WorkerJob(_set_up, setup | {"rank_threads": torch.get_num_threads()})
 

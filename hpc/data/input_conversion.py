@@ -10,7 +10,6 @@ from typing import Any, Final, Literal
 import torch
 from torch import Tensor
 
-from structlearn._compat.data.metadata import stored_input_range, stored_input_type
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, row_blocks
 from structlearn.hpc.runtime.console import print_notice
@@ -50,6 +49,13 @@ def describe_inputs(inputs: Rows) -> dict[str, Any]:
     return {"input_range": found} if found and (found != "bytes" or inputs.dtype == torch.uint8) else {}
 
 
+def trained_input_range(metadata: Mapping[str, Any], config: DataConfig) -> str | None:
+    """Return the range of a run's training inputs; None if it is not known. Images and a division by 255 show bytes."""
+    are_bytes = config.facts.inputs == "images" or metadata["std"] == 255
+    stored: str | None = metadata.get("input_range", "bytes" if are_bytes else None)
+    return stored
+
+
 def input_converter(
     examples: Rows, config: DataConfig, metadata: Mapping[str, Any], what: str
 ) -> Callable[[Tensor], Tensor]:
@@ -67,9 +73,9 @@ def input_converter(
             raise ConfigError(f"{what} have fractions, but the network takes whole numbers, which stand for tokens")
         return inputs.long()
 
-    if stored_input_type(metadata) == "int64":
+    if metadata["input_type"] == "int64":
         return to_tokens
-    trained = stored_input_range(metadata, are_images=config.facts.inputs == "images")
+    trained = trained_input_range(metadata, config)
     given = trained and value_range(examples)
     examples = _sampled_rows(examples) if isinstance(examples, LazyRows) else examples
     if ranges := metadata.get("pixel_ranges"):

@@ -1,7 +1,7 @@
 """What a model has already been trained on. Data that are read for it must stay consistent with that."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
 import torch
@@ -40,7 +40,7 @@ class PretrainedData:
     def data_seed(self, config: DataConfig, seed: int) -> int:
         """Return the seed for reading the data. A custom function may draw samples, or its own split, from it."""
         both_custom = isinstance(config, CustomData) and ":" in self.metadata["name"]
-        return int(self.metadata.get("split", {}).get("data_seed", seed)) if both_custom else seed
+        return int(self.metadata["split"].get("data_seed", seed)) if both_custom else seed
 
     def input_scaling(
         self, config: DataConfig, configured: Scaling, measured: Scaling, columns: list[str]
@@ -54,7 +54,7 @@ class PretrainedData:
             columns: names of the inputs, if the data are a table.
         """
         mean, std = configured
-        if not self.metadata.get("input_type", "float32").startswith("float"):  # tokens
+        if not self.metadata["input_type"].startswith("float"):  # tokens
             return mean, std, ()
         old_mean, old_std = torch.tensor(self.metadata["mean"]).float(), torch.tensor(self.metadata["std"]).float()
         old_columns = self.metadata.get("columns", [])
@@ -148,8 +148,7 @@ class PriorTraining:
             it is binding: inputs are encoded exactly as in training, and the classes may differ from part to part.
         zca: the whitening that the run has stored; None: it is inherited or fitted, if the data ask for one.
         outputs: the number of the model's outputs, if it is known before the data are read.
-        clips_cutmix: whether CutMix clips its boxes at the borders; False for runs and sweeps that began without that.
-        seeds_all_draws: whether a dataset's own generators are seeded, and pairs may use torch's global one; likewise.
+        pixel_ranges: black and white of images of more than 8 bits, by their type, in place of measured ones.
     """
 
     pretrained: PretrainedData | None = None
@@ -158,8 +157,7 @@ class PriorTraining:
     evaluated: Mapping[str, Any] | None = None
     zca: Zca | None = None
     outputs: int | None = None
-    clips_cutmix: bool = True
-    seeds_all_draws: bool = True
+    pixel_ranges: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
     def for_evaluation(cls, metadata: Mapping[str, Any]) -> Self:

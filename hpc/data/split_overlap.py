@@ -4,7 +4,6 @@ Samples in memory are compared by their inputs, and Subsets by their indices. Tr
 that are read on demand are not read for this: their hashes in a new run's history only give a warning.
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
@@ -18,16 +17,9 @@ from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
 
 _TOO_GOOD: Final = "so the scores are too good; give parts with different samples"
-OverlapHandler = Callable[[Indices, str], tuple[Indices, str]]
-"""From overlapping training samples and their description to the samples to leave out, and a note."""
 
 
-def exclude_overlap(overlap: Indices, fault: str) -> tuple[Indices, str]:
-    """Leave all overlapping samples out of training."""
-    return overlap, f"data: {fault}; they are not trained on"
-
-
-def mark_overlap(source: RawDataset, config: DataConfig, handle: OverlapHandler) -> RawDataset:
+def mark_overlap(source: RawDataset, config: DataConfig) -> RawDataset:
     """Return a dataset with its ``overlap``, and notes on it. At least half of the training samples remain."""
     given = {"test": source.test, "valid": source.valid if config.validation else None}
     parts = {name: part for name, part in given.items() if part}
@@ -55,9 +47,8 @@ def mark_overlap(source: RawDataset, config: DataConfig, handle: OverlapHandler)
         elif 2 * len(np.union1d(left_out, overlap)) > len(rows):
             notes.append(f"data: {fault}, {_TOO_GOOD}")
         else:
-            excluded, note = handle(overlap, fault)
-            left_out = np.union1d(left_out, excluded)
-            notes.append(note)
+            left_out = np.union1d(left_out, overlap)
+            notes.append(f"data: {fault}; they are not trained on")
     return replace(source, overlap=left_out.tolist(), notes=(*source.notes, *notes))
 
 

@@ -85,7 +85,7 @@ def _large_split(source: RawDataset, config: DataConfig, seed: int, inherited: P
     """Return the given parts of a large corpus, and draw ``train_size`` without a list of all its samples."""
     (train, *held), split, _ = _published_split(source, config, seed)
     if inherited is not None:
-        earlier = inherited.metadata.get("split", {})
+        earlier = inherited.metadata["split"]
         seed = earlier.get("seed", seed) if earlier.get("samples") == split.samples else seed
         split = split._replace(seed=seed, inherited=True)
     if config.train_size is not None:
@@ -203,7 +203,7 @@ def _inherit_split(
     splitter: _Splitter, inherited: PretrainedData, seed: int
 ) -> tuple[tuple[Indices, Indices, Indices], int, list[str]]:
     """Return the split of a run that starts from trained weights, the seed it was drawn from, and warnings."""
-    earlier, history = inherited.metadata.get("split", {}), inherited.history
+    earlier, history = inherited.metadata["split"], inherited.history
     keys, roles = np.empty(0, np.uint64), np.zeros(splitter.samples, np.uint8)
     if history is not None:
         keys = np.concatenate([sample_keys(part) for part, _ in splitter.published])

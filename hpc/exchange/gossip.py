@@ -13,7 +13,6 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from structlearn._compat.run_states import upgrade_masses
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Gossip as GossipConfig
@@ -45,6 +44,7 @@ from structlearn.hpc.exchange.messages.slices import slice_views, split_slices, 
 from structlearn.hpc.exchange.strategy import Exchange
 from structlearn.hpc.exchange.study.replay import EventKind
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.migrations.gossip_state import upgrade_masses
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
 NUM_INBOXES = 2

@@ -23,7 +23,6 @@ from torch.overrides import TorchFunctionMode
 
 from structlearn.arguments.exchange_labels import describe_exchange
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.default_sets import SYNCHRONIZES_BATCH_NORM
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync
 from structlearn.interfaces.process_group import is_distributed
@@ -98,8 +97,6 @@ def batch_norm_warnings(config: Config, model: nn.Module, ranks: int, *, in_run:
         return []
     elif not in_run:
         reason, remedy = f"under {exchange.python_name}", "use DistributedDataParallel in place of the exchange"
-    elif not SYNCHRONIZES_BATCH_NORM.is_in(config.defaults_version):
-        reason, remedy = "with the defaults of an earlier release", "start a new run or study with exchange.name: sync"
     elif isinstance(exchange, Sync):
         reason, remedy = "under exchange.balance", "set exchange: {name: sync, balance: false}"
     text = (
@@ -113,7 +110,7 @@ def _synchronizes(config: Config, ranks: int) -> bool:
     """Return whether ranks make the same passes. Under `balance` they take different numbers of batches."""
     exchange = config.exchange
     is_in_step = config.compute.shard > 1 or (isinstance(exchange, Sync) and not exchange.balance)
-    return ranks > 1 and is_in_step and SYNCHRONIZES_BATCH_NORM.is_in(config.defaults_version)
+    return ranks > 1 and is_in_step
 
 
 def _layers(model: nn.Module) -> list[nn.SyncBatchNorm]:

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 import torch
 
-from structlearn._compat.run_states import upgrade_record_state
 from structlearn.hpc.files.record_file import COLUMNS, OPTIONAL_COLUMNS, SCHEMA_VERSION, RecordContents
 from structlearn.hpc.files.record_tables import (
     AlraoTable,
@@ -199,7 +198,6 @@ class Record:
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
         """Restore what :meth:`state_dict` returned."""
-        state = upgrade_record_state(state)
         self.tables |= {name: Table(COLUMNS[name], OPTIONAL_COLUMNS[name]) for name in _TABLES_WITH_SERIES}
         self.metrics = {}
         self.declare_metrics(**state.get("metrics", {"modes": {}, "monitor": ""}))

@@ -6,7 +6,6 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from structlearn._compat.run_states import upgrade_widths
 from structlearn.hpc.files.record_layout import Field, Group
 
 GROUPS: Final = {
@@ -181,7 +180,9 @@ class StructureTable:
             floor: number of groups that would have lost all their units, but kept one.
             strength: that of a steered penalty at the end of the epoch; None if the run has none.
         """
-        self._widths = upgrade_widths(self._widths, self.layers, widths)
+        if tuple(widths) != self.layers:  # a resumed run has found further groups, which nothing has cut so far
+            by_name = [{**widths, **dict(zip(self.layers, row, strict=True))} for row in self._widths]
+            self._widths = [[row[name] for name in widths] for row in by_name]
         self.layers = tuple(widths)
         self._widths.append(list(widths.values()))
         self._phases.append(phase)

@@ -76,7 +76,6 @@ def decode_box(
     choose: Callable[[int, int], Box],
     out: Values,
     ranges: PixelRanges = MappingProxyType({}),
-    convert: Callable[[Values], Values] | None = None,
 ) -> None:
     """Decode a rectangle of an image, resized to the shape of `out`.
 
@@ -85,12 +84,11 @@ def decode_box(
         choose: returns the rectangle for an image of this height and width.
         out: (height, width, 3), contiguous, uint8 or float32; it receives the result, from 0 to 255.
         ranges: black and white of images of more than 8 bits.
-        convert: changes the stored values of such an image before `ranges` apply.
 
     Raises:
         ImageError: the image cannot be decoded.
     """
-    pixels, box = _decode_reduced(data, choose, ranges, out.shape, convert)
+    pixels, box = _decode_reduced(data, choose, ranges, out.shape)
     part = pixels[box.top : box.top + box.height, box.left : box.left + box.width]
     shrunk = min(box.height / out.shape[0], box.width / out.shape[1])
     # Linear interpolation skips pixels where it more than halves an image; the mean of areas takes five times as long.
@@ -107,7 +105,6 @@ def _decode_reduced(
     choose: Callable[[int, int], Box] | None,
     ranges: PixelRanges,
     shape: tuple[int, ...] = (),
-    convert: Callable[[Values], Values] | None = None,
 ) -> tuple[Values, Box]:
     """Decode an image, at a reduced size if that suffices for `shape`. Also return the chosen box in it."""
     kind = image_format(data)
@@ -125,7 +122,7 @@ def _decode_reduced(
             pixels = _turn_upright(_decode_jpeg(data, *least), turn)
             return pixels, _scale_box(box, seen, pixels.shape)
     stored = _decode_stored(data, kind)
-    pixels = _to_rgb(stored if convert is None else convert(stored), ranges)
+    pixels = _to_rgb(stored, ranges)
     return pixels, choose(*pixels.shape[:2]) if choose else Box(0, 0, *pixels.shape[:2])
 
 

@@ -43,24 +43,6 @@ _SYSTEM_NAMES: Final = frozenset({
 """Folders and files that operating systems, file servers and archivers create, in lowercase."""
 
 
-@dataclass(frozen=True)
-class ScanPolicy:
-    """Which files count as images, and which folders as splits and classes."""
-
-    suffixes: tuple[bytes, ...] = _SUFFIXES
-    opens_other_files: bool = True
-    """Whether a file with another suffix is an image if its first bytes are those of one."""
-    enters_system_folders: bool = False
-    """Whether such folders within a class are searched. They are never classes themselves."""
-    guesses_splits: bool = True
-    """Whether splits are also recognized under other names than the standard ones."""
-    normalizes_names: bool = True
-    """Whether names that differ only in their Unicode form are one class."""
-
-
-DEFAULT_POLICY: Final = ScanPolicy()
-
-
 class ScanResult(NamedTuple):
     """The files in a folder and its subfolders."""
 
@@ -77,19 +59,18 @@ class FolderNode:
     path: Path
     folders: list[str] = field(default_factory=list)
     images: int = 0
-    policy: ScanPolicy = DEFAULT_POLICY
     other_files: Counter[str] = field(default_factory=Counter)
     _children: dict[str, FolderNode] = field(default_factory=dict, repr=False, compare=False)
 
     @classmethod
-    def scan(cls, path: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> FolderNode:
+    def scan(cls, path: Path) -> FolderNode:
         """Scan a folder.
 
         Raises:
             ConfigError: the folder cannot be read.
         """
-        top = cls(path, policy=policy)
-        for entry, kind in _classify_entries(os.fsencode(path), policy=policy, system_folders=False):
+        top = cls(path)
+        for entry, kind in _classify_entries(os.fsencode(path)):
             if kind == "folder":
                 top.folders.append(os.fsdecode(entry.name))
             elif kind == "image":
@@ -102,17 +83,16 @@ class FolderNode:
     def child(self, name: str) -> FolderNode:
         """Scan a subfolder. The result is cached."""
         if name not in self._children:
-            self._children[name] = FolderNode.scan(self.path / name, policy=self.policy)
+            self._children[name] = FolderNode.scan(self.path / name)
         return self._children[name]
 
 
-def scan_images(root: Path, folder: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> ScanResult:
+def scan_images(root: Path, folder: Path) -> ScanResult:
     """Find the images in a folder and its subfolders, and count the other files.
 
     Args:
         root: the folder that the returned names are relative to.
         folder: the folder to scan.
-        policy: which files count as images.
 
     Raises:
         ConfigError: a folder cannot be read.
@@ -122,7 +102,7 @@ def scan_images(root: Path, folder: Path, *, policy: ScanPolicy = DEFAULT_POLICY
     while waiting:
         inner = waiting.pop()
         path = os.path.join(base, inner)  # noqa: PTH118 - names are bytes: some are no text
-        for entry, kind in _classify_entries(path, policy=policy, system_folders=policy.enters_system_folders):
+        for entry, kind in _classify_entries(path):
             if kind == "image":
                 images.append(inner + entry.name)
             elif kind != "folder":
@@ -188,25 +168,22 @@ def format_some(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_NAMES_SHOWN]) + more
 
 
-def _classify_entries(
-    path: bytes, *, policy: ScanPolicy, system_folders: bool
-) -> Iterator[tuple[os.DirEntry[bytes], str]]:
+def _classify_entries(path: bytes) -> Iterator[tuple[os.DirEntry[bytes], str]]:
     """Yield the entries of a folder, each with "image", "folder", or the extension of a skipped file."""
-    suffixes = policy.suffixes
     try:
         with os.scandir(path) as entries:
             for entry in entries:
                 name = entry.name.lower()
                 if name.startswith(b"."):
-                    if name.endswith(suffixes) and not name.startswith(b"._"):
+                    if name.endswith(_SUFFIXES) and not name.startswith(b"._"):
                         yield entry, "hidden"
-                elif name.endswith(suffixes) and not entry.is_dir(follow_symlinks=False):  # the listing tells that
+                elif name.endswith(_SUFFIXES) and not entry.is_dir(follow_symlinks=False):  # the listing tells that
                     yield entry, "image"
-                elif name in _SYSTEM_NAMES and not (system_folders and entry.is_dir()):
+                elif name in _SYSTEM_NAMES:
                     continue
                 elif entry.is_dir():
                     yield entry, "folder"
-                elif policy.opens_other_files and is_image(entry.path):
+                elif is_image(entry.path):
                     yield entry, "image"
                 else:
                     yield entry, os.fsdecode(os.path.splitext(name)[1]) or "without an ending"  # noqa: PTH122

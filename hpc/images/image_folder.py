@@ -12,11 +12,9 @@ from typing import Final
 import numpy as np
 
 from structlearn.hpc.images.file_scan import (
-    DEFAULT_POLICY,
     IMAGE_EXTENSIONS,
     LAYOUT_ADVICE,
     FolderNode,
-    ScanPolicy,
     format_some,
     scan_images,
     skipped_note,
@@ -69,18 +67,16 @@ class ClassGroup:
     names: NameArray
 
 
-def open_folder(
-    root: Path, *, policy: ScanPolicy = DEFAULT_POLICY, read_table: TableReader | None = None
-) -> ImageFolder:
+def open_folder(root: Path, *, read_table: TableReader | None = None) -> ImageFolder:
     """List the images of a folder. With `read_table`, a table may give the classes of the validation images.
 
     Raises:
         ConfigError: the folder is not laid out as a data set; the message says what was found, and what is needed.
     """
-    top, splits, notes, unsorted = find_layout(FolderNode.scan(root, policy=policy))
+    top, splits, notes, unsorted = find_layout(FolderNode.scan(root))
     listed: dict[str, TableLabels] = {}
     if unsorted is not None:
-        listed["valid"] = read_table_labels(top.path, unsorted, splits["train"].folders, read_table, policy=policy)
+        listed["valid"] = read_table_labels(top.path, unsorted, splits["train"].folders, read_table)
     return ImageFolder(top.path, list_classes(top.path, splits, notes, listed))
 
 
@@ -102,13 +98,13 @@ def list_classes(
         ConfigError: there are fewer than two classes, or a class is empty or missing from the training part.
     """
     train = tops["train"]
-    classes, key = tuple(train.folders), normalize_name if train.policy.normalizes_names else str
-    labels = {key(name): label for label, name in enumerate(classes)}
+    classes = tuple(train.folders)
+    labels = {normalize_name(name): label for label, name in enumerate(classes)}
     if len(labels) < len(classes):
-        twice = next(name for label, name in enumerate(classes) if labels[key(name)] != label)
+        twice = next(name for label, name in enumerate(classes) if labels[normalize_name(name)] != label)
         raise ConfigError(f"{train.path}: two folders are called {twice}, in different Unicode forms; merge them")
     if strangers := [
-        f"{top.path.name}/{name}" for top in tops.values() for name in top.folders if key(name) not in labels
+        f"{top.path.name}/{name}" for top in tops.values() for name in top.folders if normalize_name(name) not in labels
     ]:
         raise ConfigError(
             f"{root}: {format_some(strangers)}: no such class in {train.path.name}/; every class needs images to "
@@ -118,10 +114,10 @@ def list_classes(
         (part, label, tops[part].path / name)
         for part in PART_ORDER
         if part in tops
-        for label, name in sorted((labels[key(name)], name) for name in tops[part].folders)
+        for label, name in sorted((labels[normalize_name(name)], name) for name in tops[part].folders)
     ]
     with ThreadPoolExecutor(_LISTING_THREADS) as pool:
-        found = list(pool.map(lambda each: scan_images(root, each[2], policy=train.policy), wanted))
+        found = list(pool.map(lambda each: scan_images(root, each[2]), wanted))
     groups = [ClassGroup(part, label, files.images) for (part, label, _), files in zip(wanted, found, strict=True)]
     skipped = sum((files.skipped for files in found), Counter[str]())
     if empty := [str(each[2].relative_to(root)) for each, files in zip(wanted, found, strict=True) if not files.images]:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from structlearn.hpc.config.data_files.locate import is_table
-from structlearn.hpc.images.file_scan import ScanPolicy, format_some, has_image_suffix, is_system_name, scan_images
+from structlearn.hpc.images.file_scan import format_some, has_image_suffix, is_system_name, scan_images
 from structlearn.hpc.images.split_folders import normalize_name, split_from_name
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -57,9 +57,7 @@ def find_label_tables(folder: Path) -> list[Path]:
     return [path for path in files if is_path_table(path) and not is_system_name(path.name) and path.is_file()]
 
 
-def read_table_labels(
-    root: Path, folder: Path, classes: Sequence[str], read: TableReader | None, *, policy: ScanPolicy
-) -> TableLabels:
+def read_table_labels(root: Path, folder: Path, classes: Sequence[str], read: TableReader | None) -> TableLabels:
     """Sort the images in and below a folder into the classes that a table gives them.
 
     Args:
@@ -67,12 +65,11 @@ def read_table_labels(
         folder: the folder of the split.
         classes: the classes that are trained on.
         read: reads a table; None: tables are not recognized.
-        policy: which files count as images.
 
     Raises:
         ConfigError: no table lists the images or several do, or it names images or classes that do not exist.
     """
-    images, skipped = scan_images(root, folder, policy=policy)
+    images, skipped = scan_images(root, folder)
     names = [images[index] for index in range(len(images))]
     by_key = {_image_key(os.fsdecode(name)): name for name in names}
     no_table = _no_table_message(root, folder, names)

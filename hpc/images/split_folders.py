@@ -64,7 +64,7 @@ def find_layout(given: FolderNode) -> FolderLayout:
         raise ConfigError(_no_classes_message(top))
     notes += loose_file_notes(top, "split" if names else "class")
     if not names:
-        return FolderLayout(top, {"train": top}, notes + (_check_classes(top) if top.policy.guesses_splits else []))
+        return FolderLayout(top, {"train": top}, notes + _check_classes(top))
     splits = {"train": _unwrap_split(top.child(names["train"]), set())}
     classes = set(map(normalize_name, splits["train"].folders))
     unsorted: Path | None = None
@@ -113,9 +113,7 @@ def _split_folders(top: FolderNode) -> dict[str, str]:
         ConfigError: two folders are the same split, or there is none to train on.
     """
     named = {
-        name: split
-        for name in top.folders
-        if (split := STANDARD_NAMES.get(name.lower()) or (split_from_name(name) if top.policy.guesses_splits else None))
+        name: split for name in top.folders if (split := STANDARD_NAMES.get(name.lower()) or split_from_name(name))
     }
     standard = [name for name in named if name.lower() in STANDARD_NAMES]
     if not standard and len(top.folders) < 2:  # a wrapper
@@ -218,11 +216,7 @@ def _unwrap_root(given: FolderNode) -> tuple[FolderNode, list[str]]:
 def _has_splits(top: FolderNode, name: str, number: int) -> bool:
     """Return whether a subfolder has splits. Beyond the first few subfolders, only the usual names are tried."""
     usual = any((top.path / name / train).is_dir() for train in ("train", "Train", "TRAIN"))
-    if not usual and (
-        not top.policy.guesses_splits
-        or number >= MAX_INSPECTED
-        or "train" not in map(split_from_name, top.child(name).folders)
-    ):
+    if not usual and (number >= MAX_INSPECTED or "train" not in map(split_from_name, top.child(name).folders)):
         return False
     return bool(_split_folders(top.child(name)))
 

@@ -11,7 +11,6 @@ from torch import nn
 from torch.utils.data import default_collate
 
 from structlearn.arguments.signatures import read_signature
-from structlearn.hpc.config.default_sets import KEEPS_EACH_COLLATE
 from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run_config
 from structlearn.hpc.config.python_values import GivenObject, convert_argument, find_objects
 from structlearn.hpc.config.run_config import Config
@@ -75,14 +74,14 @@ def _follow_begun_data(section: dict[str, Any], data: Any, begun: Config) -> Non
     assert isinstance(begun.data, CustomData)
     if section["checksum"] != begun.data.options["checksum"] and has_own_generator(data):
         section["checksum"] = begun.data.options["checksum"]  # the run compares the samples when it resumes
-    if not KEEPS_EACH_COLLATE.is_in(begun.defaults_version):
-        kept = {key: getattr(begun.data, key) for key in ("valid_collate", "test_collate")}
-        if any(section.get(key) != value for key, value in kept.items()):
-            print_notice(
-                "data: this run has begun to evaluate with the collate function of the training loader, and keeps "
-                "that; in a new run_dir, each loader keeps its own"
-            )
-        section.update(kept)
+    has_one_collate = begun.data.valid_collate is None and begun.data.test_collate is None
+    if has_one_collate and (section.get("valid_collate") or section.get("test_collate")):
+        print_notice(
+            "data: this run has begun to evaluate with the collate function of the training loader, and keeps that; "
+            "in a new run_dir, each loader keeps its own"
+        )
+    if has_one_collate:
+        section.update(valid_collate=None, test_collate=None)
 
 
 def _as_named_code(key: str, given: GivenObject) -> Any:

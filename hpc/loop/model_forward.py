@@ -5,7 +5,6 @@ from functools import partial
 import torch
 
 from structlearn.hpc.accelerator.narrow_convolutions import NarrowConvolutionGuard
-from structlearn.hpc.config.default_sets import COUNTS_COMPILED_ROWS
 from structlearn.hpc.reporting.reporter import Reporter
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.task.trial_passes import undoing_passes
@@ -21,8 +20,6 @@ class ModelForward:
         self._narrow_convolutions = NarrowConvolutionGuard(reporter.components.model)
         self._compiled: ForwardFn | None = None
         """None while the model runs eagerly, and from a change of the model until training continues."""
-        config = reporter.components.config
-        self._hides_rows = config.compute.compile and not COUNTS_COMPILED_ROWS.is_in(config.defaults_version)
 
     def reset(self) -> None:
         """Run eagerly until training continues, because the model has changed."""
@@ -58,8 +55,6 @@ class ModelForward:
         Its hooks cannot count in a compiled graph, so it gets a trial. Rejected: an uncompiled first step, which may
         not fit into the memory of a compiled one; and scaling the count of a few samples, which is not exact.
         """
-        if self._hides_rows:
-            return self.current
         control = self.components.training.rate_control
         if self._compiled is None:
             control.watch_first_step()

@@ -10,14 +10,11 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import nn
 
-from structlearn._compat.data.metadata import stored_input_type, stored_order_position
-from structlearn._compat.run_states import upgrade_shared_state, upgrade_split
 from structlearn.arguments.sizes import find_size
 from structlearn.folding.output_rescaling import rescale_outputs
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.frozen_config import load_frozen_config
-from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.sections.pruning import budget_sizes
@@ -25,6 +22,7 @@ from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, load_pr
 from structlearn.hpc.data.loading.batch_loader import order_name
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
+from structlearn.hpc.files.checkpoints.run_checkpoints import open_run_checkpoints
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model, without_load_report
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import is_short_probe, probe_model, probes_differ
@@ -37,7 +35,7 @@ from structlearn.hpc.methods.scored_regularizers import (
     remove_from_model,
 )
 from structlearn.hpc.methods.torch_state import load_model_state
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, has_finished
+from structlearn.hpc.run_folder import has_finished
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, remember_objects, remembered_objects, using_objects
@@ -102,6 +100,8 @@ class FinishedRun(NamedTuple):
     """The regularizers that the model still has, because they may act in evaluation."""
     changes: tuple[str, ...] = ()
     """How the model differs from the one that the run has scored, as predicates: "has the mean weights ..."."""
+    samples_may_differ: bool = False
+    """Whether the run has read its data in a way that has been corrected since."""
 
     def without_regularizers(self) -> FinishedRun:
         """Remove the `attached` regularizers from the model, in place, and return the run with these `changes`."""
@@ -152,9 +152,7 @@ def load_finished_run(
     config = load_frozen_config(run_dir)
     if config is None:
         raise ConfigError(f"{run_dir}: holds no run (no config.yaml); give the folder that a run was trained in")
-    checkpoints = CheckpointManager(
-        run_dir / CHECKPOINTS_DIR, SingleProcess(), compute_run_id(config), config.checkpoint.keep
-    )
+    checkpoints = open_run_checkpoints(run_dir, config, SingleProcess())
     shared, passed_over = _read_final_state(checkpoints, config, run_dir)
     earlier = {} if size is None else _earlier_size(config, shared, size, run_dir)
     size_index = find_size(budget_sizes(config.pruning), size) if earlier and size is not None else None
@@ -203,6 +201,7 @@ def load_finished_run(
         call, training.regularizers, shared.get("task", {}), is_cut or bool(data.get(WIDTHS_KEY)),
         objects, bool(earlier), size is None and _is_above_budget(config, shared), load_preprocessing(run_dir, data),
         _recorded_row(shared, epoch), epoch != stored_epoch, shared.get("stream"), tuple(attached),
+        samples_may_differ=shared["samples_may_differ"],
     )  # fmt: skip
     return _fold_to_plain(finished, run_dir) if plain else finished
 
@@ -219,8 +218,7 @@ def _read_final_state(
                 f"again in another run_dir"
             )
         raise RunError(f"{run_dir}: the run has not begun (it has no checkpoint); train it first")
-    stored, passed_over = found
-    shared = upgrade_shared_state(stored)
+    shared, passed_over = found
     if not shared["place"]["ended_by"]:
         damaged = "".join(f"\n  {text}" for text in passed_over)
         position = f"epoch {shared['place']['epoch']} of {config.total_epochs}"
@@ -291,15 +289,14 @@ def _earlier_size(config: Config, shared: Mapping[str, Any], size: float | str, 
 def _split_settings(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that reproduce a run's split, and its checksum."""
     settings = {key: value for key, value in vars(config.data).items() if key in {"test", "validation", "train_size"}}
-    split = upgrade_split(shared["data"].get("split", {}), config.seed)
-    return {**split, "settings": settings, "checksum": shared["samples"]}
+    return {**shared["data"]["split"], "settings": settings, "checksum": shared["samples"]}
 
 
 def _order_positions(config: Config, shared: Mapping[str, Any]) -> dict[str, list[int]]:
     """Return how far a run, and those that its weights come from, have got in each order of samples."""
     positions = dict(shared["data"].get("order", {}))
     name = order_name(config.seed, shared["samples"], shared.get("partition", ""))
-    positions[name] = max(stored_order_position(config, shared), positions.get(name, []))
+    positions[name] = max(list(shared["order"]), positions.get(name, []))
     return positions
 
 
@@ -338,7 +335,7 @@ def _restore_training(
     calls, inputs = list[ModelCall](), list[Any]()
 
     def load(model: nn.Module) -> None:
-        probe = shared.get("probe")
+        probe = shared["probe"]
         if probes_differ(probe, probe_model(config.model, model, batch, shorten=is_short_probe(probe))):
             if _has_model_object(config):
                 raise needs_model_error(run_dir, "the same weights give other outputs than in training")
@@ -380,4 +377,4 @@ def _example_batch(shared: Mapping[str, Any]) -> Batch:
     if "example_batch" in shared:
         return shared["example_batch"]
     data = shared["data"]
-    return torch.zeros(2, *data["input_shape"], dtype=getattr(torch, stored_input_type(data)))
+    return torch.zeros(2, *data["input_shape"], dtype=getattr(torch, data["input_type"]))

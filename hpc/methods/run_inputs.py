@@ -41,7 +41,7 @@ class RunInputs:
 
     def replay(self, model: nn.Module) -> int:
         """Call the model on the first batches of a single rank, and return their number."""
-        parts = self.config.batch_parts
+        parts = self.config.accumulate
         count = parts * math.ceil(MERGING_SAMPLES / (parts * self.config.data.batch_size))
         for batch in self.loader.for_rank(0, 1).unaugmented_batches(count):
             call_with_arguments(model, example_arguments(model, self.scoring_batches.inputs(batch)))

@@ -18,7 +18,7 @@ def has_other_model_code(components: Components, shared: Mapping[str, Any]) -> b
     The probe of trees is taken on an example batch. This job may have augmented its own differently, so a new model
     is tried on the stored one before the code is blamed.
     """
-    probe, example = shared.get("probe"), shared.get("example_batch")
+    probe, example = shared["probe"], shared.get("example_batch")
     if not probes_differ(probe, components.probe):
         return False
     if example is None or hash_tree(example) == hash_tree(components.example_batch):

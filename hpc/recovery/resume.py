@@ -5,19 +5,18 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
-from structlearn._compat.data.metadata import fingerprints_match
-from structlearn._compat.recorded_devices import earlier_devices
 from structlearn.hpc import exchange
 from structlearn.hpc.auto_exchange.choice import apply_choice
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.partition_checks import other_ranks_problem
 from structlearn.hpc.config.frozen_config import load_previous_config
-from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.resume_rules import ConfigChange, config_changes, resume_objection
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import samples_per_step
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.sections.data_partition import CustomPartition
+from structlearn.hpc.data.corrected_reading import CORRECTED_READING, are_same_classes
+from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
@@ -26,13 +25,12 @@ from structlearn.hpc.methods.torch_state import set_rng_states
 from structlearn.hpc.recovery.code_change import has_other_model_code
 from structlearn.hpc.recovery.merge_ranks import load_consensus
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement
-from structlearn.hpc.run_folder import INHERITED_FILE, RECORD_FILE
+from structlearn.hpc.run_folder import INHERITED_FILE
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunProgress, RunState, build_schedule
 from structlearn.hpc.state.training_state import LAZY_PARTS, custom_regularizers, load_custom_hooks, load_training_state
-from structlearn.migrations.record_marks import read_marks
 from structlearn.torch_utils.state_tree import materialize
 
 
@@ -48,7 +46,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     shards = engine.components.training.shards
     loaded = join_shards(loaded, None if shards is None else shards.mesh, LAZY_PARTS)
     state, components, shared = engine.state, engine.components, loaded.shared
-    _check_samples(components, loaded)
+    corrections = [*shared["corrections"], *_check_samples(components, loaded)]
     if has_other_model_code(components, shared):
         hint = (
             f" (model.weights: {components.config.run_dir} gives it these weights)"
@@ -69,9 +67,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     saved_choice = shared["record"].get("exchange_choice", {})
     saved_exchange = _checkpoint_exchange(apply_choice(before, saved_choice, loaded.world_size), components)
     state.load_shared_state(shared if _has_same_monitor(before, components, shared) else _without_patience(shared))
-    _restore_marks(state, before)
-    state.costs.load_state_dict(shared.get("costs", {}))
-    state.record.devices = state.record.devices or earlier_devices(Path(given.run_dir, RECORD_FILE))
+    state.costs.load_state_dict(shared["costs"])
     epoch_steps = _follow_new_epochs(state, components, before, shared["epoch_steps"], has_changes=bool(changed))
     # The teacher and the saved exchange were built for the uncut model; all that follows needs the saved shapes.
     components.training.cut_to(shared["pruning"])
@@ -94,9 +90,10 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         _restore_schedule_and_callbacks(state, components, loaded, before)
         _restore_pruning(state, components, loaded)
         components.loader.load_state_dict(shared.get("stream", {}), state.steps_since_rewind(state.progress.step))
-        known = shared.get("sources", {})
+        known = shared["sources"]
         edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
         changed += [ConfigChange(f"code of {module}", "", "changed") for module in edited] + dropped
+        changed += [ConfigChange("structlearn", "", text) for text in corrections]
     if state.progress.epoch >= state.length.total_epochs and not state.progress.ended_by:
         _end_shortened_run(state, components)
     if changed or shared.get("beginning") != state.beginning_key:  # a new run would not have trained like this
@@ -132,13 +129,6 @@ def _check_tokens_left(state: RunState, before: Config, now: Config) -> None:
             f"tokens: they take {format_count(state.length.steps, 'step')}, but {state.progress.step:,} are done in "
             f"{now.run_dir}; give more"
         )
-
-
-def _restore_marks(state: RunState, before: Config) -> None:
-    """Mark the epochs of a checkpoint from before version 0.5.0."""
-    record = state.record
-    if len(record["marks"]) < len(record["epochs"]):
-        record["marks"].columns.update(read_marks(config_to_dict(before), record.contents({}).groups))
 
 
 def _restore_custom_regularizers(components: Components, loaded: LoadedCheckpoint) -> None:
@@ -198,21 +188,28 @@ def _restore_pruning(state: RunState, components: Components, loaded: LoadedChec
     cuts.fit_length(state.steps_per_epoch, state.length.steps, state.progress.step)
 
 
-def _check_samples(components: Components, loaded: LoadedCheckpoint) -> None:
-    """Raise ConfigError unless the run has the data that its checkpoint was trained on."""
+def _check_samples(components: Components, loaded: LoadedCheckpoint) -> list[str]:
+    """Raise ConfigError unless the run has the data that its checkpoint was trained on.
+
+    Returns:
+        The correction of their reading, if that explains other samples.
+    """
     shared = loaded.shared
-    if shared.get("data", {}).get("split", {}).get("inherited") and not components.data["split"]["inherited"]:
+    if shared["data"]["split"]["inherited"] and not components.data["split"]["inherited"]:
         raise ConfigError(
             f"run_dir: {Path(components.config.run_dir, INHERITED_FILE)} is missing, which holds the split and the "
             f"input scaling of model.weights; restore it, or start in a new run_dir"
         )
-    if not fingerprints_match(shared["samples"], components.fingerprint):
-        is_custom = isinstance(components.config.data, CustomData)
-        hint = " (a custom function must return the same samples in each job)" if is_custom else ""
-        raise ConfigError(
-            f"data: the samples are not those that this run was trained on until step {loaded.step} (their "
-            f"checksum differs); restore them, or start in a new run_dir{hint}"
-        )
+    if fingerprints_match(shared["samples"], components.fingerprint):
+        return []
+    if shared["samples_may_differ"] and are_same_classes(components.data["labels"], shared["data"]["labels"]):
+        return [CORRECTED_READING]
+    is_custom = isinstance(components.config.data, CustomData)
+    hint = " (a custom function must return the same samples in each job)" if is_custom else ""
+    raise ConfigError(
+        f"data: the samples are not those that this run was trained on until step {loaded.step} (their "
+        f"checksum differs); restore them, or start in a new run_dir{hint}"
+    )
 
 
 def _continue_partition(state: RunState, components: Components, shared: dict[str, Any]) -> None:

@@ -70,7 +70,7 @@ def resume_shorter_run(engine: Engine, notify: Callable[[str], None]) -> bool:
 
 
 def _can_continue(components: Components, loaded: LoadedCheckpoint) -> bool:
-    if has_other_model_code(components, loaded.shared):
+    if loaded.shared["corrections"] or has_other_model_code(components, loaded.shared):
         return False
     return gives_same_result(components.config, components.length, loaded.step, _read_epochs(loaded))
 

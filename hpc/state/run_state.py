@@ -14,6 +14,8 @@ In `shared.h5`:
 | `record` | the record's tables, so that a resume neither repeats nor loses a row |
 | `data` | [what a user of the model needs to know](#data-description) |
 | `samples` | a checksum of the samples |
+| `corrections` | what has changed in the training since the checkpoint was written; empty until a migration fills it |
+| `samples_may_differ` | whether the reading of the data has changed since then; false until a migration sets it |
 | `example_batch` | an example of the inputs, for data that need one |
 | `order` | the pass over the samples, and how many of them the run has taken in it |
 | `stream` | the position in a stream |
@@ -58,7 +60,6 @@ from typing import Any
 
 import torch
 
-from structlearn._compat.run_states import upgrade_shared_state
 from structlearn.arguments.selected_epoch import Selection, select_rows, training_rule
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.files.record import Record
@@ -165,7 +166,7 @@ class RunState:
         counter = SizeCounter(
             components.model, training.setting.inputs, counted_copy, training.analysis.flops_by_module
         )
-        recurrent = RecurrentState(components.model, components.config.batch_parts)
+        recurrent = RecurrentState(components.model, components.config.accumulate)
         record = Record()
         record.exchange_choice = components.exchange_choice or {}
         record["partition"].columns.update(components.partition.class_counts)
@@ -333,6 +334,8 @@ class RunState:
             "epoch_steps": self.steps_per_epoch * components.exchange.num_workers,
             "answer": self.selected_weights,
             "answer_plan": self.selected_plan.as_dict(),
+            "corrections": [],
+            "samples_may_differ": False,
         }
         if position := components.loader.state_dict(self.steps_since_rewind(self.progress.step)):
             shared["stream"] = position
@@ -384,7 +387,6 @@ class RunState:
 
     def load_shared_state(self, shared: dict[str, Any]) -> None:
         """Restore the progress, the record and the schedules from a shared state."""
-        shared = upgrade_shared_state(shared)
         self.progress = RunProgress(**shared["place"])
         self.completed_epochs, self.length.extra_epochs = self.progress.epoch, shared.get("extra_epochs", 0)
         self.record.load_state_dict(shared["record"])

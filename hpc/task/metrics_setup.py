@@ -5,18 +5,16 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from pathlib import Path
 from typing import Literal
 
 from torch import nn
 
-from structlearn._compat.score_directions import was_minimized
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.metric_checks import unknown_monitor_message
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, Monitor
 from structlearn.hpc.data import BatchLoader, DataSet
-from structlearn.hpc.run_folder import has_results
+from structlearn.hpc.files.checkpoints.run_checkpoints import read_begun_state
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.evaluation import dummy_batch, evaluate_model
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
@@ -71,7 +69,7 @@ def prepare_metrics(
     if (expected := metrics.kept_bytes * max(sizes.values()) / max(1, tried)) > metric_set.MAX_STATE_BYTES:
         raise ConfigError(metric_set.too_large_message(expected))
     if config.monitor is not None:
-        _set_monitor(metrics, config.monitor, score, Path(config.run_dir))
+        _set_monitor(metrics, config.monitor, score, config)
     return metrics
 
 
@@ -113,13 +111,14 @@ def _available_scores(score: Score) -> Mapping[str, float]:
     }
 
 
-def _set_monitor(metrics: MetricSet, monitor: Monitor, score: Score, run_dir: Path) -> None:
+def _set_monitor(metrics: MetricSet, monitor: Monitor, score: Score, config: Config) -> None:
     if monitor.score not in (names := _available_scores(score)):
         raise ConfigError(unknown_monitor_message(monitor, names))
     if monitor.mode and monitor.score in metrics.modes:
         metrics.modes[monitor.score] = monitor.mode
-    if metrics.mode(monitor.score) is None and was_minimized(monitor.score) and has_results(run_dir):
-        metrics.modes[monitor.score] = "min"
+    if metrics.mode(monitor.score) is None and (begun := read_begun_state(config)) is not None:
+        recorded = begun["record"].get("metrics", {}).get("modes", {})
+        metrics.modes[monitor.score] = recorded.get(monitor.score) or None
     if metrics.mode(monitor.score) is None:
         raise ConfigError(
             f"monitor: it is not known whether a lower or a higher {monitor.name} is better; write monitor: "

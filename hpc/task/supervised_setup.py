@@ -6,7 +6,6 @@ Batches that it can train on, but that were probably meant otherwise, get a note
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -19,9 +18,7 @@ from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data import BatchLoader, DataSet, constant_baseline
 from structlearn.hpc.data.standardization import loss_targets
-from structlearn.hpc.run_folder import SAMPLES_FILE, is_resumable
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction, detect_reduction, preserve_loss_state, trial_targets
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -72,8 +69,6 @@ def adapt_to_data(
     found = detect_reduction(task.criterion, output, targets)
     if find_differing_ranks(comm, found.kind, "compare the reductions of the loss"):  # a loss that draws at random
         found = Reduction("unknown")
-    if found.kind in {"sum", "joint"} and comm.all_gather(_began_as_mean(config), "look for a checkpoint")[0]:
-        found = replace(found, kind="unknown")
     if found.kind == "sum" and (keys := ", ".join(auto_strength_keys(config))):
         raise ConfigError(
             f"loss: it is a sum over samples, but auto sets the strength of {keys} from the gap between the mean "
@@ -92,16 +87,6 @@ def trial_prediction(task: SupervisedTask, model: nn.Module, batch: Batch) -> tu
     with trial_pass(model), evaluating(model), torch.no_grad():
         outputs, targets = task.predict(model, batch)
     return outputs[0], targets
-
-
-def _began_as_mean(config: Config) -> bool:
-    """Return whether a run resumes from a version that averaged every loss over batches.
-
-    Such a run keeps averaging: a sum over all samples would never beat its best validation loss, and would change its
-    step size.
-    """
-    run_dir = Path(config.run_dir)
-    return is_resumable(run_dir) and not path_exists(run_dir / SAMPLES_FILE)
 
 
 def _sample_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Tensor:

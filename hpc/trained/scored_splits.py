@@ -10,7 +10,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn._compat.data.metadata import stored_input_range
 from structlearn.hpc import data as datasets
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import config_to_dict, validate_config
@@ -23,7 +22,7 @@ from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.data.data_object import name_data
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.image_preprocessing import ImageSteps, sample_shape
-from structlearn.hpc.data.input_conversion import input_converter
+from structlearn.hpc.data.input_conversion import input_converter, trained_input_range
 from structlearn.hpc.data.reading.lazy_rows import map_rows
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.scored_samples import scored_samples_checksum
@@ -248,7 +247,7 @@ def _preprocessing_keys(network: TrainedModel, own: Mapping[str, Any], name: str
 
 
 def _knows_pixel_range(network: TrainedModel) -> bool:
-    return stored_input_range(network.about, are_images=network.config.data.facts.inputs == "images") is not None
+    return trained_input_range(network.about, network.config.data) is not None
 
 
 def _all_samples(source: RawDataset, network: TrainedModel) -> Samples:

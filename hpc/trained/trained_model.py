@@ -11,19 +11,19 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from structlearn._compat.data.metadata import fingerprints_match, stored_input_type
 from structlearn.hpc import data
 from structlearn.hpc.accelerator.gpu_check import default_device
 from structlearn.hpc.building.data_recognition import recognize_run_data
 from structlearn.hpc.config.checks.metric_checks import metric_problems
-from structlearn.hpc.config.default_sets import CLIPS_CUTMIX, SEEDS_ALL_DRAWS
+from structlearn.hpc.config.data_files.plain_text import EncodingError
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data import BatchLoader, ReadLimits
-from structlearn.hpc.data.dataset import DataSet, Samples
+from structlearn.hpc.data.corrected_reading import CORRECTED_READING, are_same_classes
+from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, sample_shape
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.standardization import TargetScaler
@@ -34,6 +34,7 @@ from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained import data_inheritance
 from structlearn.hpc.methods.scored_regularizers import parameter_state_hooks
+from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import using_objects
@@ -189,22 +190,29 @@ class TrainedModel:
         """Return the run's samples with their original split; None if ``config`` yields different samples."""
         inherited, labels = data_inheritance.load_inheritance(self.run_dir), self.about["labels"]
         zca = None if self.finished.preprocessing is None else self.finished.preprocessing.zca
-        clips = CLIPS_CUTMIX.is_in(self.config.defaults_version)
         prior = data.PriorTraining(
-            inherited, resumed=True, classes=labels, zca=zca, outputs=len(labels), clips_cutmix=clips
-        )
-        prior = replace(prior, seeds_all_draws=SEEDS_ALL_DRAWS.is_in(self.config.defaults_version))
+            inherited, resumed=True, classes=labels, zca=zca, outputs=len(labels),
+            pixel_ranges=self.about.get("default_pixel_ranges", {}),
+        )  # fmt: skip
         with using_objects(self.finished.objects):
             found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
         found = recognize_run_data(found, self.run_dir)
         if NOT_FOUND_NOTE in found.notes:
             print_notice(NOT_FOUND_NOTE)
-        return found if fingerprints_match(found.fingerprint(), self.fingerprint) else None
+        if fingerprints_match(found.fingerprint(), self.fingerprint):
+            return found
+        if self.finished.samples_may_differ and config == self.config.data and are_same_classes(found.labels, labels):
+            print_notice(f"{self.run_dir}: structlearn {CORRECTED_READING}")
+            return found
+        return None
 
     def original_data(self, advice: str) -> DataSet:
         """Return :meth:`data` as the run configures them. Raises RunError, with `advice`, if they have changed."""
         config = self.config.data
-        dataset = self.data(config)
+        try:
+            dataset = self.data(config)
+        except EncodingError as error:  # not every command takes the key
+            raise ConfigError(f"{error}. You may set the key in {self.run_dir / CONFIG_FILE}") from None
         if dataset is None:
             raise RunError(f"data: the samples of {config.name} are not those that the run was trained on; {advice}")
         if isinstance(config, InMemoryImages | ImageFolders):  # the model may have stated its normalization
@@ -239,7 +247,7 @@ class TrainedModel:
             mean, std = torch.zeros_like(mean), torch.ones_like(std)
         dataset = DataSet(
             config.name, about["task"], samples, samples, samples, sample_shape(about), about["outputs"],
-            mean, std, tuple(about["labels"]), stored_input_type(about), scaler=scaler,
+            mean, std, tuple(about["labels"]), about["input_type"], scaler=scaler,
         )  # fmt: skip
         config = replace(config, batch_size=min(config.batch_size, len(samples)), placement="host")
         loader = self.loader(dataset, config)

@@ -205,8 +205,8 @@ class Distillation(Regularizer):
         return {} if self._teacher is None else {"checksum": self._teacher.checksum}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Raise ValueError unless the state is that of a training with the same teacher."""
-        if dict(state) != self.state_dict():
+        """Raise ValueError unless the state is that of a training with the same teacher, or its checksum is None."""
+        if dict(state) not in (self.state_dict(), {"checksum": None}):
             raise ValueError(
                 "the teacher has other weights than the one that this training has learned from so far; give that "
                 "one, or start a new training"

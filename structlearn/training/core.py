@@ -29,10 +29,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from structlearn.arguments.hook_names import renamed_method_problem
 from structlearn.budget import BudgetPruner, StepPruner
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
-from structlearn.interfaces.step_hook import StepHook
+from structlearn.interfaces.step_hook import RENAMED_HOOKS, StepHook
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.scala import Scaled
@@ -59,7 +60,7 @@ from structlearn.torch_utils.restore_state import override_attribute, preserve_r
 from structlearn.training.auto_strength import AutoStrength
 from structlearn.training.bypass_guard import reserve_for_optimizer
 from structlearn.training.checked_structure import checked_structure
-from structlearn.training.compatibility import attribute_errors_to, check_methods, check_optimizer
+from structlearn.training.compatibility import attribute_errors_to, check_methods, check_optimizer, refuse_hook_problem
 from structlearn.training.cuts.base import Cuts
 from structlearn.training.cuts.by_level import LevelCuts
 from structlearn.training.cuts.by_step import AwaitedCuts
@@ -299,6 +300,8 @@ class TrainingCore:
         warning = method.optimizer_warning(optimizer)
         if warning:
             warn(warning)
+        if self.pruner is not None:
+            refuse_hook_problem(method, renamed_method_problem(self.pruner, RENAMED_HOOKS))
         self.cuts = cuts_for_pruner(self.pruner, method, self._samples, optimizer, setting.steps)
 
     def _trace_structure(self, method: UnitRemoval, warn: Callable[[str], None]) -> Structure:

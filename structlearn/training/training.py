@@ -443,8 +443,6 @@ class Training(TrainingCore):
         cut = None if self._loop.sizes is None else partial(self._loop.sizes.cut_copy_to_budget, size=size)
         return finish_export(self.export_copy(cut), self.setting.inputs, self.methods)
 
-    plain = export_model
-
     def state_dict(self) -> dict[str, Any]:
         """Return all state, as plain values and tensors: of the model, the optimizer and the methods."""
         return self._state.state_dict()

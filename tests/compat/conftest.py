@@ -12,7 +12,11 @@ import pytest
 
 from tests.compat.archive import relocate, unpack
 
-UPGRADE_STEPS = {".regularise(": ".before_step(", "\nimport analysis\n": "\nfrom structlearn import analysis\n"}
+UPGRADE_STEPS = {
+    ".regularise(": ".before_step(",
+    ".plain(": ".export_model(",
+    "\nimport analysis\n": "\nfrom structlearn import analysis\n",
+}
 """What the changelog tells users to replace in the programs that load their stored files."""
 
 

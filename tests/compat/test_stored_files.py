@@ -1,4 +1,4 @@
-"""The programs of each release still run, and the files that it wrote open, resume and mean the same."""
+"""The files that each release wrote open, resume and mean the same."""
 
 import json
 import runpy
@@ -65,8 +65,10 @@ def resume(structlearn):
 
 
 @releases_with("programs/methods.py", "programs/load_*.py")
-def test_a_program_runs_and_loads_what_it_stored(python, name):
-    python(f"programs/{name}.py")
+def test_a_program_loads_what_it_stored(python, release, name):
+    """Where a correction changes the further steps, it is undone. The tests of the migrations have those steps."""
+    is_corrected = name in {"load_states", "load_pruners"} and release.name < "0.7"
+    python(f"{Path(__file__).with_name('without_corrections.py') if is_corrected else ''} programs/{name}.py")
 
 
 @releases_with("programs/read.py")
@@ -80,7 +82,7 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
 @pytest.mark.parallel
 @releases_with(
     *("stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml", "attributes.yaml", "signs.yaml"),
-    *("capped.yaml", "local.yaml", "scaled.yaml"),
+    *("local.yaml", "scaled.yaml"),
 )
 def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
     # With auto and cuts, a release's own code ends up to 1.3e-4 apart on different CPUs.
@@ -92,6 +94,15 @@ def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
     assert summary["test_loss"] in [pytest.approx(end, abs=tolerance) for end in ends]
     if Path(f"{name}-epochs.csv").exists():  # the counted costs, from 0.5.0 on
         assert_stored_epochs(name, check_exact=True)
+
+
+@pytest.mark.parallel
+@releases_with("capped.yaml")
+def test_a_stopped_run_of_alrao_continues_with_todays_cap_and_records_that(resume, release, name):
+    summary, expected = resume(name), read_json(f"{name}.json")
+    assert summary["steps"] == expected["steps"]
+    assert summary["test_loss"] < expected["test_loss"] + 1e-4
+    assert analysis.load(name).changes.key.tolist() == ["structlearn"] * (release.name < "0.7")
 
 
 @pytest.mark.parallel
@@ -212,18 +223,18 @@ def test_a_collected_study_gives_the_table_that_it_gave_with_its_published_value
 @releases_with("climbed.yaml")
 def test_a_finished_climb_trains_nothing_but_a_further_seed_of_each_variant(structlearn, name):
     statuses = {path: path.read_bytes() for path in Path(name).glob("*/status.json")}
+    winner = {1: 0.64, 2: 0.905, 3: 0.905}[read_json(f"{name}/sweep/tuning.json").get("climb_version", 1)]
     structlearn(f"submit {name}.yaml --cluster debug --outdated --sweep.seeds 3")
     assert {path: path.read_bytes() for path in statuses} == statuses
     runs = analysis.load(name).runs
     assert len(runs) == len(statuses) + 3
     final = runs.query("stage == 'final'")
     assert final.variant.value_counts().tolist() == [3, 3, 3]
-    winner = {1: 0.64, 2: 0.905, 3: 0.905}[read_json(f"{name}/sweep/tuning.json").get("climb_version", 1)]
     assert set(final.query("variant != 'pruned'")["config.optimizer.lr"]) == {winner}
 
 
 @releases_with("climbed.yaml")
-def test_a_variant_that_joins_a_stored_study_climbs_by_its_version(structlearn, name):
+def test_a_variant_that_joins_a_stored_study_climbs_as_today_and_leaves_the_others(structlearn, name):
     before = read_json(f"{name}/sweep/tuning.json")
     with Path(f"{name}.yaml").open("a") as file:
         file.write("    added: {optimizer: {name: sgd, lr: 0.3}, tune: {optimizer.lr: {min: 0.1, max: 1}}}\n")
@@ -234,9 +245,8 @@ def test_a_variant_that_joins_a_stored_study_climbs_by_its_version(structlearn, 
         for study in (before, after)
     )
     first_round = [values["optimizer.lr"] for number, values in new.pop("added") if number == 1]
-    version = before.get("climb_version", 1)  # 0.4.0 has not written it
-    assert (new, after["climb_version"]) == (old, version)
-    assert first_round == {1: [0.3, 0.15, 0.6], 2: [0.3, 0.15, 0.6, 0.1, 1]}[version]
+    assert new == old
+    assert first_round == [0.3, 0.15, 0.6, 0.1, 1]
 
 
 @releases_with("climbed.yaml")

@@ -8,7 +8,6 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import ConcatDataset
 
-from structlearn._compat.data.classes import has_class_for_ignored
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy
 from structlearn.hpc.data.custom.target_encoding import (
@@ -21,6 +20,7 @@ from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.integer_targets import quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 ClassNames = dict[int, str]
 """The name of each class number."""
@@ -80,7 +80,7 @@ def encode_classes(
 def _distinct_classes(columns: Mapping[PartName, Array], name: str, prior: PriorTraining) -> Array:
     """Return the sorted classes of training; for a model that is only evaluated, those of all parts, however few."""
     found = {part: np.unique(column) for part, column in columns.items()}
-    if not has_class_for_ignored(prior.classes):
+    if str(IGNORE_INDEX) not in prior.classes:  # a model that has this class keeps it
         found = {part: without_ignored(values) for part, values in found.items()}
     known = found["train"]
     if prior.evaluated:

@@ -61,7 +61,6 @@ class BatchLoader(ABC):
 
     _index_type: npt.DTypeLike = np.int64
     _computes_order = False
-    _interleaved = 1
     _origin: Sequence[int] = (0, 0)
     """The position of step 0: an epoch, and the samples of it that come before."""
     _begins_whole_epoch = False
@@ -82,15 +81,15 @@ class BatchLoader(ABC):
         self._own_samples: npt.NDArray[np.int64] | None = None
         """The only samples that this rank trains on; None: any."""
 
-    def with_accumulation(self, batches: int, interleaved: int = 1) -> Self:
+    def with_accumulation(self, batches: int) -> Self:
         """Return a loader of the same samples that yields several batches per step, for gradient accumulation.
 
-        A step covers the same samples as it would with one batch of the combined size. Where samples depend on
-        their neighbors, that needs `interleaved` to equal `batches`. A batch of a text with carried state then
-        continues the one that came so many before it, and an image is mixed with its partner in the combined batch.
+        A step covers the same samples as it would with one batch of the combined size. So a batch of a text with
+        carried state continues the one that came so many before it, and an image is mixed with its partner in the
+        combined batch.
         """
         other = copy.copy(self)
-        other._accumulation_steps, other._interleaved = batches, interleaved  # noqa: SLF001 - one of this class
+        other._accumulation_steps = batches  # noqa: SLF001 - one of this class
         return other.for_rank(self._rank, self._world_size)
 
     def for_rank(self, rank: int | None, world_size: int) -> Self:

@@ -204,11 +204,10 @@ class InMemoryLoader(BatchLoader):
         if not self._carry:
             return super()._sample_order(epoch, start, stop)
         assert self._rank is not None, "a rank that does not train has no batches"
-        batches = self._accumulation_steps // self._interleaved
         return rank_stretches(
-            self._samples, self._batch_size * self._interleaved, self.steps_per_epoch * batches,
+            self._samples, self._batch_size * self._accumulation_steps, self.steps_per_epoch,
             seed=self._seed, epoch=epoch, rank=self._rank, world_size=self._world_size, dtype=self._index_type,
-            rows=slice(start * batches, None if stop is None else stop * batches),
+            rows=slice(start, stop),
         ).reshape(-1, self._batch_size)  # fmt: skip
 
     def _select_normalized(self, inputs: Tensor, targets: Tensor, index: Iterable[Tensor]) -> Iterator[Batch]:

@@ -24,12 +24,10 @@ class BatchMixer:
     Args:
         config: the augmentations to apply.
         classes: number of classes.
-        clips_cutmix: center CutMix's box on any pixel and clip it at the borders, as published. False: place the whole
-            box inside the image, which pastes half of the area on average instead of a third.
     """
 
-    def __init__(self, config: ImageAugment, classes: int, *, clips_cutmix: bool = True) -> None:
-        self._config, self._classes, self.clips_cutmix = config, classes, clips_cutmix
+    def __init__(self, config: ImageAugment, classes: int) -> None:
+        self._config, self._classes = config, classes
         self.soft = config.mixup > 0 or config.cutmix > 0
         """Whether targets become class probabilities."""
         self._any = self.soft or config.erase > 0
@@ -50,10 +48,7 @@ class BatchMixer:
         cut = uniform[:, 5] < (0.5 if config.mixup > 0 else 1) if config.cutmix > 0 else np.zeros(len(uniform), bool)
         lam = np.where(cut, _beta_quantile(uniform[:, 6], config.cutmix), _beta_quantile(uniform[:, 6], config.mixup))
         side = np.where(cut, np.sqrt(1 - lam), 0)
-        if self.clips_cutmix:
-            pasted = _clipped_squares(side, uniform[:, 7:9], size)
-        else:
-            pasted = _pixel_boxes(side, side, uniform[:, 7:9], size)
+        pasted = _clipped_squares(side, uniform[:, 7:9], size)
         kept = np.where(cut, 1, lam)[:, None]
         return torch.from_numpy(np.concatenate([erased, pasted, kept], 1).astype(np.float32))
 

@@ -94,10 +94,10 @@ class PrefetchingLoader(BatchLoader):
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Return the epoch's training batches from step ``start`` on."""
         train, order = self._parts["train"], self._sample_order(epoch, start)
-        if self._interleaved == 1 or not train.mixes_with_predecessor:
+        if self._accumulation_steps == 1 or not train.mixes_with_predecessor:
             return self._read_batches(train, order, epoch)
         # Each batch is a part of a large one. Its first sample's partner is in another part, and is read once more.
-        size = self._batch_size * self._interleaved
+        size = self._batch_size * self._accumulation_steps
         if self._own_samples is None:
             large = rank_batches(self._samples, size, seed=self._seed, epoch=epoch, rank=0, world_size=1)
             partners = self._own_batches(np.roll(large, 1, axis=1).reshape(-1), start)[:, :1]

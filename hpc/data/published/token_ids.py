@@ -55,7 +55,7 @@ def read_tokens(
         for name, paths in shards_by_split(files).items()
     }
     sizes = {name: sum(layout.tokens for layout in layouts[name]) for name in layouts}
-    is_large = sum(sizes.values()) > MAX_SMALL_TOKENS and not config.legacy_reader
+    is_large = sum(sizes.values()) > MAX_SMALL_TOKENS
     vocab_size = config.vocab_size or (outputs if is_large else None)
     splits = {name: JoinedTokens(layouts[name], vocab_size) for name in layouts}
     shards = [shard for split in splits.values() for shard in split.shards]

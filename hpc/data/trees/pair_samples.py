@@ -19,6 +19,7 @@ from structlearn.hpc.data.channels_first import to_channels_first
 from structlearn.hpc.data.custom.arrays import Array, image_to_array, to_array, to_input_tensor
 from structlearn.hpc.data.custom.masks import MaskCounts
 from structlearn.hpc.data.custom.target_encoding import TargetScan
+from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import InputConverter, LazySamples
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows, splitmix64
@@ -244,3 +245,11 @@ def _add_batch_axis(value: Any) -> Any:
     if hasattr(value, "getbands"):
         return image_to_array(value)[None]
     return value[None] if isinstance(value, Tensor | np.ndarray) else [value]
+
+
+def unmatched_classes(targets: Mapping[PartName, Array], part: PartName, classes: Tensor) -> Indices | None:
+    """Return `PairSamples.unmatched`: the ranks of a part's targets among those of training, whatever their names."""
+    train = targets["train"]
+    if train.dtype.kind == "U" or (classes == IGNORE_INDEX).any() or (train == IGNORE_INDEX).any():
+        return None
+    return np.searchsorted(np.unique(train), targets[part]).astype(np.int64)

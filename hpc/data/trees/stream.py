@@ -104,16 +104,11 @@ class UserStream:
         """Return the first samples of a pass."""
         return self.batcher.reader.call(lambda: [each for chunk in self.chunks(limit, number) for each in chunk])
 
-    def hash_samples(self, limit: int, number: int = 0, until: frozenset[int] = frozenset()) -> list[int]:
-        """Return a hash of each of the first samples of a pass. Stop after a chunk that has one of `until`."""
+    def hash_samples(self, limit: int, number: int = 0) -> list[int]:
+        """Return a hash of each of the first samples of a pass."""
 
         def read() -> list[int]:
-            keys = list[int]()
-            for chunk in self.chunks(limit, number):
-                keys += map(hash_tree, chunk)
-                if not until.isdisjoint(keys[-len(chunk) :]):
-                    break
-            return keys
+            return [hash_tree(sample) for chunk in self.chunks(limit, number) for sample in chunk]
 
         return self.batcher.reader.call(read)
 

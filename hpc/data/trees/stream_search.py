@@ -9,7 +9,7 @@ import numpy as np
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.trees.stream import StreamSamples, UserStream
 from structlearn.hpc.data.trees.stream_cursor import PassStart, StreamCursor
-from structlearn.hpc.data.trees.stream_policy import SCANNED_SAMPLES
+from structlearn.hpc.data.trees.stream_passes import SCANNED_SAMPLES
 from structlearn.hpc.data.trees.stream_split import MAX_COUNTED_SAMPLES, consecutive_indices
 from structlearn.hpc.data.trees.tree_hash import hash_tree
 from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples

@@ -14,7 +14,8 @@ from structlearn.hpc.data.stratified_sampling import Indices, Split
 from structlearn.hpc.data.train_test_split import Partition
 from structlearn.hpc.data.trees.stream import EpochRefusedError, StreamSamples, UserStream
 from structlearn.hpc.data.trees.stream_cursor import PassStart, StreamCursor
-from structlearn.hpc.data.trees.stream_policy import SCANNED_SAMPLES, FirstPass, StreamPolicy, compare_passes
+from structlearn.hpc.data.trees.stream_overlap import guard_stream, shuffles_and_augments
+from structlearn.hpc.data.trees.stream_passes import SCANNED_SAMPLES, FirstPass, compare_passes
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
 from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples
 from structlearn.hpc.runtime.errors import ConfigError
@@ -30,6 +31,10 @@ MAX_EVALUATION_BYTES: Final = 1 << 30
 HEAD_SAMPLES: Final = 256
 MIN_DISTINCT_SAMPLES: Final = 20
 """With fewer distinct samples, holding out all copies of some would leave a different problem to learn."""
+_FIXED_EPOCH_NOTE: Final = (
+    "data: set_epoch would shuffle held-out samples into training, so the stream stays at epoch 0, and the run "
+    "shuffles its later passes"
+)
 _UNREPEATED_TRAINING_NOTE: Final = (
     "data: the stream 'train' starts with other samples each time that it is read. Unless they follow from a seed, a "
     "resume is not exact, changed samples may go unnoticed, and ranks that shuffle differently share some samples of "
@@ -89,9 +94,7 @@ def read_evaluation_stream(stream: UserStream, count: int | None) -> tuple[TreeS
     return replace(kept, stream=stream, is_truncated=has_more), tuple(notes)
 
 
-def split_stream(
-    source: RawDataset, config: CustomData, seed: int, limits: ReadLimits, policy: StreamPolicy
-) -> Partition:
+def split_stream(source: RawDataset, config: CustomData, seed: int, limits: ReadLimits) -> Partition:
     """Hold out the parts that a training stream comes without, and find its length.
 
     Raises:
@@ -108,23 +111,13 @@ def split_stream(
         second = _hash_start(stream, 1)
     own: dict[PartName, Samples | None] = {"valid": source.valid if config.validation else None, "test": source.test}
     given = {name: part for name, part in own.items() if isinstance(part, TreeSamples)}
-    guarded = policy.guard(stream, given)
+    guarded = guard_stream(stream, given, SCANNED_SAMPLES)
     stream = guarded.stream
     held = _HeldOut({}, frozenset(), frozenset(), 0, None, ())
     if (config.validation and source.valid is None) or (config.test and source.test is None):
-        if first == again != second and policy.needs_fixed_epoch(stream):
+        if first == again != second and shuffles_and_augments(stream, SCANNED_SAMPLES):
             stream = replace(stream, fixed_epoch=0)  # the samples can then be held out by their index
-        held = _hold_out(
-            source,
-            stream,
-            config,
-            seed,
-            guarded.keys,
-            limits,
-            policy,
-            varies=first != second,
-            repeatable=first == again,
-        )
+        held = _hold_out(source, stream, config, seed, guarded.keys, limits, varies=first != second)
     length = _count_training_samples(stream, config, held._replace(dropped=held.dropped + guarded.dropped), limits)
     train = StreamSamples(
         stream, length, held.keys, held.indices, guarded.keys, config.train_size, repeatable=first == again
@@ -133,7 +126,8 @@ def split_stream(
     train, notes = replace(train, head=head, starts=starts), guarded.notes + held.notes
     if guarded.dropped:  # what is skipped depends on evaluation.samples, and the fingerprint must not
         train = replace(train, checksum=f"{first:016x}")
-    notes += policy.training_notes(train, given)
+    if stream.fixed_epoch is not None:
+        notes += (_FIXED_EPOCH_NOTE,)
     if not train.repeatable:
         notes += (_UNREPEATED_TRAINING_NOTE,)
     valid, test = (
@@ -172,10 +166,8 @@ def _hold_out(
     seed: int,
     taken: frozenset[int],
     limits: ReadLimits,
-    policy: StreamPolicy,
     *,
     varies: bool,
-    repeatable: bool,
 ) -> _HeldOut:
     """Draw validation and test samples from the first samples of pass 0 whose hashes are not `taken`.
 
@@ -203,8 +195,9 @@ def _hold_out(
 
     samples = reader.call(collect)
     held_keys = frozenset(hash_tree(each) for part in samples.values() for each in part if by_hash)
-    first = FirstPass(keys, held_keys, ended, repeatable)
-    recurrence = policy.find_recurrence(stream, first) if varies and by_hash else compare_passes(first, keys)
+    first = FirstPass(keys, held_keys, ended)
+    later = stream.hash_samples(SCANNED_SAMPLES + 1, 1) if varies and by_hash else keys
+    recurrence = compare_passes(first, later)
     recur = recurrence.hashes_recur and not recurrence.is_partly_augmented
     notes = [
         (
@@ -212,7 +205,6 @@ def _hold_out(
             f"{'' if ended else 'first '}{len(keys):,} samples of the stream"
         )
     ]
-    notes += recurrence.notes
     has_end = ended or limits.needs_length or stream.declared_length() is not None
     if varies and has_end and not recur and not (by_hash and recurrence.keeps_order):
         notes.append(

@@ -30,7 +30,7 @@ from structlearn.hpc.data.trees.batcher import Batcher, sole_input
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.stream import UserStream
-from structlearn.hpc.data.trees.stream_policy import SCANNED_SAMPLES
+from structlearn.hpc.data.trees.stream_passes import SCANNED_SAMPLES
 from structlearn.hpc.data.trees.tree_hash import split_sample
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
 from structlearn.hpc.runtime.errors import ConfigError
@@ -193,10 +193,6 @@ def _stored_classes(dataset: Any) -> Indices | None:
     return None
 
 
-class AmbiguousTargetsError(ConfigError):
-    """Raised for whole numbers that may be classes or quantities."""
-
-
 def number_classes(
     scans: Mapping[PartName, TargetScan],
     largest_token: int,
@@ -232,10 +228,10 @@ def number_classes(
     if 0 <= values[0] <= values[-1] < 2 * largest_token:  # they may be tokens too, such as the next word
         return None, notes
     if config.task == "auto" and _may_be_quantities(train, scans["train"].samples):
-        fault = describe_ambiguous_targets(scans, config)
+        fault = _describe_ambiguous_targets(scans, config)
         advice = "set data.task: classification, or regression"
         if not _may_be_classes(scans):
-            raise AmbiguousTargetsError(f"data.task: {fault}; {advice}")
+            raise ConfigError(f"data.task: {fault}; {advice}")
         notes = (f"data.task: {fault}. They are taken for classes, although most are distinct; {advice}",)
         is_numbered = train.min() <= _MAX_FIRST_CLASS  # other data will have the numbers in between
     else:
@@ -246,7 +242,7 @@ def number_classes(
     return values if can_renumber and not is_numbered else None, notes
 
 
-def describe_ambiguous_targets(scans: Mapping[PartName, TargetScan], config: CustomData) -> str:
+def _describe_ambiguous_targets(scans: Mapping[PartName, TargetScan], config: CustomData) -> str:
     """Say why the task cannot be told from the targets."""
     train = without_ignored(scans["train"].rows)
     return (

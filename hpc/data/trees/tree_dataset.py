@@ -9,8 +9,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn._compat.data.classes import unmatched_classes
-from structlearn._compat.data.targets import number_run_classes
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.channels_first import choose_channels, to_channels_first
 from structlearn.hpc.data.custom.arrays import check_parts_match, readable_by_numpy, to_array, to_input_tensor
@@ -29,7 +27,7 @@ from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.batcher import Batcher, given_targets, input_shape, sole_input, with_channels_first
-from structlearn.hpc.data.trees.pair_samples import PairSamples
+from structlearn.hpc.data.trees.pair_samples import PairSamples, unmatched_classes
 from structlearn.hpc.data.trees.part_collates import SOFT_LABELS_KEY, load_collate, with_part_collates
 from structlearn.hpc.data.trees.stream import StreamSamples, StreamStart, UserStream, is_stream
 from structlearn.hpc.data.trees.stream_split import ReadLimits, read_evaluation_stream
@@ -38,6 +36,7 @@ from structlearn.hpc.data.trees.targets import (
     TRIAL_SAMPLES,
     Part,
     declared_classes,
+    number_classes,
     pair_targets,
     read_batches,
     scan_pairs,
@@ -77,7 +76,7 @@ def read_trees(
             f"leave it out, or return a map-style Dataset"
         )
     reader = ReaderThreads(name, config.threads, limits.deadline_s)
-    seeds_own = _seeds_own_generators(config, prior) and not is_stream(datasets["train"])
+    seeds_own = _seeds_own_generators(config) and not is_stream(datasets["train"])
     batcher = Batcher(name, seed, reader, load_collate(config), seeds_own_generators=seeds_own)
     parts, notes, of_collate = _open_parts(config, datasets, batcher, limits)
     batcher = parts["train"].batcher
@@ -118,12 +117,11 @@ def read_pairs(
         RunError: a sample cannot be read, or the targets suit no task.
     """
     reader = ReaderThreads(name, config.threads, limits.deadline_s)
-    batcher = Batcher(name, seed, reader, is_pair=True, seeds_own_generators=_seeds_own_generators(config, prior))
+    batcher = Batcher(name, seed, reader, is_pair=True, seeds_own_generators=_seeds_own_generators(config))
     parts = {part: PairSamples.of(dataset, part, batcher) for part, dataset in datasets.items()}
     numbers = range(min(FINGERPRINT_SAMPLES, len(parts["train"])))
-    if prior.seeds_all_draws:
-        for samples in parts.values():
-            reader.detect_global_rng(partial(samples.read_pair, 0))
+    for samples in parts.values():
+        reader.detect_global_rng(partial(samples.read_pair, 0))
     first = batcher.reader.call(lambda: list(map(parts["train"].read_pair, numbers)))
     check_parts_match(batcher.reader.call(lambda: {part: parts[part].read_pair(0)[0] for part in parts}), name)
     channels = choose_channels(first[0][0].shape[1:], config.move_channels, prior.evaluated)
@@ -163,9 +161,9 @@ def read_pairs(
     return channels.recorded_in(RawDataset(parts["train"], valid, test, encoding.labels, task, encoding.notes, details))
 
 
-def _seeds_own_generators(config: CustomData, prior: PriorTraining) -> bool:
+def _seeds_own_generators(config: CustomData) -> bool:
     """Return whether the loader's threads seed them. Of several, one would do so while another draws."""
-    return prior.seeds_all_draws and config.threads == 1
+    return config.threads == 1
 
 
 def _with_encoding(parts: Mapping[PartName, PairSamples], encoding: TargetEncoding) -> dict[PartName, PairSamples]:
@@ -331,7 +329,7 @@ def _fit_encoding(
         if batcher.is_pair:
             inputs = (to_input_tensor(tensor, name) for tensor in inputs)
         token = max((largest_token(tensor) for tensor in inputs if tensor.dim() > 1), default=0)
-        values, doubts = number_run_classes(scans, token, config, prior, sizes_model=limits.sizes_model)
+        values, doubts = number_classes(scans, token, config, prior, sizes_model=limits.sizes_model)
         encoding = replace(encoding, notes=encoding.notes + doubts)
         if values is not None:
             return replace(encoding.with_classes(values), details={RENUMBERED_KEY: True}), scans

@@ -116,10 +116,20 @@ class CheckpointManager:
         run_id: identifies the configuration. Checkpoints of another one are refused, unless the run had it earlier.
         keep: how many of the newest complete checkpoints to keep.
         deadline_s: longest wait for the disk.
+        upgrade: returns a shared state in today's form, given it, its checkpoint's folder and its number of ranks.
     """
 
-    def __init__(self, folder: Path, comm: Ranks, run_id: str, keep: int, deadline_s: float = 600.0) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        comm: Ranks,
+        run_id: str,
+        keep: int,
+        deadline_s: float = 600.0,
+        upgrade: Callable[[Any, Path, int], Any] = lambda shared, _folder, _ranks: shared,
+    ) -> None:
         self._folder, self._comm, self._run_id, self._keep = folder, comm, run_id, keep
+        self._upgrade = upgrade
         self._writer = WriterThread(folder, deadline_s)
         self._pending: _PendingSave | None = None
         self._copies: dict[str, dict[str, Any]] = {}
@@ -288,7 +298,7 @@ class CheckpointManager:
             try:
                 manifest = _read_manifest(folder / MANIFEST_FILE)
                 self._check_run_id(manifest, folder)
-                return tensorfile.read_state(folder / SHARED_FILE, manifest["files"][SHARED_FILE], lazy), tuple(skipped)
+                return self._read_shared(folder, manifest, lazy), tuple(skipped)
             except DamagedFileError as error:
                 skipped.append(f"checkpoint {name} is passed over: {error}")
         if names:
@@ -423,7 +433,7 @@ class CheckpointManager:
             def read(rank: int) -> Mapping[str, Any]:
                 return tensorfile.open_state(folder / _rank_file(rank), files[_rank_file(rank)])
 
-            shared, own = tensorfile.read_state(folder / SHARED_FILE, files[SHARED_FILE], lazy), None
+            shared, own = self._read_shared(folder, manifest, lazy), None
             if before == self._comm.size:
                 name = _rank_file(self._comm.rank)
                 own = tensorfile.read_state(folder / name, files[name], lazy)
@@ -433,6 +443,10 @@ class CheckpointManager:
         except DamagedFileError as error:
             return None, str(error)
         return LoadedCheckpoint(manifest["step"], shared, own, before, read, run_id=manifest["run_id"]), None
+
+    def _read_shared(self, folder: Path, manifest: dict[str, Any], lazy: Collection[str]) -> Any:
+        stored = tensorfile.read_state(folder / SHARED_FILE, manifest["files"][SHARED_FILE], lazy)
+        return self._upgrade(stored, folder, manifest["world_size"])
 
     def _check_run_id(self, manifest: dict[str, Any], folder: Path) -> None:
         if manifest["run_id"] != self._run_id and not path_exists(self._folder / f"{manifest['run_id']}.yaml"):

@@ -11,12 +11,11 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from structlearn._compat.data.metadata import fingerprints_match, stored_split
 from structlearn.hpc import data
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
 from structlearn.hpc.config.sections.data_common import MeanStd
-from structlearn.hpc.data.dataset import DataSet
+from structlearn.hpc.data.dataset import DataSet, fingerprints_match
 from structlearn.hpc.data.loading.batch_loader import BatchLoader, order_name
 from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
@@ -27,14 +26,15 @@ from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights
 from structlearn.hpc.run_folder import INHERITED_FILE, SAMPLES_FILE
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.path_checks import path_exists
+from structlearn.migrations.data_description import upgrade_description
 
 _CONTINUES: Final = "model.weights: the order of {} continues, after {} (data.continue_order)"
 _UNKNOWN_END: Final = (
     "model.weights: {} does not say where its training ended, so its batches may come again; give its run's folder"
 )
 _OTHER_ORDER: Final = (
-    "model.weights: {} had another seed, other data or other splits (or data.legacy_reader), so this run begins its "
-    "own order. Any samples that the weights have seen may come again"
+    "model.weights: {} had another seed, other data or other splits, so this run begins its own order. Any "
+    "samples that the weights have seen may come again"
 )
 
 
@@ -49,7 +49,7 @@ def inherit_data_settings(pretrained: PretrainedWeights | None, config: DataConf
         return None
     history = sample_history(Path(pretrained.source), pretrained.about, pretrained.config, config)
     count = {} if history is None else {"samples": history.count}
-    about = {**pretrained.about, "split": {**pretrained.about.get("split", {}), **count}}
+    about = {**pretrained.about, "split": {**pretrained.about["split"], **count}}
     return PretrainedData(pretrained.source, about, history, pretrained.output_scaler)
 
 
@@ -67,8 +67,8 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
     """
     if old is not None and path_exists(source / SAMPLES_FILE):
         return load_history(source)
-    split = stored_split(about)
-    if split is None:
+    split = about["split"]
+    if "checksum" not in split:
         return None
     settings = {key: value for key, value in split["settings"].items() if hasattr(new, key)}
     candidates = [] if old is None else [old.data]
@@ -114,7 +114,7 @@ def continue_order(
     if position is not None:
         passes, samples = loader.position_after(0)
         return loader, _CONTINUES.format(pretrained.source, f"{samples:,} samples of pass {passes + 1}")
-    if pretrained.about.get("split", {}).get("checksum") == fingerprint:
+    if pretrained.about["split"].get("checksum") == fingerprint:
         if pretrained.stream:
             loader.load_state_dict(pretrained.stream, 0)
             place = f"{pretrained.stream['position']:,} samples of the stream"
@@ -181,7 +181,7 @@ def load_inheritance(run_dir: Path) -> PretrainedData | None:
         statistics = {key: torch.tensor(values, dtype=torch.float64) for key, values in facts["scaler"].items()}
         return PretrainedData(
             facts["source"],
-            facts["about"],
+            upgrade_description(facts["about"]),
             _history_from_arrays(arrays),
             TargetScaler(**statistics) if statistics else None,
         )

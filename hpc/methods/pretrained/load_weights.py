@@ -28,6 +28,7 @@ from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained.output_matching import OutputMatcher
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.migrations.data_description import upgrade_description
 from structlearn.models import MODELS
 from structlearn.models.layer_matching import LayerMatching
 from structlearn.models.torchvision_weights import COUNT, from_published
@@ -425,7 +426,8 @@ def _read_file_weights(given: str) -> PretrainedWeights:
         else tensors
     )
     exported = json.loads(about.get(METADATA_KEY, "{}"))
-    return PretrainedWeights(given, (trained, tensors), exported.get("data"), None, scaler, model=exported.get("model"))
+    data = upgrade_description(exported["data"]) if "data" in exported else None
+    return PretrainedWeights(given, (trained, tensors), data, None, scaler, model=exported.get("model"))
 
 
 def _merge_added_norms(current: Mapping[str, Tensor], tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -59,8 +59,8 @@ def inherit_widths(
 
 
 def _may_be_narrower(pretrained: PretrainedWeights) -> bool:
-    """Return whether units may have been removed. Up to 0.6.0, a run noted that only if it pruned to a size."""
-    return WIDTHS_KEY in (pretrained.about or {}) or (pretrained.config is not None and pretrained.config.removes_units)
+    """Return whether units may have been removed."""
+    return WIDTHS_KEY in (pretrained.about or {})
 
 
 def _narrower_widths(structure: Structure, trained: Mapping[str, Tensor]) -> dict[str, int]:

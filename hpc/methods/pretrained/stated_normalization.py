@@ -10,8 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.default_sets import active_rules
-from structlearn.hpc.config.derived_defaults import normalize_as_model_states
+from structlearn.hpc.config.derived_defaults import derive_defaults
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd, channel_problems, used_normalize
@@ -35,11 +34,10 @@ class _Statement(NamedTuple):
 
 def with_given_normalize(config: Config, data: DataConfig) -> DataConfig:
     """Return the data with numbers for `imagenet` where that is no default, so that it overrides ``model.weights``."""
-    is_active = normalize_as_model_states.__name__ in active_rules(config.defaults_version)
-    is_given = is_active and bool(normalize_as_model_states(config, ()))
-    if is_given and isinstance(data, ImageFolders) and data.normalize == "imagenet":
-        return replace(data, normalize=IMAGENET_MEAN_STD)
-    return data
+    if not isinstance(data, ImageFolders) or data.normalize != "imagenet":
+        return data
+    has_other_default = "data.normalize" in derive_defaults(config, given=())
+    return replace(data, normalize=IMAGENET_MEAN_STD) if has_other_default else data
 
 
 def normalize_for_model(

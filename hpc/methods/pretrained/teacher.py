@@ -11,15 +11,13 @@ import torch
 from torch import Tensor, nn
 
 from structlearn import methods
-from structlearn._compat.data.metadata import fingerprints_match
 from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.pretrained_checks import names_function
-from structlearn.hpc.config.default_sets import TEACHES_AS_SCORED
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_code import describe_user_error, load_user_object
 from structlearn.hpc.data.channels_first import MOVED_KEY
-from structlearn.hpc.data.dataset import DataSet
+from structlearn.hpc.data.dataset import DataSet, fingerprints_match
 from structlearn.hpc.data.image_preprocessing import ImageSteps
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
 from structlearn.hpc.data.standardization import TargetScaler
@@ -99,8 +97,6 @@ def _from_run(
         finished = load_finished_run(Path(given), plain=False)
     except (ConfigError, RunError) as error:
         raise ConfigError(f"{key}: {error}") from error
-    if not TEACHES_AS_SCORED.is_in(config.defaults_version):
-        finished = finished.without_regularizers()
     if mismatch := _data_mismatch(finished, dataset):
         raise ConfigError(f"{key}: {given} {mismatch}; give a teacher that was trained on data like this run's")
     inputs = _conversion(_input_scaling(dataset.metadata()), _input_scaling(finished.data))

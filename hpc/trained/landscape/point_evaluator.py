@@ -13,12 +13,11 @@ import torch
 from torch import Tensor, nn
 
 from structlearn import landscape
-from structlearn._compat.data.metadata import fingerprints_match
 from structlearn.folding.output_rescaling import fold_into_last_layer
 from structlearn.hpc import data
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.dataset import PartName, fingerprints_match
 from structlearn.hpc.data.image_preprocessing import STEPS_KEY
 from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.files.checkpoints.snapshot import view_state

@@ -233,12 +233,10 @@ def warns(folder, comm):
 
 
 def earlier_defaults(folder, comm):
-    values = {"defaults_version": 14}
-    found = run(folder / "converted", comm, values, 4)
-    expected = run(folder / "plain", comm, values | {"model": BASE["model"] | {"converts": False}}, 4)
+    """The correction applies to every set of defaults."""
+    found, expected = (run(folder / str(number), comm, {"defaults_version": number}, 4) for number in (14, 15))
     assert len({state_checksum(engine.components.model.state_dict()) for engine in (found, expected)}) == 1
-    assert len(warnings(folder / "converted")) == 1
-    assert not warnings(folder / "plain")
+    assert not warnings(folder / "14")
 
 
 def own_loop(_folder, comm):

@@ -35,7 +35,7 @@ def train(run, optimizer, epochs):
             run.loss(run.model(x[rows]), y[rows]).backward()
             optimizer.step()
             optimizer.zero_grad()
-        outputs = run.plain()(x).detach()
+        outputs = run.export_model()(x).detach()
         run.end_epoch(-nn.functional.cross_entropy(outputs, y).item())
     return outputs
 

@@ -32,7 +32,7 @@ def train(run, optimizer, epochs):
             run.loss(run.model(x[rows]), y[rows]).backward()
             optimizer.step()
             optimizer.zero_grad()
-        outputs = run.plain().eval()(x[:8]).detach()
+        outputs = run.export_model().eval()(x[:8]).detach()
         run.end_epoch(-nn.functional.cross_entropy(outputs, y[:8]).item())
     return outputs
 

@@ -39,7 +39,7 @@ def train(run, optimizer):
             run.loss(run.model(x[rows]), y[rows]).backward()
             optimizer.step()
             optimizer.zero_grad()
-        outputs = run.plain().eval()(x[128:]).detach()
+        outputs = run.export_model().eval()(x[128:]).detach()
         loss = nn.functional.cross_entropy(outputs, y[128:]).item()
         run.end_epoch(-loss, valid_loss=loss)
     return outputs

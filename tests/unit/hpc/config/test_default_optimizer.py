@@ -37,25 +37,25 @@ def test_a_run_without_an_optimizer_equals_one_that_names_auto(values):
 
 
 @pytest.mark.parametrize(
-    ("values", "reason"),
+    "values",
     [
-        ({"optimizer": {"clip_norm": 1.0}}, ""),
-        ({"schedule": {"warmup_steps": 5}}, ""),
-        ({"defaults_version": 10}, ""),
-        ({"ema": {}}, "ema"),
-        ({"swa": {}}, "swa"),
-        ({"record": {"smoothness_every": 5}}, "record.smoothness_every"),
-        ({"exchange": {"name": "persyn", "tau": 4, "momentum": "reset"}}, "exchange.momentum"),
-        ({"penalties": [{"name": "l1", "proximal": True}]}, "penalties.0.proximal"),
-        ({"pruning": {"name": "bn_lasso"}}, "pruning.proximal"),
-        ({"pruning": {"name": "norm"}}, "pruning.proximal"),
-        ({"regularizers": [{"name": "mine:Average"}]}, "regularizers.0"),
+        {"optimizer": {"clip_norm": 1.0}},
+        {"schedule": {"warmup_steps": 5}},
+        {"defaults_version": 10},
+        {"ema": {}},
+        {"swa": {}},
+        {"record": {"smoothness_every": 5}},
+        {"exchange": {"name": "persyn", "tau": 4, "momentum": "reset"}},
+        {"penalties": [{"name": "l1", "proximal": True}]},
+        {"pruning": {"name": "bn_lasso"}},
+        {"pruning": {"name": "norm"}},
+        {"regularizers": [{"name": "mine:Average"}]},
     ],
 )
-def test_an_earlier_set_gives_sgd_and_says_why(values, reason):
+def test_an_earlier_set_gives_sgd(values):
     config = resolve_config(values, 14)
     assert config.optimizer == resolve_config(values, 10).optimizer
-    assert describe_optimizer(config) == (f"sgd (the default with {reason})" if reason else "sgd")
+    assert config.optimizer.name == "sgd"
 
 
 def one_cycle(max_lr):

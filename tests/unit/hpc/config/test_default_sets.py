@@ -162,7 +162,7 @@ def test_a_sweep_stores_no_number_while_some_of_its_folders_are_unexplained(tmp_
 def test_a_begun_run_of_a_sweep_keeps_defaults_that_its_id_does_not_show(tmp_path):
     values = {"run_dir": str(tmp_path), "data": {"name": "images", "root": "birds"}, "optimizer": {"name": "sgd"}}
     begun, today = begin_run(values | {"defaults_version": 1}), resolve_config(values)
-    assert (begun.data.legacy_reader, begun.answer, today.data.legacy_reader) == (True, "last", False)
+    assert (begun.answer, today.answer) == ("last", "best")
     assert keep_begun_defaults(today, values, tmp_path) == begun
     assert keep_begun_defaults(today, values | {"answer": "best"}, tmp_path) == replace(begun, answer="best")
 

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.default_sets import LAST_UNNUMBERED
 from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run_config
@@ -35,7 +34,7 @@ def test_scaling_layers_train_with_the_rate_1(method: str) -> None:
         ({"optimizer": {"lr": 1}}, None),
         ({"optimizer": {"lr": 1}, "defaults_version": 14}, 1),
         ({"model": {"name": "mine:build"}}, 0.1),
-        ({"defaults_version": LAST_UNNUMBERED}, 1),
+        ({"defaults_version": 4}, 1),
         ({"pruning": {"name": "scalp", "init_std": 0.5}}, 0.5),
         ({"pruning": {"name": "scala", "batch_norm": False}}, None),
         ({"pruning": {"name": "scala", "batch_norm": False}, "model": {"norm": "batch"}}, 0.1),
@@ -140,7 +139,7 @@ def test_a_run_goes_on_with_the_defaults_that_it_began_with(tmp_path: Path) -> N
     # What an earlier version understood.
     understood = {"checkpoint": {"every_epochs": 1}, "pruning": {"name": "scala", "attention": False}}
     understood |= {"compute": {"backend": "mpi"}} | EARLIER_BUCKETS
-    earlier = validate_config(values | {"defaults_version": LAST_UNNUMBERED} | understood)
+    earlier = validate_config(values | {"defaults_version": 4} | understood)
     (tmp_path / CONFIG_FILE).write_text(yaml_without(earlier), encoding="utf-8")
     assert resolve_run_config(values).optimizer.name == "auto"  # nothing has been trained in the folder
     (tmp_path / RECORD_FILE).touch()

@@ -34,7 +34,6 @@ FREE = {
 }
 OF_IMAGES = {"data.root": "packed.h5", "data.threads": 3, "data.stage": "$HERE/copies", "data.prefetch": 5}
 OF_IMAGES |= {"data.workers": 1}
-OF_IMAGES |= {"data.legacy_reader": True}  # for JPEG files in class folders
 CONFIG = """
 run_dir: one
 seed: 5
@@ -71,7 +70,7 @@ def python(tmp_path: Path, environment: dict[str, str]) -> Callable[..., str]:
 
 
 def test_what_is_free_changes_no_number(tmp_path: Path, python: Callable[..., str]) -> None:
-    assert FREE.keys() | OF_IMAGES.keys() | {"answer", "defaults_version"} == NON_IDENTITY_KEYS | {
+    assert FREE.keys() | OF_IMAGES.keys() | {"answer", "defaults_version", "data.encoding"} == NON_IDENTITY_KEYS | {
         "data.root"
     }  # which of the same networks
     mnist(tmp_path / "here")

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from structlearn import methods
-from structlearn._compat.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS, compute_run_id, identity_differences, run_identity
+from structlearn.hpc.config.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.loading import (
     config_from_stored,
     config_json_schema,
@@ -197,11 +197,11 @@ FREE = {
     "compute.device_pointers": "never",
 }
 """Another value for each key that is free."""
-FREE_OF_IMAGES = {"data.legacy_reader": True, "data.threads": 3, "data.workers": 2, "data.stage": "$TMPDIR"}
+FREE_OF_IMAGES = {"data.threads": 3, "data.workers": 2, "data.stage": "$TMPDIR"}
 
 
 def test_where_and_how_a_run_is_kept_does_not_make_it_another() -> None:
-    assert FREE.keys() | FREE_OF_IMAGES.keys() == NON_IDENTITY_KEYS | {"data.root"}
+    assert FREE.keys() | FREE_OF_IMAGES.keys() | {"data.encoding"} == NON_IDENTITY_KEYS | {"data.root"}
     given = ["--data.name", "mnist", "--optimizer.name", "sgd"]
     here = load_config(None, given)
     values = flatten_keys(config_to_dict(here))

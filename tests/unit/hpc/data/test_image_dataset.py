@@ -118,8 +118,7 @@ def test_accumulated_batches_are_mixed_as_one_large_batch(folder, parts):
     large = feed(config(folder, augment=EVERYTHING), 1, 2).epoch_batches(1, start=1)
     expected = [pair for x, y in large for pair in zip(x.chunk(parts), y.chunk(parts), strict=True)]
     small = feed(config(folder, augment=EVERYTHING, batch_size=6 // parts), 1, 2)
-    torch.testing.assert_close(list(small.with_accumulation(parts, parts).epoch_batches(1, start=1)), expected)
-    assert not alike(small.with_accumulation(parts).epoch_batches(1, start=1), expected)  # as in a begun run
+    torch.testing.assert_close(list(small.with_accumulation(parts).epoch_batches(1, start=1)), expected)
 
 
 def test_images_grow():

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 import torch
 
-from structlearn._compat.run_states import ADDED_EPOCH_COLUMNS
 from structlearn.hpc.files import record as module
 from structlearn.hpc.files.record import COLUMNS, OPTIONAL_TABLES, Record, Table
 from structlearn.hpc.files.record_file import OPTIONAL_COLUMNS
@@ -119,7 +118,7 @@ def test_the_state_brings_back_every_row_exactly(rows):
 
 def test_a_state_of_an_earlier_version_lacks_columns_and_its_rows_have_nan_there():
     state = filled(2).state_dict()
-    added = (*OPTIONAL_COLUMNS["epochs"], *ADDED_EPOCH_COLUMNS)
+    added = OPTIONAL_COLUMNS["epochs"]
     for name in added:
         del state["epochs"][name]
     del state["exchange"]["steps_per_round"]

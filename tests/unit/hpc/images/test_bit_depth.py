@@ -113,11 +113,6 @@ def test_deep_test_images_beside_training_images_of_8_bits_are_reported(tmp_path
     assert "4095 as white" in data.load_dataset(settings(tmp_path), 0).notes[1]
 
 
-def test_the_legacy_reader_keeps_the_upper_byte(tmp_path):
-    values = (RAMP * 4000).astype(np.uint16)
-    assert (first_image(settings(write(tmp_path, values, "png"), legacy_reader=True)) == values >> 8).all()
-
-
 @pytest.mark.parametrize(("dtype", "ending"), [("uint16", "png"), ("float32", "tif"), ("int16", "tif")])
 def test_packing_to_a_smaller_size_keeps_the_values(tmp_path, dtype, ending):
     values = (RAMP * 4000).astype(dtype)

@@ -11,9 +11,9 @@ import h5py
 import numpy as np
 import pytest
 
-from structlearn._compat.data.metadata import fingerprints_match
 from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.data import load_dataset
+from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.images import content_hash
 from structlearn.hpc.images.content_hash import content_keys
 from structlearn.hpc.images.image_folder import ImageFolder

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from structlearn._compat.data.images import LEGACY_POLICY
 from structlearn.hpc.images.open_dataset import describe_listing, open_images
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -126,17 +125,6 @@ def test_unicode_forms_are_one_class(tmp_path):
         ("test/flan/1.jpg", 0),
         (f"test/{decomposed}/1.jpg", 1),
     ]
-
-
-def test_the_legacy_reader_lists_what_earlier_versions_did(tmp_path):
-    make(tmp_path, "train/", "Testing/", "train/cat/2.jfif", "train/cat/@eaDir/1.jpg")
-    listing = open_images(tmp_path, policy=LEGACY_POLICY).listing
-    assert list(map(listing.name, range(len(listing)))) == [
-        "train/cat/1.jpg",
-        "train/cat/@eaDir/1.jpg",
-        "train/dog/1.jpg",
-    ]
-    assert listing.skipped == {".jfif": 1}
 
 
 def test_the_description_names_classes_and_splits(tmp_path):

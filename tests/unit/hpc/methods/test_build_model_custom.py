@@ -216,7 +216,7 @@ def test_plain_keeps_switches_that_cannot_be_folded():
     x = torch.randn(9, 1, 8, 8)
     training = structlearn.prepare(layers(None, 10, "hooked"), structlearn.methods.shrinknets(), example=x)
     with pytest.warns(UserWarning, match="changes this model's outputs"):
-        plain = training.plain()
+        plain = training.export_model()
     torch.testing.assert_close(plain(x), training.model.eval()(x))
 
 

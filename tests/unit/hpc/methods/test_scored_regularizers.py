@@ -123,8 +123,8 @@ def test_a_custom_regularizer_is_scored_with_its_state(always, tmp_path, monkeyp
     assert ("Shrinker" in capfd.readouterr().err) == always
 
 
-@pytest.mark.parametrize(("keys", "draws"), [({}, True), ({"defaults_version": 14}, False)], ids=["new", "earlier"])
-def test_a_teacher_predicts_as_it_was_scored_in_new_runs(keys, draws, tmp_path, monkeypatch):
+@pytest.mark.parametrize("keys", [{}, {"defaults_version": 14}], ids=["new", "earlier"])
+def test_a_teacher_predicts_as_it_was_scored(keys, tmp_path, monkeypatch):
     first, x, teachers = tmp_path / "first", torch.randn(4, 1, 8, 8), []
     train(first)
     set_teacher = Distillation.set_teacher
@@ -135,9 +135,8 @@ def test_a_teacher_predicts_as_it_was_scored_in_new_runs(keys, draws, tmp_path, 
 
     monkeypatch.setattr(Distillation, "set_teacher", note_teacher)
     train(tmp_path / "second", regularizers=[{"name": "distill", "teacher": str(first)}], epochs=1, **keys)
-    expected = TrainedModel(first, torch.device("cpu")).model if draws else structlearn.load(first)
+    expected = TrainedModel(first, torch.device("cpu")).model
     torch.testing.assert_close(teachers[0].cpu()(x), expected(x))
-    assert draws or teachers[0].state_dict().keys() == expected.state_dict().keys()  # a resume compares their checksum
 
 
 def test_a_variational_teacher_in_a_loop_averages_over_draws():

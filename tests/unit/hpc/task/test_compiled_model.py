@@ -211,9 +211,9 @@ def test_auto_counts_the_rows_of_an_uncompiled_run_and_trains_as_that(case):
     assert compiled.components.optimizer.rows == plain.components.optimizer.rows < 1024
 
 
-@pytest.mark.parametrize(("defaults", "rows"), [({}, 12), ({"defaults_version": 13}, 1024)], ids=["new", "begun"])
-def test_counting_takes_no_uncompiled_step_or_second_graph_and_a_begun_study_does_without(defaults, rows, graphs):
+@pytest.mark.parametrize("defaults", [{}, {"defaults_version": 13}], ids=["new", "begun"])
+def test_counting_takes_no_uncompiled_step_or_second_graph(defaults, graphs):
     engine = start("run", LLAMA | AUTO | defaults)
     finish(engine)
     steps = [call.graph for call in graphs if call.trains]
-    assert (len(steps), len(set(steps)), engine.components.optimizer.rows) == (4, 1, rows)
+    assert (len(steps), len(set(steps)), engine.components.optimizer.rows) == (4, 1, 12)

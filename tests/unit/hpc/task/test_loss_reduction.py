@@ -334,7 +334,7 @@ def test_a_run_warns_of_a_loss_that_does_not_decompose_and_records_its_squared_e
     assert summary["test_loss"] < 0.45
 
 
-def test_a_run_of_an_earlier_version_keeps_averaging_a_sum_over_its_batches(train, tmp_path):
+def test_a_run_without_its_list_of_samples_still_sums_over_all_of_them(train, tmp_path):
     sections = {"loss": {"name": "torch.nn:CrossEntropyLoss", "reduction": "sum"}, "evaluation": {"batch_size": 10}}
     sections["data"] = {"name": "reduced:rare", "validation": 0.25}
     train("a", epochs=1, **sections)
@@ -343,7 +343,7 @@ def test_a_run_of_an_earlier_version_keeps_averaging_a_sum_over_its_batches(trai
     with h5py.File("a/record.h5") as file:
         per_sample = file["epochs/valid_loss"][()] / file["epochs/valid_task_loss"][()]
     assert per_sample[0] > 200
-    assert per_sample[1] == pytest.approx(10, rel=0.02)
+    assert per_sample[1] == pytest.approx(per_sample[0], rel=0.02)
 
 
 def test_binary_cross_entropy_gets_the_labels_as_given(train):

@@ -43,14 +43,11 @@ def engine_of(given, stop=None):
     return engine
 
 
-@pytest.mark.parametrize("accumulate", [1, 3])
-def test_an_epoch_is_one_long_pass_at_each_place_of_the_text(accumulate, tmp_path):
-    """Up to set 13 of the defaults, accumulated batches continue each other too."""
-    earlier = {"defaults_version": 13} if accumulate > 1 else {}
-    engine = engine_of(values(tmp_path, accumulate=accumulate, **earlier))
+def test_an_epoch_is_one_long_pass_at_each_place_of_the_text(tmp_path):
+    engine = engine_of(values(tmp_path))
     model, feed = engine.components.model.eval(), engine.components.loader
     batches = list(feed.epoch_batches(1))
-    assert len(batches) == accumulate * feed.steps_per_epoch
+    assert len(batches) == feed.steps_per_epoch
     call = RecurrentState(model).wrap(model)
     x, y = (torch.cat(each, 1) for each in zip(*batches, strict=True))
     assert torch.equal(x[:, 1:], y[:, :-1])

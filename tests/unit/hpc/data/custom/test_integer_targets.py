@@ -96,13 +96,6 @@ def test_a_trained_model_keeps_its_classes_on_other_data(load_custom, user_modul
         read_dataset(config, 0, PriorTraining.for_evaluation(trained.metadata()))
 
 
-def test_a_begun_run_keeps_its_classes_and_says_if_they_are_prices(load_custom):
-    ids, prices = (load_custom(dicts(targets), legacy_reader=True) for targets in (IDS, PRICES))
-    assert (ids.outputs, ids.notes) == (1001, ())
-    assert prices.outputs == PRICES.max() + 1
-    assert "start again in a new run_dir" in prices.notes[0]
-
-
 @pytest.mark.parametrize("form", ["dicts", "columns", "tuples", "stream of dicts"])
 @pytest.mark.parametrize(
     ("targets", "outputs"),

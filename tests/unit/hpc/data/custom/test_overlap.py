@@ -3,7 +3,6 @@
 import random
 from itertools import islice
 
-import numpy as np
 import pytest
 import torch
 from devices import DEVICE
@@ -194,13 +193,13 @@ class FourSamples(Cut):
 
 
 @pytest.mark.parametrize("kind", [Generated, FourSamples, Unshuffled])
-def test_streams_without_a_leak_are_read_as_before(load_custom, kind):
+def test_streams_without_a_leak_lose_no_sample(load_custom, kind):
     parts = {
         name: kind(start, start + 40, by_epoch=True) for name, start in (("train", 0), ("valid", 40), ("test", 80))
     }
-    new, old = load_custom(parts), load_custom(parts, legacy_reader=True)
-    assert (new.notes, old.notes, new.fingerprint()) == ((), (), old.fingerprint())
-    assert held_and_trained(new) == held_and_trained(old)
+    dataset = load_custom(parts)
+    assert dataset.notes == ()
+    assert [len(set(each)) for each in held_and_trained(dataset)] == [80, 40]
 
 
 class Subsample(Cut):
@@ -294,11 +293,3 @@ def test_an_unseeded_split_is_the_same_in_every_call_or_changes_the_fingerprint(
     torch.rand(1)
     assert load_custom(lambda: split(torch.default_generator)).fingerprint() == first
     assert len({load_custom(split(torch.Generator().manual_seed(seed))).fingerprint() for seed in (1, 2)}) == 2
-
-
-@pytest.mark.parametrize("make", [STREAMS["set_epoch"], lambda: overlapping(CUTS["arrays"])])
-def test_a_begun_run_keeps_its_leak_and_says_so(load_custom, make):
-    dataset = load_custom(make, legacy_reader=True)
-    assert np.isin(*map(list, held_and_trained(dataset))).any()
-    assert "the parts overlap" in dataset.notes[0]
-    assert "start again in a new run_dir" in dataset.notes[0]

@@ -45,7 +45,6 @@ class Stream(IterableDataset[Any]):
 def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("SCANNED", 100), ("HEAD", 8), ("MAX_COUNTED", 500), ("MAX_EVALUATION", 50)):
         monkeypatch.setattr(stream_split, f"{name}_SAMPLES", value)
-    monkeypatch.setattr("structlearn.hpc.data.trees.stream_policy.SCANNED_SAMPLES", 100)
     monkeypatch.setattr("structlearn.hpc.data.trees.stream_cursor.BOOKMARK_SAMPLES", 10)
 
 

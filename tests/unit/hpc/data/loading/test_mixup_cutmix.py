@@ -86,12 +86,6 @@ def test_cutmix_centers_its_box_anywhere_and_clips_it():
     assert (boxes == [0, 1024, 0, 1024]).mean(0) == pytest.approx([1 / 3] * 4, abs=0.025)
 
 
-def test_the_cutmix_of_begun_runs_pastes_whole_squares():
-    shares, boxes = pasted_shares(BatchMixer(ImageAugment(cutmix=1.0), 5, clips_cutmix=False))
-    assert shares.mean() == pytest.approx(1 / 2, abs=0.015)
-    assert (boxes[:, 1] - boxes[:, 0] == boxes[:, 3] - boxes[:, 2]).all()
-
-
 def test_with_both_chance_decides_for_each_image():
     both = mixing(mixup=1.0, cutmix=1.0)
     changes = both.draw(CHANCE.random((2000, MIXING_DRAWS)), 32)

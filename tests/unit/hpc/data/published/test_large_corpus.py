@@ -119,8 +119,6 @@ def test_a_wrong_id_is_reported_when_it_is_read(corpus):
     train = load(corpus).train
     with pytest.raises(RunError, match=r"train_1\.bin: token 2,000 is 300"):
         train[torch.tensor([3, (SHARD + UNSAMPLED) // 7])]
-    with pytest.raises(RunError, match=r"train_1\.bin: token 2,000 is 300"):
-        load(corpus, legacy_reader=True)
 
 
 def test_the_fingerprint_survives_a_copy_and_sees_changed_files(corpus, tmp_path):
@@ -140,17 +138,6 @@ def test_the_fingerprint_survives_a_copy_and_sees_changed_files(corpus, tmp_path
         lambda path: path.rename(path.with_name("train_9.bin")),
     ]
     assert len(set(map(after, changes))) == len(changes)
-
-
-def test_the_legacy_reader_keeps_the_fingerprint_and_the_order(corpus, monkeypatch):
-    def begin(**keys):
-        data = load(corpus, **keys)
-        loader = build_loader(data, section(corpus, **keys), CPU, seed=0, rank=0, world_size=1)
-        return data.fingerprint(), loader.first_batch()[0].tolist()
-
-    legacy = begin(legacy_reader=True)
-    monkeypatch.setattr(token_ids, "MAX_SMALL_TOKENS", 1 << 26)
-    assert begin() == legacy
 
 
 @pytest.mark.parametrize("limit", [0, 100])

@@ -17,7 +17,7 @@ from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.python_values import convert_argument
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_input import normalize_input
-from structlearn.hpc.data import PriorTraining, build_loader, load_dataset
+from structlearn.hpc.data import build_loader, load_dataset
 from structlearn.hpc.runtime.errors import ConfigError, ReadTimeoutError, RunError
 from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS
 
@@ -134,12 +134,6 @@ def test_the_number_of_workers_changes_no_batch_of_pairs(open_loader, form, work
     assert_same(batches, all_batches(open_loader(section(form))))
     own_draws = torch.cat([inputs[:, 3] for inputs, _ in batches])
     assert len(own_draws.unique()) == len(own_draws)
-
-
-def test_workers_give_a_stored_run_the_draws_of_torch_that_it_had(open_loader):
-    prior = PriorTraining(seeds_all_draws=False)
-    old, new = (all_batches(open_loader(section("reseeding", workers=n), prior=prior)) for n in (0, 1))
-    assert_same([inputs[:, :3] for inputs, _ in new], [inputs[:, :3] for inputs, _ in old])
 
 
 def test_a_worker_rounds_a_large_sum_as_a_rank_with_several_threads_does(open_loader):

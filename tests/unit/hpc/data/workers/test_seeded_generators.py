@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import ConcatDataset
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data import PriorTraining, load_dataset
+from structlearn.hpc.data import load_dataset
 from structlearn.hpc.data.reading.own_generators import find_own_generators, seed_own_generators
 from structlearn.hpc.data.reading.sample_generators import SampleGenerators
 
@@ -173,14 +173,6 @@ def test_several_threads_leave_the_generator_to_a_dataset_that_may_seed_it_under
     drawn = inputs(open_loader(section("python", threads=2)))[:, 0]
     generator = random.Random(7)
     assert set(drawn.tolist()) <= {float(np.float32(0.5) + np.float32(generator.random())) for _ in range(500)}
-
-
-def test_a_stored_run_leaves_the_generator_to_itself(write_module, open_loader):
-    write_module(LAB)
-    drawn = inputs(open_loader(section("python"), prior=PriorTraining(seeds_all_draws=False)))[:, 0]
-    generator = random.Random(7)
-    sequence = torch.tensor([np.float32(0.5) + np.float32(generator.random()) for _ in range(500)])
-    assert any(torch.equal(window, drawn) for window in sequence.unfold(0, 16, 1))
 
 
 def test_annotations_do_not_lead_to_the_generators_of_a_constructor():

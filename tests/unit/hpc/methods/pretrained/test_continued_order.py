@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 import torch
 
-from structlearn._compat.data.metadata import stored_order_position
 from structlearn.hpc.callbacks.callback import Callback
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_config
@@ -121,13 +120,6 @@ def test_earlier_sets_of_defaults_keep_their_order_and_their_scored_samples():
     values = {"data": {"name": "tokens", "root": "a"}, "model": {"name": "gpt", "weights": "b"}}
     values |= {"evaluation": {"samples": 5}, "optimizer": {"name": "sgd"}, "monitor": "valid_loss"}
     old, new = resolve_config(values, 12), resolve_config(values, 13)
-    assert (old.data.continue_order, old.data.legacy_reader, old.evaluation.subset) == (False, True, "random")
-    assert (new.data.continue_order, new.data.legacy_reader, new.evaluation.subset) == (True, False, "first")
+    assert (old.data.continue_order, old.evaluation.subset) == (False, "random")
+    assert (new.data.continue_order, new.evaluation.subset) == (True, "first")
     assert compute_run_id(old) != compute_run_id(new)
-
-
-def test_the_position_of_an_earlier_release_follows_from_its_steps():
-    shared = {"place": {"epoch": 3, "step": 30}, "epoch_steps": 20}
-    in_steps = resolve_config({"steps": 30, "accumulate": 3, "evaluation": {"every_steps": 10}})
-    assert stored_order_position(in_steps, shared) == [0, 30 * 2 * 3 * 32]
-    assert stored_order_position(resolve_config({"epochs": 3}), shared) == [3, 0]

@@ -174,9 +174,9 @@ def test_a_model_that_is_given_as_an_object_states_its_numbers_too():
     assert np.ravel(TrainedModel(Path("run")).about["std"]).tolist() == [127.5] * 3
 
 
-@pytest.mark.parametrize(("version", "clips"), [(14, False), (15, True)])
-def test_cutmix_follows_the_runs_set_of_defaults(version, clips):
+@pytest.mark.parametrize("version", [14, 15])
+def test_cutmix_clips_its_boxes_under_every_set_of_defaults(version):
     loader = build(data=IMAGES | {"size": 32, "augment": {"cutmix": 1e6}}, defaults_version=version).loader
     shares = torch.cat([targets for epoch in range(3) for _, targets in loader.epoch_batches(epoch)])
     pasted = shares.min(1).values
-    assert bool(((pasted > 0) & (pasted < 0.4)).any()) == clips  # a whole box covers half of the image
+    assert ((pasted > 0) & (pasted < 0.4)).any()  # a whole box covers half of the image

@@ -1,0 +1,103 @@
+"""The corrections that a run meets when it resumes from the checkpoint of an earlier release.
+
+A correction applies to every run. A run that began without it says so once, and records it in /changes.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+
+class BegunRun(NamedTuple):
+    """What decides whether a correction matters for a run.
+
+    Attributes:
+        config: its configuration, with every key.
+        data: the description of its data.
+        ranks: the number of ranks that wrote its checkpoint.
+    """
+
+    config: Mapping[str, Any]
+    data: Mapping[str, Any]
+    ranks: int
+
+
+class Correction(NamedTuple):
+    """A change of what a configuration does.
+
+    Attributes:
+        first_set: the first set of defaults whose runs had it from their start.
+        text: what has changed, as the rest of a sentence that begins with "structlearn".
+        concerns: returns whether it may matter for a run.
+    """
+
+    first_set: int
+    text: str
+    concerns: Callable[[BegunRun], bool]
+
+
+def _has_custom_data(run: BegunRun) -> bool:
+    return ":" in run.config["data"]["name"]
+
+
+def _has_custom_loss(run: BegunRun) -> bool:
+    return run.config["loss"] is not None
+
+
+def _augments_with(run: BegunRun, key: str) -> bool:
+    return bool(run.config["data"].get("augment", {}).get(key))
+
+
+def _compiles_auto(run: BegunRun) -> bool:
+    return bool(run.config["compute"]["compile"]) and run.config["optimizer"]["name"] == "auto"
+
+
+def _joins_accumulated_batches(run: BegunRun) -> bool:
+    mixes = _augments_with(run, "mixup") or _augments_with(run, "cutmix")
+    merges_units = run.config["pruning"]["name"] == "budget"
+    return run.config["accumulate"] > 1 and (mixes or merges_units or bool(run.config["data"].get("carry")))
+
+
+def _caps_alrao(run: BegunRun) -> bool:
+    optimizer = run.config["optimizer"]
+    return optimizer["name"].startswith("alrao") and optimizer["clip_units"] is not None
+
+
+def _scales_for_many_outputs(run: BegunRun) -> bool:
+    pruning = run.config["pruning"]
+    return pruning["name"] in {"scala", "scalp"} and pruning["init_std"] != 1 and run.data["outputs"] > 10
+
+
+def _may_synchronize_batch_norm(run: BegunRun) -> bool:
+    return run.ranks > 1 and ":" in run.config["model"]["name"] and run.config["exchange"]["name"] in {"sync", "auto"}
+
+
+def _has_teacher(run: BegunRun) -> bool:
+    return any(section["name"] == "distill" for section in run.config["regularizers"])
+
+
+def _has_cutmix(run: BegunRun) -> bool:
+    return _augments_with(run, "cutmix")
+
+
+CORRECTIONS: Final = (
+    Correction(
+        6,
+        "now sums a summed loss over all samples, and no longer averages it over batches; if the run has such a loss, "
+        "its earlier epochs look better than they are, so give answer: last",
+        _has_custom_loss,
+    ),
+    Correction(14, "now lets auto choose the same rates with and without compute.compile", _compiles_auto),
+    Correction(14, "now treats the batches of accumulate as one large batch", _joins_accumulated_batches),
+    Correction(15, "now caps Alrao's steps by the true fan-in of each layer", _caps_alrao),
+    Correction(15, "now adapts the scaled layers of a new model to its many outputs", _scales_for_many_outputs),
+    Correction(15, "now synchronizes any SyncBatchNorm of the model under sync", _may_synchronize_batch_norm),
+    Correction(15, "now lets a teacher with variational predict as it was scored", _has_teacher),
+    Correction(15, "now draws the boxes of CutMix as published", _has_cutmix),
+    Correction(15, "now seeds any generators that the data set owns, for each sample", _has_custom_data),
+)
+
+
+def find_corrections(run: BegunRun) -> list[str]:
+    """Return the texts of the corrections that a run has trained without, and that may matter for it."""
+    later = (each for each in CORRECTIONS if each.first_set > run.config["defaults_version"])
+    return [each.text for each in later if each.concerns(run)]
