@@ -89,7 +89,7 @@ def removal(rounds: int) -> Iterator[str]:
         plain = stepping(structlearn.prepare(net), batch, times)
         for share in (0.99, 0.999) if times == 1 else (0.97, 0.99):
             run = structlearn.prepare(net, methods.snip(share=share), batches=[batch])
-            dense = run.plain().train()
+            dense = run.export_model().train()
             for layer in prunable_layers(dense).values():
                 layer.module.reset_parameters()
             sides = {"cut": stepping(run, batch, times), "dense": stepping(structlearn.prepare(dense), batch, times)}

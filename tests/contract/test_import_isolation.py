@@ -59,7 +59,7 @@ def modules_of(*packages: str) -> list[str]:
 
 def methods(names: set[str]) -> set[str]:
     """Of the modules, those that a network is trained with: structlearn without options and the rest of the house."""
-    rest = {"hpc", "jobs", "analysis", "methods", "training", "migrations", "huggingface", "lightning"}
+    rest = {"hpc", "jobs", "analysis", "methods", "training", "migrations", "tuning_loader", "huggingface", "lightning"}
     names = names - OPTIONS - LABELS
     return {name for name in names if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 
@@ -131,7 +131,7 @@ def test_structlearn_waits_with_torch_until_a_method_is_asked_for() -> None:
 def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
     loaded = loaded_by("structlearn", *methods(set(modules_of("structlearn"))))
     assert "torch" in loaded
-    ours = {name for name in loaded if name.startswith("structlearn.") and name.split(".")[1] != "_compat"}
+    ours = {name for name in loaded if name.startswith("structlearn.") and name.split(".")[1] != "migrations"}
     assert ours == {*methods(loaded), *OPTIONS}
     assert not loaded & {"mpi4py", "h5py", "pydantic", "yaml", "typer"}
 

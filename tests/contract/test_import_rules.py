@@ -80,6 +80,12 @@ PLANTED = {
     "commands and jobs ask the plan, and only the listed ones import a search": [
         ("jobs/commands/retry.py", "import structlearn.jobs.sweep.search.halving.state"),
     ],
+    "only the loader of a format calls its migration": [
+        ("hpc/recovery/resume.py", "import structlearn.migrations.checkpoint"),
+    ],
+    "a migration converts plain data": [
+        ("structlearn/migrations/gossip_state.py", "import torch"),
+    ],
     "nothing imports pickle or an HTTP client": [
         ("hpc/files/record.py", "import pickle"),
     ],

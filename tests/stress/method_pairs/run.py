@@ -129,7 +129,7 @@ def train(chosen: Sequence[Method], data: Digits, seed: int) -> dict[str, Any]:
             optimizer.step()
             optimizer.zero_grad()
         run.end_epoch(accuracy(run.model, data.valid))
-    plain = run.plain()
+    plain = run.export_model()
     return {
         "state": "done",
         "valid_accuracy": f"{accuracy(plain, data.valid):.4f}",

@@ -82,7 +82,7 @@ def test_processes_of_ddp_end_with_the_same_network(tmp_path, environment):
         "import os, runpy, sys, torch\n"
         "sys.path.insert(0, sys.argv[1])\n"
         "run = runpy.run_path(f'{sys.argv[1]}/loop_ddp.py')['run']\n"
-        "torch.save(run.plain().state_dict(), f'{sys.argv[2]}/{os.environ[\"RANK\"]}.pt')\n"
+        "torch.save(run.export_model().state_dict(), f'{sys.argv[2]}/{os.environ[\"RANK\"]}.pt')\n"
     )
     learnt(on_two_ranks(environment, body, tmp_path))
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))

@@ -92,7 +92,7 @@ def averaged(seed: int, epochs: int = 12) -> Iterator[Row]:
     for rate in ("constant", "cosine"):
         run = structlearn.prepare(network(seed, "batch"), m.swa(steps=600 * epochs), batches=first(10_000, BATCH))
         train(run, epochs, 0.05, decay=rate == "cosine")
-        for weights, model in {"last": run.model, "swa": run.plain()}.items():
+        for weights, model in {"last": run.model, "swa": run.export_model()}.items():
             yield {"rate": rate, "weights": weights, **scores(model), **scores(model, "train")}
 
 
@@ -101,17 +101,17 @@ def pruned(seed: int) -> Iterator[Row]:
     for dropout, methods in DROPOUTS.items():
         run = structlearn.prepare(network(seed), *methods)
         train(run, 4, 0.03)
-        dense = run.plain()
+        dense = run.export_model()
         cases = [("magnitude", "layer"), *((score, "global") for score in SCORES if not methods)]
         for (score, scope), share in product(cases, (0.0, *SHARES)):
             kind, count = SCORES[score]
             chosen = [kind(share=share, scope=scope, layers=HIDDEN, rescale=False)] if share else []
             sparse = structlearn.prepare(copy.deepcopy(dense), *chosen, batches=first(count, count), seed=seed)
             row = {"dropout": dropout, "score": score, "scope": scope, "share": share}
-            yield row | {"retrained": False} | scores(sparse.plain())
+            yield row | {"retrained": False} | scores(sparse.export_model())
             if scope == "global" and share in RETRAINED:
                 train(sparse, 1, 0.03)
-                yield row | {"retrained": True} | scores(sparse.plain())
+                yield row | {"retrained": True} | scores(sparse.export_model())
 
 
 def norms(seed: int) -> Iterator[Row]:
@@ -120,7 +120,7 @@ def norms(seed: int) -> Iterator[Row]:
     for norm, batch in product(kinds, (2, 8, 100)):
         run = structlearn.prepare(network(seed, norm))
         train(run, 2, 0.05 * batch / BATCH, batch=batch, size=10_000)
-        yield {"norm": norm, "batch": batch, **scores(run.plain())}
+        yield {"norm": norm, "batch": batch, **scores(run.export_model())}
 
 
 def main() -> None:

@@ -78,7 +78,7 @@ def test_standardized_targets_change_the_measure_of_a_custom_loss_only(loss, dif
 
 def test_a_sweep_that_began_with_standardized_targets_keeps_its_runs(sweep_file):
     sweep = {"name": "torch.nn:HuberLoss"}, {"seed": [0, 1]}
-    before = expansion.load_sweep(sweep_file(*sweep, standardize_targets=True, legacy_reader=True))  # as it was then
+    before = expansion.load_sweep(sweep_file(*sweep, standardize_targets=True))  # as it was then
     assert expansion.load_sweep(sweep_file(*sweep)).runs != before.runs
     for run in before.runs:
         (before.folder / run.id).mkdir(parents=True)

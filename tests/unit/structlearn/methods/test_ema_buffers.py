@@ -23,7 +23,7 @@ def test_constants_keep_their_bits_and_spectral_norms_fit_the_averaged_weights(m
         run.loss(run.model(INPUTS), CLASSES).backward()
         optimizer.step()
         optimizer.zero_grad()
-    averaged = run.plain()
+    averaged = run.export_model()
     assert_constants(averaged.state_dict())
     assert_normalized(averaged.state_dict())
     torch.testing.assert_close(torch.linalg.matrix_norm(averaged.second.weight, 2), torch.tensor(1.0))
@@ -66,7 +66,7 @@ def test_a_slow_average_is_that_of_exact_arithmetic_in_any_dtype(dtype):
     values, expected = [unit] * 1500 + [1.25 * unit] * 200, 0.0
     for steps, value in enumerate(values, 1):
         expected += (value - expected) * (1 - min(0.999, steps / (steps + 9)))
-    plain = averaged_over(values, dtype, m.ema(decay=0.999)).plain()
+    plain = averaged_over(values, dtype, m.ema(decay=0.999)).export_model()
     tolerance = {torch.float64: 1e-13, torch.complex64: 1e-5}.get(dtype, 0.0)
     for found in plain.weight, plain.twin, plain.statistic:
         torch.testing.assert_close(found, torch.full((2,), expected, dtype=dtype), rtol=tolerance, atol=0)
@@ -80,8 +80,8 @@ def test_the_state_of_an_earlier_version_loads_with_its_spoilt_constants_and_tie
     spoilt = {"twin": narrow["weight"], "statistic": torch.full((2,), torch.nan)}
     resumed.model.statistic.fill_(-torch.inf)
     resumed.acting[0].load_state_dict({"values": narrow | spoilt, "steps": 2})
-    assert resumed.plain().weight.equal(narrow["weight"])
-    assert resumed.plain().statistic.tolist() == [-torch.inf] * 2
+    assert resumed.export_model().weight.equal(narrow["weight"])
+    assert resumed.export_model().statistic.tolist() == [-torch.inf] * 2
 
 
 def test_batch_norm_statistics_in_bfloat16_count_late_batches_too():
@@ -98,7 +98,7 @@ def test_swa_leaves_a_batch_norm_alone_that_is_frozen_after_the_mean_has_begun()
         run.loss(run.model(INPUTS), CLASSES).backward()
         optimizer.step()
         run.model[1].eval()
-    assert run.plain()[1].running_mean.equal(run.model[1].running_mean)
+    assert run.export_model()[1].running_mean.equal(run.model[1].running_mean)
 
 
 def test_an_average_that_was_stored_under_the_keys_of_a_wrapped_state_dict_is_loaded():
@@ -107,4 +107,4 @@ def test_an_average_that_was_stored_under_the_keys_of_a_wrapped_state_dict_is_lo
     state = run.state_dict()
     state["acting"][0] = {"values": {key: value + 1 for key, value in state["model"].items()}, "steps": 5}
     run.load_state_dict(state)
-    torch.testing.assert_close(run.plain()[0].weight, run.model[0].weight + 1)
+    torch.testing.assert_close(run.export_model()[0].weight, run.model[0].weight + 1)

@@ -45,13 +45,13 @@ def test_proximal_steps_are_as_long_as_ever_where_nothing_is_clipped():
 def test_an_average_leaves_out_state_that_is_neither_parameter_nor_buffer():
     """REVE's basis is such state: it has no size before the first batch, and no mean."""
     run = trained(m.ema(), m.reve(), steps=3)
-    assert run.plain()(torch.randn(2, 6)).isfinite().all()
+    assert run.export_model()(torch.randn(2, 6)).isfinite().all()
 
 
 def test_alrao_adam_keeps_units_in_place_beside_a_penalty():
     """Adam moves a weight by its rate in each step, even if only a weak penalty pulls at it."""
     run = trained(m.alrao_adam(), m.bn_lasso_penalty(strength=1e-4), steps=20)
-    assert run.plain().get_parameter("1.weight").abs().max().item() < 5
+    assert run.export_model().get_parameter("1.weight").abs().max().item() < 5
 
 
 @pytest.mark.parametrize(

@@ -46,13 +46,13 @@ def test_it_is_torchs_mean_of_the_last_quarter_with_torchs_new_statistics():
     run, optimizer = prepared(m.swa(steps=20))
     theirs = AveragedModel(run.model)
     train(run, optimizer, range(15))
-    same(floats(run.plain()), floats(run.model))
+    same(floats(run.export_model()), floats(run.model))
     for step in range(15, 20):
         train(run, optimizer, [step])
         theirs.update_parameters(run.model)
     update_bn(BATCHES, theirs)
     own = copy.deepcopy(run.model.state_dict())
-    torch.testing.assert_close(floats(run.plain()), floats(theirs.module))
+    torch.testing.assert_close(floats(run.export_model()), floats(theirs.module))
     same(run.model.state_dict(), own)
 
 
@@ -63,16 +63,16 @@ def test_a_training_resumed_before_or_within_the_mean_has_the_same_bits(stop):
     train(*first, range(stop))
     second[0].load_state_dict(first[0].state_dict())
     train(*second, range(stop, 12))
-    same(second[0].plain().state_dict(), whole[0].plain().state_dict())
+    same(second[0].export_model().state_dict(), whole[0].export_model().state_dict())
 
 
 def test_the_mean_follows_a_cut():
     run, optimizer = prepared(m.swa(steps=4, start=0.0), m.bn_lasso(strength=0.0, threshold=0.5))
     train(run, optimizer, range(4))
-    before = run.plain()[0].weight
+    before = run.export_model()[0].weight
     run.model[1].weight.data[:3] = 0
     assert run.end_epoch(0.5).changed
-    same(run.plain()[0].weight, before[3:])
+    same(run.export_model()[0].weight, before[3:])
 
 
 def test_each_level_of_a_ticket_has_a_mean_of_its_own():
@@ -82,14 +82,14 @@ def test_each_level_of_a_ticket_has_a_mean_of_its_own():
     train(run, optimizer, range(3))
     third = run.model[0].weight.clone()
     train(run, optimizer, [3])
-    torch.testing.assert_close(run.plain()[0].weight, (third + run.model[0].weight) / 2)
+    torch.testing.assert_close(run.export_model()[0].weight, (third + run.model[0].weight) / 2)
 
 
 def test_a_frozen_batch_norm_keeps_its_statistics():
     run, optimizer = prepared(m.swa(steps=4), net=network(nn.BatchNorm1d(8).eval()))
     train(run, optimizer, range(4))
     run.model.eval()
-    plain = run.plain()
+    plain = run.export_model()
     same(plain[1].running_var, torch.ones(8))
     assert not torch.allclose(plain[2].running_var, run.model[2].running_var)
 

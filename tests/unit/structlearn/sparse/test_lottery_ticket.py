@@ -120,7 +120,7 @@ def test_statistics_averages_and_alrao_start_again():
     assert all(torch.equal(each, first.get_buffer(name)) for name, each in run.model.named_buffers())
     assert torch.equal(optimizer.param_groups[0]["rates"], rates)
     assert not optimizer.lost
-    assert alike(run.plain(), run.model.best())
+    assert alike(run.export_model(), run.model.best())
 
 
 def test_later_levels_start_from_the_weights_of_the_step_that_is_rewound_to():
@@ -158,7 +158,7 @@ def test_a_ticket_resumes_from_its_state_with_the_same_bits(beside):
         assert run.next_level()
         train(run, each)
     assert sum(whole.structure.widths.values()) < 40
-    assert alike(whole.plain(), resumed.plain())
+    assert alike(whole.export_model(), resumed.export_model())
     assert whole.sparsifier.levels == resumed.sparsifier.levels
 
 

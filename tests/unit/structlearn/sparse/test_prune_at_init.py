@@ -327,7 +327,7 @@ def test_masks_hold_beside_every_other_method(name):
     before = copy.deepcopy(run.model.state_dict())
     train(run, run.optimizer(), data)
     check_held(run, before)
-    plain = run.plain()
+    plain = run.export_model()
     assert sum(run.structure.widths.values()) < 40
     kept = sum(int(layer.weight.count_nonzero()) for layer in prunable_layers(plain).values())
     assert 0 < kept <= sum(run.sparsifier.levels[0].live.values())

@@ -82,14 +82,14 @@ def test_methods_train_a_network_that_takes_arguments_by_name(methods):
     run = structlearn.prepare(ByName(), *methods, example=BOTH)
     step(run, run.optimizer(), **BOTH)
     run.end_epoch(0.5)
-    assert run.plain()(**BOTH).shape == (5, 4)
+    assert run.export_model()(**BOTH).shape == (5, 4)
 
 
 def test_inputs_by_name_get_noise():
     net = ByName()
     run = structlearn.prepare(net, m.input_noise())
     assert not torch.equal(run.model(**BOTH), net(**BOTH))
-    assert torch.equal(run.plain().train()(**BOTH), net(**BOTH))
+    assert torch.equal(run.export_model().train()(**BOTH), net(**BOTH))
 
 
 def test_an_argument_that_is_no_batch_stays_whole_in_the_trial_cut():

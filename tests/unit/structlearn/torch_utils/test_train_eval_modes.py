@@ -93,7 +93,7 @@ def test_each_method_leaves_a_frozen_batch_norm_alone(method):
     run.loss(run.model(x), y).backward()
     optimizer.step()
     run.end_epoch(0.5)
-    assert not run.plain().training
+    assert not run.export_model().training
     frozen, trained = (run.model.get_submodule(f"model.{n}" if method.name == "alrao" else n) for n in "14")
     assert (frozen.training, int(frozen.num_batches_tracked)) == (False, 0)
     assert frozen.running_var.eq(4).all()

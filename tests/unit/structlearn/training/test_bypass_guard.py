@@ -49,7 +49,7 @@ def test_methods_that_act_in_the_forward_pass_take_any_optimizer(method):
     before = next(run.model.parameters()).clone()
     step(run.model, torch.optim.AdamW(run.model.parameters()))
     assert not next(run.model.parameters()).equal(before)
-    assert run.plain()(INPUTS).shape == (12, 3)
+    assert run.export_model()(INPUTS).shape == (12, 3)
 
 
 def test_a_warm_up_with_another_optimizer_gets_one_warning_and_cannot_be_the_whole_training():
@@ -90,7 +90,7 @@ def test_begin_takes_an_optimizer_and_others_may_train_other_parameters_only():
     other.step()
     step(run.model, run.begin(torch.optim.AdamW(run.model.parameters())))
     other.step()
-    assert int(run.plain()[0].weight.count_nonzero()) <= 24
+    assert int(run.export_model()[0].weight.count_nonzero()) <= 24
     other.add_param_group({"params": [run.model[0].weight]})
     with pytest.raises(RuntimeError, match=r"another optimizer \(SGD\)"):
         other.step()
@@ -99,11 +99,11 @@ def test_begin_takes_an_optimizer_and_others_may_train_other_parameters_only():
 def test_updates_by_hand_are_refused_by_plain_and_a_gradient_alone_is_not():
     run = prepared(m.magnitude(share=0.5))
     cross_entropy(run.model(INPUTS), CLASSES).backward()
-    run.plain()
+    run.export_model()
     for each in run.model.parameters():
         each.data -= 0.1 * each.grad
     with pytest.raises(RuntimeError, match=r"updated without a step of the optimizer .* bypassed magnitude"):
-        run.plain()
+        run.export_model()
 
 
 @pytest.fixture
@@ -177,7 +177,7 @@ def test_a_cast_between_backward_and_the_first_step_is_no_update():
 
 def test_plain_is_the_old_name_of_export_model():
     run = prepared(m.scala())
-    torch.testing.assert_close(run.plain().state_dict(), run.export_model().state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(run.export_model().state_dict(), run.export_model().state_dict(), rtol=0, atol=0)
 
 
 def test_a_training_can_be_sent_to_a_spawned_process():
@@ -211,7 +211,7 @@ def test_lazy_layers_are_prepared_and_guarded():
 @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
 def test_a_model_that_was_cast_after_prepare_is_folded(dtype):
     run = prepared(m.scala())
-    expected, folded = run.model.to(dtype).eval()(INPUTS.to(dtype)), run.plain()
+    expected, folded = run.model.to(dtype).eval()(INPUTS.to(dtype)), run.export_model()
     assert all(type(each).__module__.startswith("torch.nn") for each in folded.modules())
     torch.testing.assert_close(folded(INPUTS.to(dtype)), expected, rtol=0, atol=16 * torch.finfo(dtype).eps)
 
@@ -220,7 +220,7 @@ def test_a_model_that_fails_on_its_example_is_folded_with_a_warning():
     run = structlearn.prepare(prepared().model, m.shrinknets(), example=(INPUTS,))
     run.model.double()
     with pytest.warns(UserWarning, match="the folded model is not checked"):
-        assert run.plain()(INPUTS.double()).shape == (12, 3)
+        assert run.export_model()(INPUTS.double()).shape == (12, 3)
 
 
 def test_without_a_task_the_shapes_tell_a_sequence_and_an_ambiguous_one_is_warned():

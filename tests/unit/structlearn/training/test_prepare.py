@@ -238,7 +238,7 @@ def test_regularisers_and_the_average_follow_a_cut():
         steps(run, optimizer)
         changed.append(run.end_epoch(0.5).changed)
     assert any(changed)
-    plain = run.plain()
+    plain = run.export_model()
     assert [value.shape for value in plain.parameters()] == [value.shape for value in run.model.parameters()]
     assert plain(SAMPLES).isfinite().all()
 
@@ -440,7 +440,7 @@ def test_plain_networks_are_of_torch_alone_and_answer_as_the_trained_one():
     for methods in ([m.scala()], [m.shrinknets()], [m.maxmin(), m.shade()], [m.dropout(), m.weight_noise(), m.reve()]):
         run = prepared(*methods)
         steps(run, run.optimizer())
-        plain = run.plain()
+        plain = run.export_model()
         assert not [hook for each in plain.modules() for hook in (*each._forward_hooks, *each._forward_pre_hooks)]
         assert {type(each).__module__.partition(".")[0] for each in plain.modules()} <= {"torch", "structlearn"}
         assert not any(isinstance(each, scala.Scaled) for each in plain.modules())
@@ -458,7 +458,7 @@ def test_the_average_is_that_of_its_formula():
         optimizer.zero_grad()
         decay = min(0.5, number / (number + 9))
         average = decay * average + (1 - decay) * weights(run.model)
-    torch.testing.assert_close(weights(run.plain()), average)
+    torch.testing.assert_close(weights(run.export_model()), average)
 
 
 @pytest.mark.parametrize(
@@ -487,7 +487,7 @@ def test_a_training_that_goes_on_from_its_state_ends_bit_for_bit_alike(methods):
             steps(run, stepper)
             run.end_epoch(0.6)
     assert torch.equal(weights(whole.model), weights(again.model))
-    assert torch.equal(weights(whole.plain()), weights(again.plain()))
+    assert torch.equal(weights(whole.export_model()), weights(again.export_model()))
 
 
 def test_the_best_epoch_is_known_without_a_method_that_removes_units():
@@ -534,7 +534,7 @@ def test_a_training_goes_back_to_a_state_unless_units_are_gone_since():
     again.optimizer()
     for state in states:  # one cut after the other
         again.load_state_dict(state)
-    assert torch.equal(weights(again.plain()), weights(run.plain()))
+    assert torch.equal(weights(again.export_model()), weights(run.export_model()))
 
 
 def test_output_layers_that_are_dropped_leave_the_optimiser_and_all_methods():
@@ -557,7 +557,7 @@ def test_output_layers_that_are_dropped_leave_the_optimiser_and_all_methods():
     for run, stepper in ((whole, optimizer), (again, other)):
         set_rng_state(chance)
         steps(run, stepper, 2)
-    assert torch.equal(weights(whole.plain()), weights(again.plain()))
+    assert torch.equal(weights(whole.export_model()), weights(again.export_model()))
     with pytest.raises(ValueError, match="has removed output layers that the state has; prepare the model again"):
         whole.load_state_dict(full)
     with pytest.raises(ValueError, match="only alrao has several output layers"):
