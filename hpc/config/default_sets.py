@@ -146,6 +146,13 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("avoid_sgd_by_default"),
         Changed("sparsity.scope", before="global", names=("magnitude",)),
     ),
+    16: (
+        Changed("loss.align", before=True),
+        Derived("pass_inputs_to_custom_model"),
+        Derived("pass_targets_to_custom_loss"),
+        Derived("standardize_only_for_built_in_code"),
+        Derived("judge_by_custom_loss"),
+    ),
 }
 """What each set changed from the one before."""
 

@@ -369,6 +369,38 @@ def avoid_sgd_by_default(config: Config, given: Collection[str]) -> Mapping[str,
     return {"optimizer": chosen, **lr_scale_for_wide_scalp(replace_dotted_key(config, "optimizer", chosen), given)}
 
 
+@_rule
+def pass_inputs_to_custom_model(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Give a custom model the inputs of custom data as they are (`data.convert_inputs`, `data.move_channels`)."""
+    if not isinstance(config.model, CustomModel) or not isinstance(config.data, CustomData):
+        return {}
+    return {"data.convert_inputs": False, "data.move_channels": None}
+
+
+@_rule
+def pass_targets_to_custom_loss(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Give a custom `loss` or `task` the targets of custom data as they are (`data.convert_targets`)."""
+    data = config.data
+    if not isinstance(data, CustomData) or data.encode_targets or data.standardize_targets:
+        return {}
+    takes_them_as_given = config.task is not None or (config.loss is not None and not config.loss.align)
+    return {"data.convert_targets": False, "data.encode_targets": False} if takes_them_as_given else {}
+
+
+@_rule
+def standardize_only_for_built_in_code(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Leave a regression's targets as they are for a custom model, `loss` or `task` (`data.standardize_targets`)."""
+    is_custom = isinstance(config.model, CustomModel) or config.loss is not None or config.task is not None
+    return {STANDARDIZE_KEY: False} if is_custom and _may_be_regression(config) else {}
+
+
+@_rule
+def judge_by_custom_loss(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Select a model by its custom `loss` on the validation samples (`monitor`), and not by an accuracy."""
+    applies = config.monitor is None and config.data.validation > 0 and config.loss is not None
+    return {"monitor": Monitor(name="valid_loss")} if applies else {}
+
+
 def is_language_model(config: Config) -> bool:
     """Return whether the data or the model make it certain that a run trains a language model."""
     if config.data.facts.inputs == "tokens" or isinstance(config.model, Gpt | Llama):

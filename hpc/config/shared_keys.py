@@ -12,13 +12,23 @@ from typing import Any, Final
 
 from structlearn.arguments.python_source import parse_python
 from structlearn.arguments.signatures import read_signature
+from structlearn.hpc.config.sections.custom_code import Loss
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.sections.pruning import CustomPruning
 from structlearn.hpc.config.source_checksums import find_source_file
 
 SHARED_KEYS: Final[dict[type, tuple[str, ...]]] = {
-    CustomData: ("collate", "valid_collate", "test_collate", "workers", "partition"),
+    CustomData: (
+        "collate",
+        "valid_collate",
+        "test_collate",
+        "workers",
+        "partition",
+        "convert_inputs",
+        "convert_targets",
+    ),
+    Loss: ("align",),
     CustomOptimizer: ("closure", "create_graph"),
     CustomPruning: ("stopping_rule",),
 }

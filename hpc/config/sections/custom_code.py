@@ -12,7 +12,7 @@ from structlearn.hpc.config.sections.named_unions import name_to_section
 from structlearn.hpc.config.sections.src_layout import src_layout_advice
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, find_object, missing_object_message
 from structlearn.methods.options import IMPORT_PATH as IMPORT_PATH  # noqa: PLC0414
-from structlearn.methods.options import Text, section
+from structlearn.methods.options import Flag, Text, section
 
 
 @section
@@ -57,17 +57,26 @@ def missing_module_problem(key: str, import_path: str) -> str | None:
 
 @section
 class Loss(CustomSection):
-    """A custom loss, which is minimized and recorded in place of the task's. All keys but `name` are passed to it.
+    """A custom loss, which is minimized and recorded in place of the task's. Other keys than these are passed to it.
 
     A function is called as `function(outputs, targets, **keys)`. A class is constructed with the keys and then called
     with outputs and targets: `loss: {name: "torch.nn:CrossEntropyLoss", weight: [1, 24]}`. Either returns a scalar
     tensor. Alrao keeps its own loss.
 
-    Targets are class indices; regularizers and augmentations that change labels turn them into class probabilities. A
-    class that the loss ignores (`ignore_index`) is left out of the accuracy, too. Regression targets have the shape of
-    the outputs. They are passed as given unless `data.standardize_targets` is true (the default for torch's MSE and
-    L1); the recorded loss is then in standardized units. For several labels use `data.task: multilabel`: a regression
-    with `BCEWithLogitsLoss` has no accuracy, and predicts logits.
+    As in a plain loop, it gets whatever the model returns, and the targets as they were collated: a tuple's last entry,
+    or a dict's `labels`. Only regularizers and augmentations that change labels turn these into class probabilities.
+    Tables, images and texts have class numbers as targets, and a table's numbers have the shape (samples, targets). A
+    loss that is an `nn.Module` is in evaluation mode while it scores, and has its state in the checkpoint. Its
+    parameters are trained with the model's.
+
+    Its value on the validation samples selects the epoch, unless you give a `monitor`. The run scores the outputs too,
+    by an accuracy or by RMSE and R², only where it is certain what they mean:
+
+    - under torch's cross-entropy, NLL, binary cross-entropy, MSE, L1, smooth L1 and Huber losses;
+    - for the task that `data.task` or the kind of data states, if the outputs have its shape;
+    - if `metrics` or `monitor` asks for such a score.
+
+    A class that the loss ignores (`ignore_index`) is left out of the accuracy, too.
 
     At the start, the run calls the loss on trial batches to find its reduction:
 
@@ -77,7 +86,15 @@ class Loss(CustomSection):
     - **Any other loss** (Dice, RMSE, contrastive) is averaged over the batches of a step, with a warning. Evaluation
       computes it on all samples at once, on every rank. Beyond 16,384 samples (4,096 for a loss of pairs) or 2^24
       values in a tensor, it takes the mean over groups of that size.
+    - **A loss of several outputs** counts as a sum if it doubles with the batch, and else as a mean over the samples.
+      If it is neither, every rank scores all batches.
     """
+
+    align: Flag = False
+    """Give the loss outputs and targets as the built-in one gets them: only the `logits` or `out` of a dict or an
+    object, shifted by one position for a causal language model, and enlarged to the masks' size; one axis for a single
+    number; and for torch's cross-entropy, the positions of a sequence as samples. This also changes the default of
+    `data.convert_targets` to true."""
 
 
 @section

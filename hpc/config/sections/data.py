@@ -444,6 +444,10 @@ class CustomData(CustomSection, DataSection):
     """As for `tabular`: train a regression on targets with mean 0 and standard deviation 1. The default is then true,
     except with a custom `loss` other than torch's MSE and L1. Predictions and the built-in loss stay in the targets'
     units."""
+    convert_inputs: Flag = True
+    """Convert the inputs of pairs for a built-in model. The default is false for a custom model."""
+    convert_targets: Flag = True
+    """Convert the targets for the built-in loss. The default is false beside a custom `loss` or `task`."""
     encode_targets: Flag = False
     """Read the targets of dicts, streams and collated batches like those of pairs: classes may be text, gaps between
     their numbers are closed, `standardize_targets` applies, and values that the built-in loss cannot take are refused.
