@@ -12,7 +12,7 @@ from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.hpc.task.task_setup import check_signature, needs_trial_batch
+from structlearn.hpc.task.task_setup import check_signature, has_plain_loss, needs_trial_batch
 from structlearn.methods.method import Task
 from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.example_inputs import arguments_to_device
@@ -58,11 +58,16 @@ def check_model(config: Config, model: nn.Module, example: Batch, task: Task, ou
     failed = True
     for output in _trial_outputs(model, example[:size]):
         failed = False
-        if is_custom and (wrong := _describe_bad_output(output, size, task, outputs, free=config.loss is not None)):
+        if (
+            is_custom
+            and not has_plain_loss(config)
+            and (wrong := _describe_bad_output(output, size, task, outputs, free=config.loss is not None))
+        ):
             shape = ", ".join([*_LEADING_AXES[task], str(outputs)])
             raise ConfigError(
                 f"model.name: {config.model.name} returns {wrong}, but one tensor of the shape ({shape}) is "
-                f"needed; return that from its forward, alone or under `logits`"
+                f"needed; return that from its forward, alone or under `logits`, or give a loss that takes it"
+                + (". To number the classes from 0, set data.encode_targets: true" if task == "classification" else "")
             )
     return failed
 
@@ -126,6 +131,8 @@ def _describe_bad_output(output: Any, size: int, task: Task, outputs: int, *, fr
         return f"a {type(output).__name__} of {len(output)}"
     if not isinstance(output, Tensor):
         return f"an object of the type {type(output).__name__}"
+    if task == "regression" and output.dim() == 1:  # a single output may lack its axis
+        output = output[:, None]
     axes = len(_LEADING_AXES[task]) + 1
     fits = output.dim() >= 2 and len(output) == size and output.shape[-1] >= outputs
     if fits and (free or (output.shape[-1] == outputs if task == "regression" else output.dim() == axes)):

@@ -50,6 +50,8 @@ from structlearn.hpc.run_warnings import show_and_save
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
+from structlearn.hpc.task.plain_loss import LOSS_FACTS_KEY, LossFacts, RowLossTask, TreeLossTask
+from structlearn.hpc.task.plain_loss_setup import find_tree_reduction
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.supervised_setup import (
     adapt_to_data,
@@ -63,6 +65,7 @@ from structlearn.hpc.task.task_setup import (
     TaskData,
     build_task,
     check_model_takes,
+    has_plain_loss,
     needs_trial_batch,
 )
 from structlearn.regularizers.self_distillation import declare_trained_outputs
@@ -135,7 +138,7 @@ def build_run_model(
         failed, call, probe = _try_model(config, dataset, network, analysis, comm)
         for line in (*describe_modes(network), *(() if config.task else call.keyword_notes(network, example))):
             note(line)
-        output = None if config.loss is None or tried else example_output(network, example)
+        output = None if config.loss is None or tried or has_plain_loss(config) else example_output(network, example)
         inputs = call.inputs(analysis.shortened(example))
         widths.update(inherit_widths(config, network, inputs, pretrained, comm, analysis))
         plain.append(_PlainModel(probe, call, output, failed, load(network)))
@@ -165,23 +168,18 @@ def build_run_model(
         # The exchange comes later, since it may be chosen by timing a step.
         training.connect(RankProcesses(comm), lambda level, text: (warn if level >= logging.WARNING else notify)(text))
         begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, length, warn)
-    (probe, call, output, failed, _), about = plain[0], dataset.metadata() | widths
-    data = TaskData(
-        dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None, dataset.train.has_soft_labels
-    )
+    probe, call, about = plain[0].probe, plain[0].call, dataset.metadata() | widths
+    trial_batch = loader.first_batch if tried or has_plain_loss(config) else None
+    data = TaskData(dataset.task, dataset.outputs, deviation, trial_batch, dataset.train.has_soft_labels)
     as_forward = operator.call if training.shards is None else training.shards.call
     task = build_task(config, data, model, call, training.regularizers, note, as_forward)
     # A count may be drawn at random, as that of masked tokens.
     task.typical_count = comm.all_gather(task.typical_count, "try the task")[0] if tried else None
+    about |= _agree_on_loss(task, model, loader, min(config.data.batch_size, len(dataset.train)), comm)
     if isinstance(task, SupervisedTask):
-        if failed:
-            check_model_takes(config.model.name, task, model, loader.first_batch())
-        trial = trial_prediction(task, model, loader.first_batch()) if tried and config.loss else (output, None)
-        task = adapt_to_data(task, config, dataset, loader, trial, comm)
-        for text in (*batch_notes(task, dataset, loader), *loss_notes(task, config, dataset, comm.size)):
-            note(text)
+        task = _adapt_task(task, model, plain[0], config, dataset, loader, comm, note)
         about["constant"] = constant_scores(task, config, dataset, about["constant"])
-    elif config.task is not None:
+    elif config.task is not None or config.loss is not None:
         about["constant"] = {}  # the loss is not that of the data's targets
     indices = [] if config.sparsity is None else saliency_batch_indices(dataset, config.data.batch_size, config.seed)
     metrics = prepare_metrics(config, task, model, dataset, loader, comm, groups.within if groups else None)
@@ -190,6 +188,37 @@ def build_run_model(
         of_optimizer | model_choices(config.model, dataset.input_shape, training.methods)
         | method_choices(config, training) | score_choices(config, task, metrics, comm), parameters,
     )  # fmt: skip
+
+
+def _adapt_task(
+    task: SupervisedTask,
+    model: nn.Module,
+    plain: _PlainModel,
+    config: Config,
+    dataset: DataSet,
+    loader: BatchLoader,
+    comm: Communicator,
+    note: Callable[[str], None],
+) -> SupervisedTask:
+    """Return the task as the data and a trial prediction need it, and tell the user what they show. Collective."""
+    if plain.failed:
+        check_model_takes(config, task, model, loader.first_batch())
+    predicts = config.loss is not None and plain.output is None
+    trial = trial_prediction(task, model, config, dataset, loader) if predicts else (plain.output, None)
+    task = adapt_to_data(task, config, dataset, loader, trial, comm)
+    for text in (*batch_notes(task, dataset, loader), *loss_notes(task, config, dataset, comm.size)):
+        note(text)
+    return task
+
+
+def _agree_on_loss(task: Task, model: nn.Module, loader: BatchLoader, rows: int, comm: Communicator) -> dict[str, Any]:
+    """Give the task what rank 0 has found out about a custom loss, and return it for the record. Collective."""
+    if not isinstance(task, RowLossTask | TreeLossTask):
+        return {}
+    found = find_tree_reduction(task, model, loader, rows) if isinstance(task, TreeLossTask) else task.facts
+    facts = comm.all_gather(asdict(found), "hear what the loss takes")[0]
+    task.facts = LossFacts(**facts)
+    return {LOSS_FACTS_KEY: facts}
 
 
 def _count_targets(dataset: DataSet, comm: Communicator) -> int:

@@ -1,5 +1,6 @@
 """A custom loss function, named by the section ``loss``."""
 
+import inspect
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -16,8 +17,14 @@ from structlearn.hpc.config.user_code import (
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.attribute_mover import AttributeMover
+from structlearn.tasks.batch_tree import describe_tree, iter_tensors
 from structlearn.tasks.objective import CLASSES_SECOND
+from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
 
+_UNTOUCHED_ADVICE: Final = (
+    ". A loss gets outputs and targets untouched; loss.align: true gives it the logits and the shapes of the built-in "
+    "loss, and data.encode_targets: true classes from 0"
+)
 _TENSOR_OPTIONS: Final = ("weight", "pos_weight")
 """Options of torch's losses that must be tensors, and that a configuration gives as lists."""
 
@@ -30,18 +37,33 @@ class CustomLoss:
         function: called with outputs and targets.
         flatten: whether to pass the positions of sequences as samples.
         one_hot: whether to pass classes as one-hot rows, to a function that gets soft labels in training.
+        advice: the end of the message if the function fails.
 
     Attributes:
+        name: the argument `name`.
         function: the user's function or object, which may have state.
     """
 
     def __init__(
-        self, name: str, function: Callable[[Tensor, Tensor], Any], *, flatten: bool = False, one_hot: bool = False
+        self,
+        name: str,
+        function: Callable[[Any, Any], Any],
+        *,
+        flatten: bool = False,
+        one_hot: bool = False,
+        advice: str = "",
     ) -> None:
-        self._name, self.function, self._flatten, self._one_hot = name, function, flatten, one_hot
-        self._mover = AttributeMover()
+        self.name, self.function, self._flatten, self._one_hot = name, function, flatten, one_hot
+        self._mover, self._advice = AttributeMover(), advice
 
-    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+    @property
+    def definition(self) -> object:
+        """The function without its options, or the object's class."""
+        if isinstance(self.function, partial):
+            return self.function.func
+        return self.function if inspect.isroutine(self.function) else type(self.function)
+
+    def __call__(self, outputs: Any, targets: Any) -> Tensor:
         """Return the loss, a scalar, without synchronizing with the device.
 
         Raises:
@@ -52,34 +74,49 @@ class CustomLoss:
         if self._one_hot and not targets.is_floating_point():
             targets = (targets[..., None] == torch.arange(outputs.shape[-1], device=targets.device)).to(outputs.dtype)
         try:
-            loss = self._mover.call(self.function, "__call__", targets.device, outputs, targets)
+            loss = self._mover.call(self.function, "__call__", _device_of(outputs, targets), outputs, targets)
         except Exception as error:
             if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
                 raise
-            shapes = f"outputs {tuple(outputs.shape)} and {targets.dtype} targets {tuple(targets.shape)}"
-            padded = not targets.is_floating_point() and targets.is_cpu and bool((targets == IGNORE_INDEX).any())
+            shapes = f"the outputs {describe_tree(outputs)} and the targets {describe_tree(targets)}"
+            padded = any(each.is_cpu and bool((each.long() == IGNORE_INDEX).any()) for each in iter_tensors(targets))
             advice = f"; targets of {IGNORE_INDEX} mark padding or a missing label: mask them out in the loss" * padded
             raise RunError(
-                f"loss.name: {self._name} failed with {shapes}: {describe_user_error(error)}{advice}"
+                f"loss.name: {self.name} failed with {shapes}: {describe_user_error(error)}{advice or self._advice}"
             ) from error
-        if not isinstance(loss, Tensor) or loss.dim():
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
             got = f"a tensor {tuple(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__
             raise RunError(
-                f"loss.name: {self._name} returned {got}, but a loss is one number, a tensor without axes; return its "
-                f"mean over the batch"
+                f"loss.name: {self.name} returned {got}, but a loss is one number; return its mean over the batch"
             )
         if torch.is_grad_enabled() and not loss.requires_grad:
             raise RunError(
-                f"loss.name: {self._name} returned a loss without gradients; compute it from the outputs by operations "
+                f"loss.name: {self.name} returned a loss without gradients; compute it from the outputs by operations "
                 f"of torch that have them (not detach, argmax, comparisons or numpy)"
             )
-        return loss
+        return loss.reshape(())
+
+
+def _device_of(*trees: Any) -> torch.device:
+    return next((tensor.device for tensor in iter_tensors(trees)), torch.device("cpu"))
 
 
 def build_custom_loss(
-    section: Loss | None, device: torch.device, task: str = "", *, one_hot: bool = False
+    section: Loss | None,
+    device: torch.device,
+    task: str = "",
+    *,
+    one_hot: bool = False,
+    dtype: torch.dtype = torch.float32,
 ) -> CustomLoss | None:
-    """Build the configured custom loss for a task; return None if the task's default loss is used.
+    """Build the configured custom loss; return None if the task's default loss is used.
+
+    Args:
+        section: the section `loss`.
+        device: where it runs.
+        task: the kind of the targets.
+        one_hot: whether training has soft labels, and scores have classes.
+        dtype: the type of the weights that one of torch's losses gets as lists.
 
     Raises:
         ConfigError: the loss cannot be loaded, or has parameters, which nothing would train.
@@ -89,24 +126,24 @@ def build_custom_loss(
     function = load_user_function("loss", section)
     options: dict[str, Any] = dict(section.options)
     if str(getattr(function, "__module__", "")).startswith("torch.nn."):
-        options |= {
-            key: _option_to_tensor(key, options[key], device) for key in _TENSOR_OPTIONS if options.get(key) is not None
-        }
-    flatten = task == "sequence" and function in CLASSES_SECOND
-    if not isinstance(function, type):
-        return CustomLoss(section.name, partial(function, **options), flatten=flatten, one_hot=one_hot)
-    made = call_user_function("loss", section, {}, options)
+        given = [key for key in _TENSOR_OPTIONS if options.get(key) is not None]
+        options |= {key: _option_to_tensor(key, options[key], device, dtype) for key in given}
+    flatten = section.align and task == "sequence" and function in CLASSES_SECOND
+    made = call_user_function("loss", section, {}, options) if isinstance(function, type) else function
     if isinstance(made, nn.Module):
         if any(each.requires_grad for each in made.parameters()):
             raise ConfigError(
                 f"loss.name: {section.name} has parameters, but a run trains those of its network alone; put them there"
             )
-        made = made.to(device)
-    return CustomLoss(section.name, made, flatten=flatten, one_hot=one_hot)
+        set_train_mode(made.to(device), eval_modules(made))
+    if made is function and options:
+        made = partial(function, **options)
+    advice = "" if section.align else _UNTOUCHED_ADVICE
+    return CustomLoss(section.name, made, flatten=flatten, one_hot=one_hot and section.align, advice=advice)
 
 
-def _option_to_tensor(key: str, values: Any, device: torch.device) -> Tensor:
+def _option_to_tensor(key: str, values: Any, device: torch.device, dtype: torch.dtype) -> Tensor:
     try:
-        return torch.tensor(values, dtype=torch.float32, device=device)
+        return torch.tensor(values, dtype=dtype, device=device)
     except TypeError, ValueError:
         raise ConfigError(f"loss.{key}: got {values!r}; give a list of numbers, one for each class") from None

@@ -21,6 +21,7 @@ from structlearn.tasks.model_call import ForwardFn
 from structlearn.tasks.objective import BatchLoss, Objective
 from structlearn.tasks.target_kinds import TARGET_KINDS, TOP_K
 from structlearn.torch_utils.model_outputs import find_logits, output_field
+from structlearn.torch_utils.reductions import upcast
 
 
 @dataclass(eq=False, kw_only=True)
@@ -58,7 +59,7 @@ class ModelLossTask(Task):
         )
 
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
-        """Return the model's logits for a batch, in float32, and the targets that they predict."""
+        """Return the model's logits for a batch, in 32 bits or more, and the targets that they predict."""
         return self._predictions(self.forward(model, batch), batch)
 
     @torch.no_grad()
@@ -100,14 +101,14 @@ def _training_loss(objective: Objective, labels: Any, weight: Tensor | None, out
 
 
 def _loss_of(output: Any) -> Tensor:
-    """Return the loss of a model's output, a float32 scalar."""
+    """Return the loss of a model's output, a scalar of 32 bits or more."""
     loss = output_field(output, "loss")
     if loss is None or loss.numel() != 1:
         raise RunError(
             f"model: it returns {describe_tree(output)}, but its `loss` must be one number, in training and in "
             f"evaluation; return the mean over the batch"
         )
-    return loss.reshape(()).float()
+    return upcast(loss.reshape(()))
 
 
 @dataclass(eq=False, kw_only=True)
@@ -142,6 +143,11 @@ class CustomTask(Task):
     def batch_reduction(self) -> BatchReduction:
         """Batches count by the count that the loss gives. Without one they are all of one size."""
         return "mean" if self.typical_count is None else "weighted"
+
+    @property
+    def user_objects(self) -> list[object]:
+        """The user's task."""
+        return [self.user]
 
     def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
         """Run the user's loss on a training batch."""
@@ -231,7 +237,8 @@ class CustomTask(Task):
     def _call_user(self, method: str, model: ForwardFn, batch: Batch) -> Any:
         try:
             with self.autocast():
-                return self.as_forward(lambda: self.mover.call(self.user, method, self.device, model, batch))
+                call = partial(self.mover.call, self.user, method, self.device, model, batch)
+                return self.allowing_gradients(partial(self.as_forward, call))
         except Exception as error:
             if isinstance(error, RuntimeError) and type(error) not in {RuntimeError, NotImplementedError}:
                 raise  # a device that is full, say

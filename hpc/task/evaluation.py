@@ -49,7 +49,7 @@ def evaluate_model(
     if group is not None and group.size > 1:
         ignore = None if observe is None else lambda *_: None  # for an observer, a custom task calls the model again
         batches = _in_lockstep(batches, group, lambda: task.score_sums(model, [dummy()], ignore))
-    with torch.no_grad():
+    with torch.no_grad(), task.scoring():
         total = task.score_sums(RecurrentState(model).wrap(model), batches, observe).cpu()
     if is_duplicate:
         total.zero_()

@@ -76,7 +76,7 @@ class Reduction:
     Attributes:
         kind: ``mean`` over the samples; ``weighted``: a mean whose denominator depends on the batch (class weights,
             masks); ``sum``; ``joint``: none of these, such as Dice, RMSE or a contrastive loss; ``unknown``: treated as
-            a mean, because the loss failed on the trial batches, or the run has begun so.
+            a mean, because the loss failed on the trial batches.
         reference: weighs the batches of a weighted mean.
         joint_samples: number of samples that a joint loss is evaluated on at once.
         ignored_class: the class that the loss leaves out, as with ``ignore_index``.
@@ -225,7 +225,7 @@ def _pieces_combine(whole: _Trial, pieces: list[_Trial], shares: Tensor) -> bool
 
 def _reference_batch(loss: Criterion, trials: list[_Trial]) -> ReferenceBatch | None:
     """Return a batch of one sample with a median gradient, twice: code that squeezes axes fails on a single one."""
-    norms = torch.cat([each.gradient.flatten(1).norm(dim=1) for each in trials])
+    norms = torch.cat([each.gradient.reshape(len(each.gradient), -1).norm(dim=1) for each in trials])
     (counted,) = (norms > 0).nonzero(as_tuple=True)
     if not len(counted):
         return None

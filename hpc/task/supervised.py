@@ -90,10 +90,15 @@ class SupervisedTask(Task):
         """Whether the loss is that of the kind."""
         return self.criterion is None and self.mixture is None
 
+    @property
+    def user_objects(self) -> list[object]:
+        """The user's loss."""
+        return [] if self.criterion is None else [getattr(self.criterion, "function", self.criterion)]
+
     # --- the forward pass ------------------------------------------------------------------------------
 
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
-        """Return the model's outputs for a batch, in float32, and the targets that they predict."""
+        """Return the model's outputs for a batch, in 32 bits or more, and the targets that they predict."""
         logits, targets = require_logits(self.forward(model, batch)), self.call.targets(batch)
         self._check_outputs(logits, targets)
         return self.objective.align(logits, targets)
@@ -173,7 +178,8 @@ class SupervisedTask(Task):
         soft = self.target_kind.has_classes and targets.is_floating_point()
         reduction = self.soft_reduction if soft else self.reduction
         if reduction is not None and reduction.reference is not None and self.criterion is not None:
-            return reduction.reference.weigh(self.criterion, outputs, targets)
+            with self.scoring():  # this further call must not count as a step of the loss
+                return reduction.reference.weigh(self.criterion, outputs, targets)
         is_row = self.kind == "classification" and given.is_floating_point()  # soft labels: one target for each row
         labelled = self.target_kind.labelled(given[:, 0] if is_row else given)
         if self.typical_count is None:
@@ -208,10 +214,10 @@ class SupervisedTask(Task):
         losses, counts, custom = sums.split([1, 3, len(sums) - 4])
         for group in _group_small_batches(predicted if self.criterion is None else self._for_custom_loss(predicted)):
             for each in group:  # in a row, while their code is in the caches
-                losses.add_(self._loss_sum(*each))
-            outputs, targets = _concatenate_batches(group)
+                losses.add_(self._loss_sum(*self.as_scored(*each)))
+            outputs, targets = self.as_scored(*_concatenate_batches(group))
             targets = self._mask_ignored_class(targets)
-            counts.add_(self.target_kind.counts(outputs, targets, top5=self.has_top5))
+            counts.add_(self.target_kind.counts(self._as_logits(outputs), targets, top5=self.has_top5))
             if observe is not None:
                 observe(outputs, targets)
             if self.criterion is not None:  # last, because it may modify its arguments
@@ -219,6 +225,13 @@ class SupervisedTask(Task):
                     custom.add_(self._custom_sums(*each))
             del group, each, outputs  # or they would take memory beside those of the next batch
         return sums
+
+    def as_scored(self, outputs: Tensor, targets: Tensor) -> OutputsAndTargets:
+        """Return the result of :meth:`predict` in the forms of the kind."""
+        return outputs, targets
+
+    def _as_logits(self, outputs: Tensor) -> Tensor:
+        return outputs.logit(torch.finfo(outputs.dtype).eps) if self.gives_probabilities else outputs
 
     def score_from_sums(self, sums: Sequence[float]) -> Score:
         """Return the score for the sums of all ranks."""
@@ -252,7 +265,7 @@ class SupervisedTask(Task):
             return outputs.new_full((), math.nan, dtype=torch.float64)
         if isinstance(kind, RegressionKind):
             return kind.loss_sum(outputs, targets, self.deviation)
-        return kind.loss_sum(outputs, self._mask_ignored_class(targets))
+        return kind.loss_sum(self._as_logits(outputs), self._mask_ignored_class(targets))
 
     def _custom_sums(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return [numerator, denominator] of the custom loss of a batch, float64."""
@@ -283,6 +296,10 @@ class SupervisedTask(Task):
         return _regroup_batches(batches, self.reduction.joint_samples) if self.is_joint else batches
 
 
+def _sample_shapes(batch: OutputsAndTargets) -> list[torch.Size]:
+    return [tensor.shape[1:] for tensor in batch]
+
+
 def _concatenate_batches(batches: list[OutputsAndTargets]) -> OutputsAndTargets:
     """Return batches as one."""
     if len(batches) == 1:
@@ -294,7 +311,7 @@ def _group_small_batches(batches: Iterable[OutputsAndTargets]) -> Iterator[list[
     """Yield lists of successive batches that can be concatenated, each large enough to be worth counting."""
     waiting: list[OutputsAndTargets] = []
     for outputs, targets in batches:
-        if waiting and waiting[0][0].shape[1:] != outputs.shape[1:]:  # sequences of another length
+        if waiting and _sample_shapes(waiting[0]) != _sample_shapes((outputs, targets)):  # sequences of another length
             yield waiting
             waiting = []
         full = (len(waiting) + 1) * outputs.numel() >= _MIN_VALUES_PER_COUNT
@@ -315,7 +332,7 @@ def _regroup_batches(batches: Iterable[OutputsAndTargets], size: int) -> Iterato
     held: list[OutputsAndTargets] = []
     samples = 0
     for batch in batches:
-        if held and held[0][0].shape[1:] != batch[0].shape[1:]:
+        if held and _sample_shapes(held[0]) != _sample_shapes(batch):
             yield _concatenate_batches(held)
             held, samples = [], 0
         held.append((batch[0].clone(), batch[1]))

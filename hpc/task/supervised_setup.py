@@ -18,12 +18,13 @@ from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data import BatchLoader, DataSet, constant_baseline
 from structlearn.hpc.data.standardization import loss_targets
+from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction, detect_reduction, preserve_loss_state, trial_targets
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
+from structlearn.tasks.batch_tree import describe_tree, iter_tensors, split_batch
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
@@ -66,7 +67,8 @@ def adapt_to_data(
     targets = trial_targets(targets.to(task.device), task.classes)
     if output is None:
         output = torch.empty(*targets.shape[1:], *[dataset.outputs] * (dataset.task != "regression"))
-    found = detect_reduction(task.criterion, output, targets)
+    with task.scoring():
+        found = detect_reduction(task.criterion, output, targets)
     if find_differing_ranks(comm, found.kind, "compare the reductions of the loss"):  # a loss that draws at random
         found = Reduction("unknown")
     if found.kind == "sum" and (keys := ", ".join(auto_strength_keys(config))):
@@ -78,15 +80,29 @@ def adapt_to_data(
     if found.kind == "weighted" and not targets.is_floating_point() and output.dim() == targets.dim():
         some = targets[targets.reshape(len(targets), -1).amax(1) >= 0].clamp(min=0)
         some = some[:: 1 + len(some) * output.numel() // 2**22]
-        soft = detect_reduction(task.criterion, output, one_hot(some, output.shape[-1]).float())
+        with task.scoring():
+            soft = detect_reduction(task.criterion, output, one_hot(some, output.shape[-1]).float())
     return replace(task, reduction=found, soft_reduction=soft)
 
 
-def trial_prediction(task: SupervisedTask, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
-    """Return the `trial` of :func:`adapt_to_data` from a real batch. The model is left as it is."""
+def trial_prediction(
+    task: SupervisedTask, model: nn.Module, config: Config, dataset: DataSet, loader: BatchLoader
+) -> tuple[Tensor, Tensor]:
+    """Return the `trial` of :func:`adapt_to_data` from real batches. The model is left as it is."""
     with trial_pass(model), evaluating(model), torch.no_grad():
-        outputs, targets = task.predict(model, batch)
+        outputs, targets = task.predict(model, loader.first_batch())
+    if task.kind == "custom" and dataset.task == "classification" and dataset.train.strata is not None:
+        # A loss may weigh or ignore a rare class. Only real targets are sure to be valid for it.
+        one_of_each = np.unique(dataset.train.strata, return_index=True)[1]
+        more = _read_targets(np.repeat(one_of_each[:_MAX_SAMPLES_READ], 4), config, loader)
+        targets = torch.cat([targets, *(each for each in more if each.shape[1:] == targets.shape[1:])])
     return outputs[0], targets
+
+
+def _read_targets(index: Indices, config: Config, loader: BatchLoader) -> list[Tensor]:
+    """Return the targets of some training samples, batch by batch."""
+    batches = np.array_split(index, -(-len(index) // config.data.batch_size))
+    return [split_batch(batch)[1] for batch in loader.indexed_batches(batches)]
 
 
 def _sample_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Tensor:
@@ -98,8 +114,7 @@ def _sample_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Te
     if dataset.task == "classification" and train.strata is not None:
         return torch.from_numpy(train.strata).long()
     index = np.linspace(0, len(train) - 1, min(_MAX_SAMPLES_READ, len(train))).astype(np.int64)
-    batches = np.array_split(index, -(-len(index) // config.data.batch_size))
-    return torch.cat([targets for _, targets in loader.indexed_batches(batches)])
+    return torch.cat(_read_targets(index, config, loader))
 
 
 def constant_scores(task: SupervisedTask, config: Config, dataset: DataSet, plain: Mapping[str, Any]) -> dict[str, Any]:
@@ -109,6 +124,8 @@ def constant_scores(task: SupervisedTask, config: Config, dataset: DataSet, plai
     class weights, a model that has learned may be less accurate than the most frequent class: only its loss shows it.
     """
     found = dict(plain)
+    if task.kind != dataset.task:  # the outputs of a custom loss need not predict what the targets look like
+        return {}
     if task.reduction is None or dataset.task not in {"classification", "sequence"}:
         return found
     for name, part in (("valid", dataset.valid), ("test", dataset.test)):
@@ -141,7 +158,7 @@ def _constant_loss(task: SupervisedTask, config: Config, targets: Tensor) -> flo
         (logits.grad,) = torch.autograd.grad(value, logits)
         return value.detach()
 
-    with preserve_loss_state(loss, host):
+    with preserve_loss_state(loss, host), task.scoring():
         try:
             if not closure().isfinite():  # the loss takes probabilities
                 return math.nan
@@ -159,25 +176,20 @@ def loss_notes(task: SupervisedTask, config: Config, dataset: DataSet, ranks: in
         yield f"data: targets of {IGNORE_INDEX} (padding, or no label) are ignored in {ignoring}"
     if config.loss is None or found is None:
         yield from _multi_label_note(dataset)
+        yield from _large_target_note("the loss", dataset)
         return
     name = f"loss.name: {config.loss.name}"
     if found.uses_unlabelled:
         yield f"{name} does not ignore targets of {IGNORE_INDEX}; if they are padding, mask them out in the loss"
-    if found.ignored_class is not None:
-        ignored = dataset.labels[found.ignored_class] if dataset.labels else found.ignored_class
+    if found.ignored_class is not None and task.kind != "custom":
+        ignored = dict(enumerate(dataset.labels)).get(found.ignored_class, found.ignored_class)
         yield f"{name} ignores the class {ignored}, so the accuracy leaves it out, too"
     if dataset.scaler is not None:
         yield (
             f"{name} gets standardized targets (mean 0, standard deviation 1), and its values are in these units; if "
             f"it needs the targets as given, start a run with data.standardize_targets: false"
         )
-    elif dataset.task == "regression" and (targets := dataset.train.known_targets()) is not None:
-        typical = float(trial_targets(targets).abs().median())
-        if typical > _LARGE_TARGET_FACTOR:
-            yield (
-                f"{name} gets the targets as given, of a size near {typical:.3g}; if training is slow or diverges, "
-                f"and the loss allows it, set data.standardize_targets: true"
-            )
+    yield from _large_target_note(name, dataset)
     splits = [f"accumulate: {config.accumulate}"] * (config.accumulate > 1)
     splits += [f"{ranks} ranks"] * (ranks > 1 and config.exchange.is_replicated)
     if splits and found.kind in {"joint", "unknown"}:
@@ -186,6 +198,19 @@ def loss_notes(task: SupervisedTask, config: Config, dataset: DataSet, ranks: in
             f"{name} {why}: with {' and '.join(splits)}, a step averages the loss over batches of "
             f"{config.data.batch_size}, which differs from the loss of one large batch; for that, raise "
             f"data.batch_size on a single rank with accumulate: 1"
+        )
+
+
+def _large_target_note(name: str, dataset: DataSet) -> Iterator[str]:
+    """Yield a sentence if a regression's targets are far larger than the outputs of a new model."""
+    targets = dataset.train.known_targets() if dataset.task == "regression" and dataset.scaler is None else None
+    if targets is None:
+        return
+    typical = float(trial_targets(targets).double().abs().nanmedian())
+    if typical > _LARGE_TARGET_FACTOR:
+        yield (
+            f"{name} gets the targets as given, of a size near {typical:.3g}; if training is slow or diverges, and "
+            f"model and loss allow it, set data.standardize_targets: true"
         )
 
 

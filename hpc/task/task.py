@@ -1,11 +1,12 @@
 """The task: all that the training loop knows about batches, losses and scores."""
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import torch
 from torch import Tensor, nn
@@ -15,15 +16,18 @@ from structlearn.hpc.task.compiled_model import CompiledModel, LossOfOutput
 from structlearn.hpc.task.score import Score
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
-from structlearn.tasks.batch_tree import Batch, describe_tree
+from structlearn.tasks.batch_tree import Batch, describe_tree, map_tensors
 from structlearn.tasks.model_call import ForwardFn, ModelCall
 from structlearn.tasks.objective import BatchLoss, Objective
 from structlearn.tasks.target_kinds import CUSTOM_KIND, TARGET_KINDS, TargetKind
 from structlearn.torch_utils.model_outputs import find_logits
+from structlearn.torch_utils.train_eval_modes import evaluating
 
 Observer = Callable[[Any, Any], None]
 """Called with the outputs and targets of each evaluated batch. It must not modify them."""
 BatchReduction = Literal["mean", "weighted", "sum"]
+_NEEDS_GRADIENTS: Final = re.compile(r"(not|n't) require grad|requires_grad=False")
+"""How torch says that `autograd.grad`, `backward`, `register_hook` or `retain_grad` has met no graph."""
 
 
 @dataclass(eq=False)
@@ -49,6 +53,8 @@ class Task(ABC):
     """The count of a batch that has the weight 1, if batches differ in it. It must be the same on all ranks."""
     metric_names: Sequence[str] = ()
     """Keys of `Score.metrics` that the task computes itself."""
+    needs_gradients: bool = False
+    """Whether the user's code differentiates even in an evaluation, as a force field does."""
 
     @cached_property
     def target_kind(self) -> TargetKind:
@@ -76,6 +82,42 @@ class Task(ABC):
         return False
 
     @property
+    def gives_probabilities(self) -> bool:
+        """Whether the outputs for independent labels are probabilities, and not logits."""
+        return False
+
+    @property
+    def user_objects(self) -> list[object]:
+        """The user's loss or task, which may have state."""
+        return []
+
+    @contextmanager
+    def scoring(self) -> Iterator[None]:
+        """Put the user's loss or task into evaluation mode, so that held-out samples do not change it."""
+        with ExitStack() as stack:
+            for user in self.user_objects:
+                for module in _modules_of(user):
+                    stack.enter_context(evaluating(module))
+            yield
+
+    def allowing_gradients[T](self, call_user: Callable[[], T]) -> T:
+        """Return the result of the user's code. If that fails because gradients are off, it gets them from now on."""
+        if torch.is_grad_enabled():
+            return call_user()
+        if not self.needs_gradients:
+            try:
+                return call_user()
+            except RuntimeError as error:
+                if not _NEEDS_GRADIENTS.search(str(error)):
+                    raise
+                self.needs_gradients = True
+        with torch.enable_grad():
+            result = call_user()
+        is_plain = isinstance(result, Tensor) or type(result) in {tuple, list, dict}
+        detached: T = map_tensors(Tensor.detach, result) if is_plain else result
+        return detached
+
+    @property
     def compiles_loss(self) -> bool:
         """Whether the loss is compiled with the model. A user's code is not: it may have state, or wait for values."""
         return False
@@ -96,7 +138,7 @@ class Task(ABC):
     def forward(self, model: ForwardFn, batch: Batch) -> Any:
         """Return what the model returns for a batch, in the task's precision."""
         with self.autocast():
-            return self.call(model, batch)
+            return self.allowing_gradients(partial(self.call, model, batch))
 
     def forward_to_loss(self, model: ForwardFn, batch: Batch, loss_of: LossOfOutput) -> BatchLoss:
         """Return the loss of what the model returns for a batch. A model from :meth:`compile` does both in a graph."""
@@ -111,7 +153,7 @@ class Task(ABC):
 
     def run_model(self, model: ForwardFn, batch: Batch) -> None:
         """Run the forward pass on a batch, only for its effect on the model, such as BatchNorm's statistics."""
-        self.call(model, batch)
+        self.allowing_gradients(partial(self.call, model, batch))
 
     @abstractmethod
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Any, Any]:
@@ -135,6 +177,13 @@ class Task(ABC):
     def autocast(self) -> AbstractContextManager[None]:
         """Return the context of the forward pass."""
         return nullcontext() if self.precision == torch.float32 else _autocast(self.device, self.precision)
+
+
+def _modules_of(user: object) -> list[nn.Module]:
+    """Return a user's object if it is a module, and else the modules among its attributes."""
+    if isinstance(user, nn.Module):
+        return [user]
+    return [value for value in getattr(user, "__dict__", {}).values() if isinstance(value, nn.Module)]
 
 
 @contextmanager

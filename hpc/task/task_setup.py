@@ -4,7 +4,7 @@ import inspect
 import operator
 from collections.abc import Callable
 from dataclasses import fields, replace
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -14,9 +14,11 @@ from structlearn.hpc.config.sections.custom_code import TaskSection
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.hpc.task.custom_loss import build_custom_loss
+from structlearn.hpc.task.custom_loss import CustomLoss, build_custom_loss
 from structlearn.hpc.task.custom_task import CustomTask, ModelLossTask
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
+from structlearn.hpc.task.plain_loss import LossFacts, RowLossTask, TreeLossTask
+from structlearn.hpc.task.plain_loss_setup import inspect_loss
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.methods.method import Task as TaskKind
@@ -27,8 +29,15 @@ from structlearn.tasks.own_loss import OWN_LOSS_REPLACED, is_plain_multilabel_lo
 from structlearn.tasks.target_kinds import TARGET_KINDS
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.restore_state import trial_pass
-from structlearn.torch_utils.train_eval_modes import evaluating
+from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating, set_train_mode
+
+_CLASS_ADVICE: Final = ", number the classes from 0 (data.encode_targets: true), or set data.task: regression"
+_INPUT_ADVICE: Final = (
+    ". A custom model gets its inputs as they were collated; data.convert_inputs: true makes those of pairs float32 or "
+    "int64 and divides uint8 by 255, and data.move_channels: auto puts an image's channels first"
+)
 
 
 class TaskData(NamedTuple):
@@ -43,6 +52,13 @@ class TaskData(NamedTuple):
     """Returns a batch on the device, the same on all ranks; None if none is needed, or the task only predicts."""
     has_soft_labels: bool = False
     """Whether training batches have probabilities in place of classes, which a model's own loss may not take."""
+    loss_facts: LossFacts | None = None
+    """What a finished run has found of a custom loss that is not aligned."""
+
+
+def has_plain_loss(config: Config) -> bool:
+    """Return whether a custom loss gets outputs and targets untouched. Alrao's heads give outputs of their own."""
+    return config.loss is not None and not config.loss.align and not config.optimizer.has_unit_rates
 
 
 def needs_trial_batch(config: Config, kind: TaskKind, *, is_tree: bool) -> bool:
@@ -75,7 +91,8 @@ def build_task(
     Raises:
         ConfigError: the model does not take the batch, or does not return what the task needs.
     """
-    device, regularizers = next(model.parameters()).device, regularizers or Regularizers()
+    first, regularizers = next(model.parameters()), regularizers or Regularizers()
+    device, dtype = first.device, accumulation_dtype(first.real)
     is_mixture = model_traits(model).own_loss is not None
     built_in = SupervisedTask(
         data.kind,
@@ -86,8 +103,10 @@ def build_task(
         call.without_labels() if is_mixture or data.has_soft_labels else call,  # its own loss knows neither
         mixture=model if is_mixture else None,
         deviation=None if data.deviation is None else data.deviation.to(device),
-        criterion=build_custom_loss(config.loss, device, data.kind, one_hot=data.has_soft_labels),
+        criterion=build_custom_loss(config.loss, device, data.kind, one_hot=data.has_soft_labels, dtype=dtype),
     )
+    if data.loss_facts is not None and (data.batch is None or built_in.criterion is None):
+        return _plain_loss_task(built_in, data.loss_facts)
     if data.batch is None:
         return built_in if config.task is None else _create_custom_task(config.task, built_in, as_forward)
     batch = data.batch()
@@ -97,9 +116,23 @@ def build_task(
                 return _try_custom_task(_create_custom_task(config.task, built_in, as_forward), model, batch)
             built_in.call = built_in.call.on_device(model, batch, device)
             with evaluating(model):
-                return _fit_to_output(config.model.name, built_in, model, batch, notify)
+                output = _call_model(config, built_in, model, batch)
+                if not has_plain_loss(config):
+                    return _fit_to_output(config.model.name, built_in, model, batch, output, notify)
+                facts = data.loss_facts or inspect_loss(config, built_in, output, batch, notify)
+                if facts.takes_rows:
+                    built_in.typical_count = max(1, split_batch(batch)[1].numel())
+                return _plain_loss_task(built_in, facts)
     except RunError as error:
         raise ConfigError(str(error)) from error
+
+
+def _plain_loss_task(like: SupervisedTask, facts: LossFacts) -> Task:
+    """Return the task of a custom loss that is not aligned. Without its criterion, it only predicts."""
+    shared = _shared_fields(like) | {"kind": facts.scored_as, "outputs": facts.outputs}
+    if facts.takes_rows:
+        return RowLossTask(criterion=like.criterion, deviation=like.deviation, facts=facts, **shared)
+    return TreeLossTask(criterion=cast("CustomLoss", like.criterion), facts=facts, **shared)
 
 
 def _create_custom_task(section: TaskSection, like: SupervisedTask, as_forward: Callable[..., Any]) -> CustomTask:
@@ -116,7 +149,7 @@ def _create_custom_task(section: TaskSection, like: SupervisedTask, as_forward: 
                 f"task.name: {section.name} has trainable parameters, but a run trains only those of its model; put "
                 f"them there, or freeze them with requires_grad_(False)"
             )
-        user = user.to(like.device)
+        set_train_mode(user.to(like.device), eval_modules(user))
     if like.regularizers.change_targets:
         raise ConfigError(
             f"regularizers: one of them changes the targets, but {section.name} takes its own from the batch; change "
@@ -132,7 +165,7 @@ def _shared_fields(task: Task) -> dict[str, Any]:
 def _try_custom_task(task: CustomTask, model: nn.Module, batch: Batch) -> CustomTask:
     """Call the user's methods once, to learn the form of their results."""
     with preserve_loss_state(task.user, task.device):
-        with evaluating(model), torch.no_grad():
+        with evaluating(model), task.scoring(), torch.no_grad():
             count = task.user_loss(model, map_tensors(torch.clone, batch))[1]
             keys = tuple(task.user_metrics(model, map_tensors(torch.clone, batch)))
         task = replace(task, typical_count=None if count is None else float(count) or 1.0, metric_keys=keys)
@@ -142,10 +175,9 @@ def _try_custom_task(task: CustomTask, model: nn.Module, batch: Batch) -> Custom
 
 
 def _fit_to_output(
-    name: str, task: SupervisedTask, model: nn.Module, batch: Batch, notify: Callable[[str], None]
+    name: str, task: SupervisedTask, model: nn.Module, batch: Batch, output: Any, notify: Callable[[str], None]
 ) -> Task:
-    """Call the model once, and return the task that suits what it returns."""
-    output = _call_model(name, task, model, batch)
+    """Return the task that suits what the model returns for a batch."""
     logits, loss, targets = find_logits(output), output_field(output, "loss"), split_batch(batch)[1]
     if targets is not None and task.call.labels_as is None and task.kind in TARGET_KINDS:
         loss = None  # it has not seen the targets
@@ -172,7 +204,7 @@ def _fit_to_output(
         raise ConfigError(
             f"model.name: {name} returns {describe_tree(output)} for the targets {describe_tree(targets)}, but "
             f"data.task: {task.kind} needs logits of the shape {task.target_kind.output_shape}; return them as a "
-            f"tensor or under `logits`, or set another data.task"
+            f"tensor or under `logits`, set another data.task, or give a loss that takes them"
         )
     if loss is not None and replaced and task.criterion is None:
         notify(OWN_LOSS_REPLACED)
@@ -195,21 +227,22 @@ def check_signature(name: str, model: nn.Module, batch: Batch) -> None:
             ) from None
 
 
-def check_model_takes(name: str, task: SupervisedTask, model: nn.Module, batch: Batch) -> None:
+def check_model_takes(config: Config, task: SupervisedTask, model: nn.Module, batch: Batch) -> None:
     """Raise ConfigError if a model fails on a batch. The model is left as it is."""
     with trial_pass(model), evaluating(model):
-        _call_model(name, task, model, batch)
+        _call_model(config, task, model, batch)
 
 
-def _call_model(name: str, task: SupervisedTask, model: nn.Module, batch: Batch) -> Any:
+def _call_model(config: Config, task: SupervisedTask, model: nn.Module, batch: Batch) -> Any:
     try:
         return task.forward(model, map_tensors(torch.clone, batch))
     except Exception as error:
         if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
             raise
+        advice = "" if getattr(config.data, "convert_inputs", True) else _INPUT_ADVICE
         raise ConfigError(
-            f"model.name: {name} fails on the batch {describe_tree(batch)}: "
-            f"{describe_user_error(error)}; change the model, or the batch (data.collate)"
+            f"model.name: {config.model.name} fails on the batch {describe_tree(batch)}: "
+            f"{describe_user_error(error)}; change the model, or the batch (data.collate){advice}"
         ) from error
 
 
@@ -229,8 +262,7 @@ def _count_outputs(name: str, task: SupervisedTask, logits: Tensor, targets: Ten
     if found < needed:
         raise ConfigError(
             f"model.name: {name} has {format_count(found, 'output')}, but the targets need {needed}; "
-            f"give it one for each class"
-            + (", number the classes from 0, or set data.task: regression" if task.kind == "classification" else "")
+            f"give it one for each class" + _CLASS_ADVICE * (task.kind == "classification")
         )
     return task.outputs or found
 
@@ -239,6 +271,8 @@ def saliency_criterion(task: Task) -> Callable[[Any, Tensor], Tensor]:
     """Return the task's loss as a function of a model's output and the targets, by which single weights are scored."""
 
     def criterion(output: Any, targets: Tensor) -> Tensor:
+        if isinstance(task, RowLossTask | TreeLossTask):
+            return task.loss(output, targets)
         if isinstance(task, CustomTask) or task.kind not in TARGET_KINDS:
             raise ConfigError(
                 "sparsity: this method scores weights by the loss of outputs and targets, which a custom task does not "

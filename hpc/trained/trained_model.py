@@ -38,6 +38,7 @@ from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import using_objects
+from structlearn.hpc.task.plain_loss import LOSS_FACTS_KEY, LossFacts
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.task.task_setup import TaskData, build_task
@@ -152,6 +153,8 @@ class TrainedModel:
         deviation, finished = None if self.scaler is None else self.scaler.std, self.finished
         about = TaskData(self.about["task"], self.about["outputs"], deviation, None if batch is None else lambda: batch)
         about = about._replace(has_soft_labels=SOFT_LABELS_KEY in self.about)
+        if LOSS_FACTS_KEY in self.about:
+            about = about._replace(loss_facts=LossFacts(**self.about[LOSS_FACTS_KEY]))
         with using_objects(finished.objects):
             task = build_task(config, about, self.model, finished.call, finished.regularizers)
         task.load_state_dict(finished.task_state)

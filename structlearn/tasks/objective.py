@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from structlearn.tasks.model_call import ModelCall
 from structlearn.tasks.target_kinds import TargetKind
 from structlearn.torch_utils.model_traits import ModelTraits
+from structlearn.torch_utils.reductions import upcast
 
 Criterion = Callable[[Any, Any], Tensor]
 CLASSES_SECOND: Final = (nn.CrossEntropyLoss, nn.NLLLoss, nn.functional.cross_entropy, nn.functional.nll_loss)
@@ -78,7 +79,7 @@ class Objective:
         criterion: a custom loss, in place of the kind's.
         traits: those of the model in training. In evaluation a mixture of heads returns plain logits, so pass None.
         aligns: whether the kind may adapt the shapes and types of outputs and targets.
-        in_float32: whether logits are cast for the loss.
+        in_float32: whether logits of 16 bits are cast for the loss.
     """
 
     kind: TargetKind
@@ -107,7 +108,7 @@ class Objective:
         """Return a model's logits, and targets that are shifted already, as :meth:`loss` compares them."""
         outputs = self.call.shift_logits(logits)
         if self.in_float32:
-            outputs = outputs.float()
+            outputs = upcast(outputs)
         return self.kind.align(outputs, targets) if self.aligns and targets is not None else (outputs, targets)
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:

@@ -184,6 +184,13 @@ class _CustomKind(TargetKind):
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         raise ValueError("a custom task has no built-in loss; give a criterion, or return a `loss` from the model")
 
+    def fits(self, outputs: Tensor, targets: Tensor) -> bool:
+        return False
+
+    def counts(self, outputs: Tensor, targets: Tensor, *, top5: bool) -> Tensor:
+        undefined = torch.full((), math.nan, dtype=torch.float64, device=outputs.device)
+        return torch.stack([undefined, undefined.new_full((), len(targets)), undefined])
+
 
 TARGET_KINDS: Final[Mapping[str, TargetKind]] = {
     kind.name: kind() for kind in (TargetKind, SequenceKind, SegmentationKind, MultiLabelKind, RegressionKind)

@@ -50,6 +50,7 @@ class MetricSet:
         entries: the metrics, in the order in which they are shown.
         kind: the task's kind.
         scaler: by which regression targets were standardized.
+        are_probabilities: as in `Predictions`.
 
     Attributes:
         all_entries: the argument `entries`.
@@ -61,8 +62,14 @@ class MetricSet:
     """
 
     def __init__(
-        self, entries: Sequence[MetricEntry] = (), kind: str = "custom", scaler: TargetScaler | None = None
+        self,
+        entries: Sequence[MetricEntry] = (),
+        kind: str = "custom",
+        scaler: TargetScaler | None = None,
+        *,
+        are_probabilities: bool = False,
     ) -> None:
+        self._are_probabilities = are_probabilities
         self.all_entries, self._kind, self._scaler = entries, kind, scaler
         self.entries = [each for each in entries if not each.is_from_loss]
         self.modes: dict[str, Mode | None] = {}
@@ -79,7 +86,7 @@ class MetricSet:
 
     def update(self, outputs: Any, targets: Any, ranks: int = 1) -> None:
         """Add a batch of one of `ranks` ranks. An error is kept for :meth:`finish`, so that no rank is left waiting."""
-        batch = Predictions(outputs, targets, self._kind, self._scaler)
+        batch = Predictions(outputs, targets, self._kind, self._scaler, are_probabilities=self._are_probabilities)
         if self._error or batch.is_empty:
             return
         for index, entry in enumerate(self.entries):
@@ -225,7 +232,7 @@ def build_metrics(config: Config, task: Task, scaler: TargetScaler | None = None
     entries += task_entries(getattr(user, "metrics", None), task.device)
     if isinstance(task, SupervisedTask) and task.kind == "regression":
         entries += [default_regression_entry(name, task) for name in DEFAULT_REGRESSION_METRICS]
-    metrics = MetricSet(entries, task.kind, scaler)
+    metrics = MetricSet(entries, task.kind, scaler, are_probabilities=task.gives_probabilities)
     if isinstance(task, CustomTask):
         metrics.origins.update(dict.fromkeys(task.metric_keys, "task"))
     return metrics

@@ -27,9 +27,13 @@ class Predictions:
         targets: as the task has them; None if it has none.
         kind: the task's kind. If the shapes do not fit it, as may be with a custom task, they decide.
         scaler: by which regression targets were standardized.
+        are_probabilities: whether the outputs for independent labels are probabilities, and not logits.
     """
 
-    def __init__(self, outputs: Any, targets: Any, kind: str, scaler: TargetScaler | None) -> None:
+    def __init__(
+        self, outputs: Any, targets: Any, kind: str, scaler: TargetScaler | None, *, are_probabilities: bool = False
+    ) -> None:
+        self._are_probabilities = are_probabilities
         self.are_tensors = isinstance(outputs, Tensor) and isinstance(targets, Tensor)
         self.kind = _fitting_kind(outputs, targets, kind) if self.are_tensors else "custom"
         if self.kind == "regression":
@@ -82,7 +86,8 @@ class Predictions:
         outputs, targets = (each.reshape(len(each), -1) for each in self.rows)
         if self.kind == "custom" and not ((targets == 0) | (targets == 1) | (targets == IGNORE_INDEX)).all():
             raise UnsuitedMetricError(self._needs_classes("classes, or labels of 0 and 1"))
-        return outputs.double().sigmoid(), torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, (targets > 0.5).long())
+        probabilities = outputs.double() if self._are_probabilities else outputs.double().sigmoid()
+        return probabilities, torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, (targets > 0.5).long())
 
     @property
     def width(self) -> int:
