@@ -122,7 +122,7 @@ def _facts_of_torch_loss(loss: CustomLoss, outputs: Tensor, targets: Tensor) -> 
 def _declared_facts(config: Config, task: SupervisedTask, output: Any, targets: Any) -> LossFacts:
     """Return the task of the data, if it is a fact or is asked for, and the outputs have its shape."""
     logits, kind = find_logits(output), TARGET_KINDS.get(task.kind)
-    is_guess = isinstance(config.data, CustomData) and config.data.task == "auto"
+    is_guess = isinstance(config.data, CustomData) and config.data.task == "auto" and task.deviation is None
     is_asked = config.monitor is not None and config.monitor.score != "loss"
     if kind is None or logits is None or not isinstance(targets, Tensor) or (is_guess and not is_asked):
         return LossFacts()

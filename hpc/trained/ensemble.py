@@ -167,10 +167,10 @@ class Ensemble:
         first: dict[str, Any] = {}
         for run_dir in self._members:
             network = TrainedModel(run_dir, size=self._size)
-            if network.config.task is not None or network.about["task"] not in TARGET_KINDS:
+            if network.output_kind not in TARGET_KINDS:
                 raise ConfigError(
-                    f"{run_dir}: it has a custom task, whose outputs need not be predictions that can be averaged; an "
-                    f"ensemble takes runs for {', '.join(TARGET_KINDS)}"
+                    f"{run_dir}: it has a custom task or loss, whose outputs need not be predictions that can be "
+                    f"averaged; an ensemble takes runs whose data.task is one of {', '.join(TARGET_KINDS)}"
                 )
             interface = _interface(network)
             first = first or interface
@@ -254,8 +254,8 @@ def _interface(network: TrainedModel) -> dict[str, Any]:
     about = network.about
     is_table, is_tree = bool(about.get("encoding")), network.finished.batch is not None
     return {
-        "task": about["task"],
-        "targets" if about["task"] == "regression" else "classes": list(about["labels"]),
+        "task": network.output_kind,
+        "targets" if network.output_kind == "regression" else "classes": list(about["labels"]),
         # A category that only some seeds have trained on changes the encoded inputs, but not the table's columns.
         "columns": [each["name"] for each in about["encoding"]] if is_table else list(about.get("input_names", ())),
         "input shape": None if is_table or is_tree else sample_shape(about),

@@ -76,8 +76,11 @@ def export_int8(run_dir: Path, out: Path, size: float | str | None = None) -> In
         RunError: the run has not ended, its data have changed, or the model cannot be exported or quantized.
     """
     network = TrainedModel(run_dir, torch.device("cpu"), size)
-    if network.config.task is not None or network.about["task"] not in TARGET_KINDS:
-        raise ConfigError(f"--int8: {run_dir} has a custom task, which cannot score an ONNX file; leave --int8 out")
+    if network.output_kind not in TARGET_KINDS:
+        raise ConfigError(
+            f"--int8: {run_dir} has a custom task, or a custom loss without a data.task that fits its outputs, so an "
+            f"ONNX file cannot be scored; leave --int8 out"
+        )
     batches = _calibration_batches(network)
     exportable = load_exportable(run_dir, size)  # a model of its own, since the export changes it
     call = _exported_call(network, exportable, batches[0])

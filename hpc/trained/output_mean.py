@@ -50,7 +50,7 @@ class OutputMean:
             ConfigError: the outputs have other shapes than those of the earlier models.
         """
         model = RecurrentState(network.model).wrap(network.model) if carry_state else network.model
-        add, layout = np.add if network.about["task"] == "regression" else np.logaddexp, 0
+        add, layout = np.add if network.output_kind == "regression" else np.logaddexp, 0
         self._batches = []
         self._file.seek(0)
 
@@ -90,25 +90,31 @@ class OutputMean:
         return forward
 
 
+def _gives_probabilities(network: TrainedModel) -> bool:
+    return network.loss_facts is not None and network.loss_facts.are_probabilities
+
+
 def _to_terms(outputs: Tensor, network: TrainedModel) -> Tensor:
     """Return what is summed: log-probabilities, for multi-label of yes and of no, or values in the targets' units."""
-    match network.about["task"]:
+    match network.output_kind:
         case "regression":
             scaler, values = network.scaler, outputs.double()
             return values if scaler is None else values * scaler.std + scaler.mean
         case "multilabel":
-            return logsigmoid(torch.stack([outputs, -outputs], -1).float())
+            logits = outputs.float().logit(torch.finfo().eps) if _gives_probabilities(network) else outputs
+            return logsigmoid(torch.stack([logits, -logits], -1).float())
         case kind:
             return outputs.float().log_softmax(TARGET_KINDS[kind].class_axis)
 
 
 def _to_outputs(sums: Tensor, members: int, network: TrainedModel) -> Tensor:
     """Return the mean in the form of a model's outputs: logits, or values that are standardized like its own."""
-    match network.about["task"]:
+    match network.output_kind:
         case "regression":
             scaler, mean = network.scaler, sums / members
             return mean if scaler is None else (mean - scaler.mean) / scaler.std
         case "multilabel":
-            return sums[..., 0] - sums[..., 1]
+            logits = sums[..., 0] - sums[..., 1]
+            return logits.sigmoid() if _gives_probabilities(network) else logits
         case _:
             return sums - math.log(members)

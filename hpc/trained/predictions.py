@@ -30,6 +30,7 @@ from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import using_objects
 from structlearn.hpc.task.custom_task import CustomTask
+from structlearn.hpc.task.plain_loss import RowLossTask, TreeLossTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.ensemble import Ensemble, RunFolders, find_members
 from structlearn.hpc.trained.export_inputs import select_outputs
@@ -84,14 +85,17 @@ class Predictor:
                 found = {"prediction": outputs, "target": targets}
                 return {key: _squeeze_single_target(each.numpy()) for key, each in found.items() if each is not None}
             case "multilabel":
+                is_probability = self.task.gives_probabilities
                 found = {
-                    "prediction": (outputs > 0).to(torch.int8),
-                    "probability": outputs.sigmoid(),
+                    "prediction": (outputs > (0.5 if is_probability else 0)).to(torch.int8),
+                    "probability": outputs if is_probability else outputs.sigmoid(),
                     "target": targets,
                 }
                 return {key: each.numpy() for key, each in found.items() if each is not None}
             case "segmentation":
                 return self._masks(outputs, targets, batch)
+        if targets is not None and isinstance(self.task, RowLossTask | TreeLossTask):
+            targets = self.task.facts.align(self.task.target_kind, outputs, targets)[1]
         return self._classes(outputs, targets, batch)
 
     def _compute_outputs(self, batch: Batch) -> tuple[Any, Any]:
@@ -99,8 +103,7 @@ class Predictor:
         task = self.task
         if isinstance(task, CustomTask) and hasattr(task.user, "predict"):
             return task.predict(self.model, batch)
-        with task.autocast():
-            outputs = select_outputs(task.call(self.model, batch))
+        outputs = select_outputs(task.forward(self.model, batch))
         return outputs, replace(task.call, pads_targets=True).targets(batch)
 
     def _are_predictions(self, outputs: Any) -> bool:

@@ -36,6 +36,7 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import DATA_NAME, using_objects
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.metrics.metric_set import build_metrics
+from structlearn.hpc.task.plain_loss import RowLossTask, TreeLossTask
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.trained_model import TrainedModel
@@ -126,6 +127,8 @@ def task_of_outputs(task: Task) -> SupervisedTask:
     """Return a task that scores outputs. An ensemble or a file does not compute a loss of its own, as a model may."""
     if isinstance(task, SupervisedTask):
         return task
+    if isinstance(task, TreeLossTask):
+        return RowLossTask(task.kind, task.device, task.precision, task.outputs, call=task.call, facts=task.facts)
     return SupervisedTask(task.kind, task.device, task.precision, task.outputs, call=task.call)
 
 

@@ -42,6 +42,7 @@ from structlearn.hpc.task.plain_loss import LOSS_FACTS_KEY, LossFacts
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.task.task_setup import TaskData, build_task
+from structlearn.methods.method import Task as TaskKind
 from structlearn.tasks.batch_tree import Batch, map_tensors
 from structlearn.torch_utils.restore_state import preserve_rng_state, use_buffer_copies
 
@@ -97,6 +98,19 @@ class TrainedModel:
         self.metric_origins: dict[str, str] = {}
         self.scored_training_samples: dict[str, int] = {}
 
+    @property
+    def loss_facts(self) -> LossFacts | None:
+        """What the run has found of a custom loss that got the outputs untouched; None if it had no such loss."""
+        return LossFacts(**self.about[LOSS_FACTS_KEY]) if LOSS_FACTS_KEY in self.about else None
+
+    @property
+    def output_kind(self) -> TaskKind:
+        """The task whose targets the outputs are known to predict; else `custom`."""
+        if self.config.task is not None:
+            return "custom"
+        kind: TaskKind = self.about["task"]
+        return kind if self.loss_facts is None else self.loss_facts.scored_as
+
     def remove_regularizers(self, command: str, *, quiet: bool = False) -> None:
         """Leave the model with ordinary weights, for a command that needs them, and say what that changes."""
         self.finished = self.finished.without_regularizers()
@@ -132,7 +146,8 @@ class TrainedModel:
     def tensor_task(self, command: str) -> SupervisedTask:
         """Return the task for a command that needs pairs of tensors. Raises ConfigError if the run has others."""
         finished, is_tensor = self.finished, False
-        if finished.batch is None and self.config.task is None:
+        takes_rows = self.loss_facts is None or self.loss_facts.takes_rows
+        if finished.batch is None and self.config.task is None and takes_rows:
             is_tensor = isinstance(self._example_output(), torch.Tensor | None)
         if not is_tensor:
             raise ConfigError(
@@ -152,9 +167,7 @@ class TrainedModel:
     def _build_task(self, config: Config, batch: Batch | None) -> Task:
         deviation, finished = None if self.scaler is None else self.scaler.std, self.finished
         about = TaskData(self.about["task"], self.about["outputs"], deviation, None if batch is None else lambda: batch)
-        about = about._replace(has_soft_labels=SOFT_LABELS_KEY in self.about)
-        if LOSS_FACTS_KEY in self.about:
-            about = about._replace(loss_facts=LossFacts(**self.about[LOSS_FACTS_KEY]))
+        about = about._replace(has_soft_labels=SOFT_LABELS_KEY in self.about, loss_facts=self.loss_facts)
         with using_objects(finished.objects):
             task = build_task(config, about, self.model, finished.call, finished.regularizers)
         task.load_state_dict(finished.task_state)
