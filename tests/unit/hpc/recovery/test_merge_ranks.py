@@ -139,7 +139,7 @@ def test_the_merged_average_is_the_mean_of_the_ranks_averages(name):
     weights = {"none": [1.0, 0.0, 0.0], "gossip": [1 / 6, 1 / 3, 1 / 2], "a master by itself": [0.0, 0.5, 0.5]}
     expected = mean(averages, weights.get(name, [1 / 3] * 3))
     assert_same(list(merged.values.values()), expected)
-    merged.answer(model)
+    merged.finalize(model)
     assert_same(weights_and_buffers(model), expected)
     assert merged.steps == (7 if name == "none" else 9)
 

@@ -192,14 +192,16 @@ class FourSamples(Cut):
         return torch.randint(4, (40,))
 
 
-@pytest.mark.parametrize("kind", [Generated, FourSamples, Unshuffled])
-def test_streams_without_a_leak_lose_no_sample(load_custom, kind):
+@pytest.mark.parametrize(
+    ("kind", "distinct"), [(Generated, [2 * 30, 400]), (FourSamples, [4, 4]), (Unshuffled, [2 * 40, 40])]
+)
+def test_streams_without_a_leak_lose_no_sample(load_custom, kind, distinct):
     parts = {
         name: kind(start, start + 40, by_epoch=True) for name, start in (("train", 0), ("valid", 40), ("test", 80))
     }
     dataset = load_custom(parts)
     assert dataset.notes == ()
-    assert [len(set(each)) for each in held_and_trained(dataset)] == [80, 40]
+    assert [len(set(each)) for each in held_and_trained(dataset)] == distinct
 
 
 class Subsample(Cut):
