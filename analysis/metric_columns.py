@@ -75,9 +75,14 @@ def higher_is_better(runs: "pd.DataFrame", column: str) -> bool:
 
 
 def monitored(runs: "pd.DataFrame") -> Ranking | None:
-    """Return the monitor of some runs; None if they have none or several, or if one with scores lacks it."""
+    """Return the monitor of some runs; None if they have none or several, or if one with scores lacks it.
+
+    Runs that follow `valid_loss` have several monitors if their losses differ.
+    """
     names = set(runs.get(MONITOR, ())) - {""}
     if len(names) != 1 or (column := names.pop()) not in runs:
+        return None
+    if column == "valid_loss" and len(runs.filter(regex=r"^config\.loss(\.|$)").map(str).drop_duplicates()) > 1:
         return None
     lacking = (runs[MONITOR] == "") & runs["valid_loss"].notna() & runs[column].isna()
     return None if lacking.any() else Ranking(column, higher_is_better(runs, column))

@@ -88,7 +88,8 @@ class Halving:
             step_tokens: the tokens in a step of each, if all have their length in `tokens`.
         """
         metric = str(self.for_runs(configs).metric)
-        if self.metric is None and len({config.monitor for config in configs}) > 1:
+        monitors = {config.monitor for config in configs}
+        if self.metric is None and len(monitors) > 1 and not (metric == "valid_loss" and _differ_by_loss(configs)):
             yield "sweep.halving.metric: monitor varies over the runs; name the score by which they are compared"
         elif lacking := next((each for each in configs if metric not in _ranking_scores(each)), None):
             yield (
@@ -154,6 +155,11 @@ def _ranking_scores(config: Config) -> list[str]:
     if config.data.facts.task == "regression" and config.loss is None and config.task is None:
         names += [f"valid_{name}" for name in DEFAULT_REGRESSION_METRICS]
     return list(dict.fromkeys([*names, *([config.monitor.name] if config.monitor else [])]))
+
+
+def _differ_by_loss(configs: Sequence[Config]) -> bool:
+    """Return whether just the runs with a custom loss have a monitor, which is that loss."""
+    return all(getattr(each.monitor, "name", None) == (each.loss and "valid_loss") for each in configs)
 
 
 def losses_differ(configs: Sequence[Config]) -> bool:

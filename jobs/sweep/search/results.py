@@ -203,8 +203,8 @@ def choose_objective(sample: ExpandedSweep, user: str) -> Objective:
     is_loss = name == "valid_loss" or any(each.data.facts.task == "regression" for each in configs)
     if is_loss and name in {"valid_loss", "valid_accuracy"} and sample.kind.loss_columns(sample.runs):
         raise ConfigError(
-            f"{user} would compare runs by valid_loss, but the loss varies over them; make one of their "
-            "metrics the monitor"
+            f"{user} would compare runs by valid_loss, but the loss varies over them; make valid_accuracy or "
+            "one of their metrics the monitor"
         )
     return Objective(name, mode)
 

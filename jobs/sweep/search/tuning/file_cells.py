@@ -128,7 +128,9 @@ def _set_objective(cell: Cell, trials: ExpandedSweep) -> None:
     tunes_loss = any(key.startswith("loss.") for key in cell.space) and cell.combination is not None
     cell.has_one_loss = not tunes_loss and trials.kind.loss_columns(trials.runs) is None
     if tunes_loss and objective.name == "valid_loss" and not isinstance(first, ScriptRun):
-        raise ConfigError(f"{where} would compare runs by valid_loss, but tunes the loss; make a metric the monitor")
+        raise ConfigError(
+            f"{where} would compare runs by valid_loss, but tunes the loss; make valid_accuracy or a metric the monitor"
+        )
 
 
 def sample_run(cell: Cell, expanded: ExpandedSweep) -> Run:
