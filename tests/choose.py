@@ -51,6 +51,10 @@ REQUIRED = (
     f"*::test_a_packed_file_of_images_*{NEWEST_RELEASE}*",
     f"*::test_a_program_reads_the_records*{NEWEST_RELEASE}*",
     f"tests/compat/*?{NEWEST_RELEASE}-study?",
+    # the plain loop
+    "tests/parity/*::test_a_run_equals_the_loop*",
+    "tests/parity/*::test_the_comparison_notices_*",
+    "tests/parity/*::test_two_ranks_equal_ddp?buffer_that_training_reads?",
     # real ranks
     "*::test_sync_on_two_ranks_follows_one_rank_with_twice_the_batch??",
     "*::test_an_interrupted_run_ends_bit_identical?sync, ScaLP-2-kill?",
