@@ -1,6 +1,8 @@
 """Custom data: call the user's function (``data.name: "module:function"``), and read its result as pairs or trees.
 
-Pairs that it returns as two arrays become tensors, or lazy rows if they are large and in a file.
+The plain path is that of trees: samples are collated, and reach the model and the loss as they are. The keys
+``convert_inputs`` and ``convert_targets`` add a layer to it. Pairs that come as two arrays become tensors, or
+lazy rows if they are large and in a file.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -16,8 +19,10 @@ from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_code import call_user_function
 from structlearn.hpc.data.channels_first import choose_channels, to_channels_first
+from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.custom.arrays import (
     Array,
+    as_tokens,
     check_parts_match,
     column_names,
     is_array,
@@ -38,13 +43,15 @@ from structlearn.hpc.data.custom.target_encoding import (
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.reading.dataset_epochs import rewind_epochs
 from structlearn.hpc.data.reading.lazy_rows import Rows, map_rows, row_blocks
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
-from structlearn.hpc.data.trees.columns import Columns, is_columns
+from structlearn.hpc.data.trees.columns import Columns, hold_column, is_columns
 from structlearn.hpc.data.trees.pair_samples import NotAPairError
+from structlearn.hpc.data.trees.plain_pairs import as_pairs, with_tensors
 from structlearn.hpc.data.trees.stream import is_stream
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits
-from structlearn.hpc.data.trees.tree_dataset import read_pairs, read_trees
+from structlearn.hpc.data.trees.tree_dataset import conversions_of, read_pairs, read_trees
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import seed_for
 
@@ -74,18 +81,22 @@ def read_custom_data(
     """
     parts = call_data_function(config, seed)
     name = f"data.name: {config.name}"
-    if prior.evaluated and config.task == "auto":
+    if prior.evaluated and config.task == "auto" and config.convert_targets:
         config = replace(config, task=prior.evaluated["task"])
     source = _read_parts(config, parts, name, seed, prior, limits)
     notes = tuple(note for note in source.notes if note != SOFT_LABELS_NOTE or config.task == "auto")
-    return replace(source, notes=notes + slow_storage_notes(parts)[:1])
+    details = {**source.details, **conversions_of(config, limits).metadata()}
+    return replace(source, notes=notes + slow_storage_notes(parts)[:1], details=details)
 
 
 def call_data_function(section: CustomSection, seed: int) -> dict[PartName, Any]:
     """Call the user's function with seeded generators, and return its result for each part. Raises ConfigError."""
     with seeded_global_rngs(seed_for(seed, "data")):
         result = call_user_function("data", section, {})
-    return _named_parts(result, f"data.name: {section.name}")
+    parts = _named_parts(result, f"data.name: {section.name}")
+    for part in parts.values():
+        rewind_epochs(part)
+    return parts
 
 
 def _read_parts(
@@ -93,16 +104,20 @@ def _read_parts(
 ) -> RawDataset:
     as_given = config.collate is not None or bool(config.collate_functions) or config.task == "custom"
     as_given |= "pad" in {config.valid_collate, config.test_collate}
-    if not as_given and not any(_holds_trees(each, config) for each in parts.values()):
+    may_be_pairs = not as_given and not any(_holds_trees(each, config) for each in parts.values())
+    open_part = partial(tree_dataset, name=name, float_type=conversions_of(config, limits).float_type)
+    if may_be_pairs:
         arrays = [part for part in parts if isinstance(pair_or_dataset(parts[part], f"{name} returned", part), tuple)]
         with suppress(NotAPairError, SoftLabelsError):
             if len(arrays) == len(parts):
-                return read_arrays(config, parts, name, prior)
-            by_index = {part: tree_dataset(parts[part], name, part) for part in arrays if is_array_pair(parts[part])}
-            with seeded_global_rngs(0):
-                return read_pairs(config, {**parts, **by_index}, name, seed, prior, limits)
-    datasets = {part: tree_dataset(each, name, part) for part, each in parts.items()}
-    return read_trees(config, datasets, name, seed, prior, limits)
+                return read_arrays(config, parts, name, seed, prior, limits)
+            if config.convert_targets:
+                by_index = {part: open_part(parts[part], part=part) for part in arrays if is_array_pair(parts[part])}
+                with seeded_global_rngs(0):
+                    return read_pairs(config, {**parts, **by_index}, name, seed, prior, limits)
+    datasets = {part: open_part(each, part=part) for part, each in parts.items()}
+    source = read_trees(config, datasets, name, seed, prior, limits)
+    return as_pairs(source) if may_be_pairs and not config.convert_targets else source
 
 
 def _named_parts(result: Any, name: str) -> dict[PartName, Any]:
@@ -141,14 +156,14 @@ def _holds_trees(result: Any, config: CustomData) -> bool:
     return (columns and not is_array_pair(result)) or is_stream(result)
 
 
-def tree_dataset(result: Any, name: str, part: PartName) -> Any:
+def tree_dataset(result: Any, name: str, part: PartName, float_type: torch.dtype = torch.float32) -> Any:
     """Return a part as a stream or as a map-style dataset. Raises ConfigError for anything else."""
     if is_stream(result):
         return result
     if type(result) is TensorDataset or is_array_pair(result):
         result = tuple(getattr(result, "tensors", result))
     if is_columns(result) and not isinstance(result, list):
-        result = Columns(result, f"{name}: the part {part!r}")
+        result = Columns(result, f"{name}: the part {part!r}", float_type)
     elif not isinstance(result, list | TensorDataset):
         return pair_or_dataset(result, f"{name} returned", part)
     if not len(result):
@@ -161,23 +176,56 @@ def is_array_pair(result: Any) -> bool:
     return isinstance(result, tuple | list) and len(result) == 2 and all(map(is_array, result))
 
 
-def read_arrays(config: CustomData, parts: Mapping[PartName, Any], name: str, prior: PriorTraining) -> RawDataset:
-    """Return the samples of parts that are an array of inputs and one of targets each."""
+def read_arrays(
+    config: CustomData, parts: Mapping[PartName, Any], name: str, seed: int, prior: PriorTraining, limits: ReadLimits
+) -> RawDataset:
+    """Return the samples of parts that are an array of inputs and one of targets each.
+
+    Raises:
+        NotAPairError: an array that is not converted is no plain tensor.
+    """
     pairs = {part: pair_or_dataset(given, f"{name} returned", part) for part, given in parts.items()}
     order, order_notes = _inherited_order(column_names(pairs["train"][0]), prior.pretrained_metadata)
-    found, targets, details = _convert_arrays(pairs, name, prior.evaluated or {"input_names": order})
+    conversions = conversions_of(config, limits)
+    found, targets, details = _convert_arrays(pairs, name, prior.evaluated or {"input_names": order}, conversions)
     channels = choose_channels(found["train"].shape[1:], config.move_channels, prior.evaluated)
     if channels.moves:
         found = {part: map_rows(to_channels_first, inputs) for part, inputs in found.items()}
+    if config.convert_targets:
+        source = _encode_arrays(config, parts, found, targets, name, details, prior, limits)
+    else:
+        tensors = {part: (found[part], targets[part]) for part in parts}
+        columns = {part: Columns(pair, name, conversions.float_type) for part, pair in tensors.items()}
+        source = with_tensors(
+            read_trees(replace(config, move_channels=False), columns, name, seed, prior, limits), tensors
+        )
+    return channels.recorded_in(
+        replace(source, notes=source.notes + order_notes, details={**details, **source.details})
+    )
+
+
+def _encode_arrays(
+    config: CustomData,
+    parts: Mapping[PartName, Any],
+    found: Mapping[PartName, Rows],
+    targets: Mapping[PartName, Array],
+    name: str,
+    details: Mapping[str, Any],
+    prior: PriorTraining,
+    limits: ReadLimits,
+) -> RawDataset:
+    """Return the samples with the inputs `found`, and with the targets as the built-in loss takes them."""
     task = config.task
     if task == "auto":
-        task = infer_task([targets["train"]], found["train"], f"the targets of {config.name}")
-    encoding = TargetEncoding(task, is_strict=True, input_axes=found["train"].ndim)
+        task = infer_task([targets["train"]], as_tokens(found["train"]), f"the targets of {config.name}")
+    encoding = TargetEncoding(task, is_strict=True, input_axes=max(2, found["train"].ndim))
     what = {part: f"{name}: the targets of {part!r}" for part in parts}
     encoded: Mapping[PartName, Rows]
     if task == "classification":
         targets = {part: encoding.check(given, what[part]) for part, given in targets.items()}
-        encoding, encoded = encode_classes(encoding, parts, targets, name, prior, config)
+        encoding, encoded = encode_classes(
+            encoding, parts, targets, name, prior, config, sizes_model=limits.sizes_model
+        )
     else:
         scans = {part: _scan_targets(encoding, targets[part], found[part], what[part]) for part in parts}
         sizes = {part: encoding.check(targets[part][:1], what[part]).shape[1:] for part in parts}
@@ -190,10 +238,8 @@ def read_arrays(config: CustomData, parts: Mapping[PartName, Any], name: str, pr
         encoding = encoding.fit(scans, names, name, prior)
         encoded = {part: convert_rows(targets[part], partial(_encode_targets, encoding), what[part]) for part in parts}
     samples = {part: TensorSamples(found[part], encoded[part]) for part in found}
-    notes, details = encoding.notes + order_notes, {**details, **encoding.details}
-    return channels.recorded_in(
-        RawDataset(samples["train"], samples.get("valid"), samples.get("test"), encoding.labels, task, notes, details)
-    )
+    train, valid, test = samples["train"], samples.get("valid"), samples.get("test")
+    return RawDataset(train, valid, test, encoding.labels, task, encoding.notes, encoding.details)
 
 
 def _scan_targets(encoding: TargetEncoding, targets: Array, inputs: Rows, what: str) -> TargetScan:
@@ -202,7 +248,7 @@ def _scan_targets(encoding: TargetEncoding, targets: Array, inputs: Rows, what: 
     if is_stored(targets):
         blocks = [targets[:1]] if encoding.task in {"regression", "multilabel"} else row_blocks(targets)
     scan = TargetScan.join([replace(encoding.scan(encoding.check(block, what)), masks=()) for block in blocks])
-    return replace(scan, largest_token=largest_token(inputs), samples=len(targets))
+    return replace(scan, largest_token=largest_token(as_tokens(inputs)), samples=len(targets))
 
 
 def _encode_targets(encoding: TargetEncoding, targets: Array, what: str, *, single: bool = False) -> Tensor:
@@ -221,22 +267,36 @@ def _inherited_order(names: list[str], metadata: Mapping[str, Any]) -> tuple[lis
 
 
 def _convert_arrays(
-    pairs: Mapping[PartName, tuple[Any, Any]], name: str, metadata: Mapping[str, Any]
-) -> tuple[dict[PartName, Rows], dict[PartName, Array], dict[str, Any]]:
+    pairs: Mapping[PartName, tuple[Any, Any]], name: str, metadata: Mapping[str, Any], conversions: Conversions
+) -> tuple[dict[PartName, Rows], dict[PartName, Any], dict[str, Any]]:
     """Return inputs, targets and their metadata. DataFrames get the column order that was used in training."""
     input_names = metadata.get("input_names") or column_names(pairs["train"][0])
     target_names = metadata.get("target_names") or column_names(pairs["train"][1])
     found, targets = {}, {}
     for part, (given, wanted) in pairs.items():
         of_inputs, of_targets = (f"{name}: the {kind} of {part!r}" for kind in ("inputs", "targets"))
-        found[part] = convert_rows(select_columns(given, input_names, of_inputs), to_input_tensor, of_inputs)
-        if is_stored(wanted):
+        inputs = select_columns(given, input_names, of_inputs)
+        if conversions.inputs:
+            found[part] = convert_rows(inputs, to_input_tensor, of_inputs)
+        else:
+            found[part] = _plain_rows(inputs, of_inputs, conversions)
+        if not conversions.targets:
+            targets[part] = _plain_rows(select_columns(wanted, target_names, of_targets), of_targets, conversions)
+        elif is_stored(wanted):
             targets[part] = wanted.numpy() if isinstance(wanted, Tensor) else wanted
         else:
             targets[part] = to_array(select_columns(wanted, target_names, of_targets), of_targets)
     _check_arrays(found, targets, name)
     names = {key: each for key, each in (("input_names", input_names), ("target_names", target_names)) if each}
     return found, targets, names | describe_inputs(found["train"])
+
+
+def _plain_rows(values: Any, what: str, conversions: Conversions) -> Rows:
+    """Return an array as the plain path would batch it. Raises NotAPairError unless that gives one ordinary tensor."""
+    rows = hold_column(values, what, conversions)
+    if rows is None:
+        raise NotAPairError(f"{what} are not one tensor of numbers")
+    return rows
 
 
 def pair_or_dataset(result: Any, returned: str, part: PartName) -> Any:
@@ -261,7 +321,7 @@ def pair_or_dataset(result: Any, returned: str, part: PartName) -> Any:
     return result
 
 
-def _check_arrays(found: Mapping[PartName, Rows], targets: Mapping[PartName, Array], name: str) -> None:
+def _check_arrays(found: Mapping[PartName, Rows], targets: Mapping[PartName, Any], name: str) -> None:
     """Check that parts have samples, as many targets as inputs, and samples of one shape and type."""
     for part, values in found.items():
         if len(values) != len(targets[part]):
@@ -269,7 +329,7 @@ def _check_arrays(found: Mapping[PartName, Rows], targets: Mapping[PartName, Arr
                 f"{name} returned {len(values)} inputs, but {len(targets[part])} targets, for {part!r}; give one "
                 f"target for each input"
             )
-        if not values.shape.numel() or not targets[part].size:
+        if not values.shape.numel() or 0 in targets[part].shape:
             raise ConfigError(
                 f"{name} returned no samples for {part!r} {tuple(values.shape)}; give some, or leave it out"
             )

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data import constant_baseline
+from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing
 from structlearn.hpc.data.lazy_samples import Samples as Samples  # noqa: PLC0414 - imported from here
 from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, map_rows, row_blocks, select_rows
@@ -22,7 +23,6 @@ from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, split_batch
 
 PartName = Literal["train", "valid", "test"]
-InputType = Literal["float32", "int64"]
 
 MAX_SURVEYED_TARGETS: Final = 1 << 24
 """A part of a large corpus with more targets is represented by an eighth of this number."""
@@ -57,7 +57,7 @@ class TensorSamples(Samples):
     def __getitem__(self, index: Tensor) -> tuple[Tensor, Tensor]:
         return self.inputs.index_select(0, index), self.targets.index_select(0, index)
 
-    def select(self, index: Tensor) -> TensorSamples:
+    def select(self, index: Tensor) -> Self:
         """Return the samples with these indices."""
         return replace(self, inputs=select_rows(self.inputs, index), targets=select_rows(self.targets, index))
 
@@ -82,9 +82,9 @@ class TensorSamples(Samples):
         """Whether inputs or targets stay in a file."""
         return isinstance(self.inputs, LazyRows) or isinstance(self.targets, LazyRows)
 
-    def with_loss_targets(self, scaler: TargetScaler | None = None) -> TensorSamples:
+    def with_loss_targets(self, scaler: TargetScaler | None = None, dtype: torch.dtype | None = torch.float32) -> Self:
         """Return the samples with the targets that the loss takes."""
-        return replace(self, targets=map_rows(lambda rows: loss_targets(rows, scaler), self.targets))
+        return replace(self, targets=map_rows(lambda rows: loss_targets(rows, scaler, dtype), self.targets))
 
     @property
     def in_memory(self) -> bool:
@@ -119,7 +119,7 @@ class TensorSamples(Samples):
 
     @cached_property
     def _ignored_targets(self) -> int:
-        if self.targets.dtype.is_floating_point or self.is_fully_labelled:
+        if self.targets.dtype.is_floating_point or not self.targets.dtype.is_signed or self.is_fully_labelled:
             return 0
         return sum(int((block == IGNORE_INDEX).sum()) for block in row_blocks(self.targets))
 
@@ -238,7 +238,7 @@ class DataSet:
     mean: Tensor
     std: Tensor
     labels: tuple[str, ...]
-    input_type: InputType = "float32"
+    input_type: str = "float32"
     notes: tuple[str, ...] = ()
     details: Mapping[str, Any] = field(default_factory=dict)
     scaler: TargetScaler | None = None
@@ -259,6 +259,18 @@ class DataSet:
         if self.example_batch is not None:
             return self.example_batch
         return torch.zeros(2, *self.input_shape, dtype=getattr(torch, self.input_type))
+
+    @property
+    def conversions(self) -> Conversions:
+        """What happens to the samples after their collation."""
+        return Conversions.from_metadata(self.details)
+
+    @property
+    def scales_inputs(self) -> bool:
+        """Whether `mean` and `std` are applied, which makes floats of the inputs."""
+        if not self.input_type.startswith("float"):
+            return False
+        return self.conversions.inputs or bool(self.mean.any() or (self.std != 1).any())
 
     def parts(self) -> dict[PartName, Samples]:
         """Return the samples of each part."""
@@ -314,7 +326,7 @@ class DataSet:
             elif self.task == "multilabel":
                 if targets is not None:
                     found[name] = constant_baseline.label_frequency_scores(targets)
-            elif (counts := part.representatives().class_counts()) is not None:
+            elif self.task != "custom" and (counts := part.representatives().class_counts()) is not None:
                 found[name] = constant_baseline.class_count_scores(counts)
         return found
 

@@ -48,21 +48,24 @@ from structlearn.hpc.config.sections.data import (
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd, used_normalize
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.channels_first import move_table_channels
-from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.conversions import Conversions
+from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, ImageSteps, fit_zca, load_zca
+from structlearn.hpc.data.plain_notes import byte_notes, target_scale_notes
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedData, PriorTraining
 from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.sample_identity import with_checksums
 from structlearn.hpc.data.split_overlap import mark_overlap
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
 from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset, unknown_history_warning
-from structlearn.hpc.data.trees.batcher import sole_input, with_targets
+from structlearn.hpc.data.trees.batcher import sole_input
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits, split_stream
+from structlearn.hpc.data.trees.targets import TRIAL_SAMPLES
 from structlearn.hpc.data.trees.tree_dataset import example_batch, training_batches_on_host
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.tasks.batch_tree import describe_tree, map_tensors, split_batch
+from structlearn.tasks.batch_tree import describe_tree, map_tensors, split_batch, with_targets
 from structlearn.torch_utils.seeding import make_generator
 
 STATISTICS_SAMPLES: Final = 1000
@@ -168,7 +171,7 @@ def _pair_dataset(
     scaler: TargetScaler | None = None
     content = ""
     (train, valid, test), split, split_notes = partition
-    details, notes = source.details, source.notes
+    details, notes, conversions = source.details, source.notes, Conversions.from_metadata(source.details)
     if source.finish is not None:
         (train, valid, test), encoding_details, encoding_notes = source.finish(
             [p for p in (train, valid, test) if isinstance(p, TensorSamples)]
@@ -179,27 +182,42 @@ def _pair_dataset(
 
         shape: tuple[int, ...] = (3, config.size, config.size)
         measured = mean, std = image_dataset.image_mean_std(train, config)
-        kind: InputType = "float32"
+        kind = "float32"
+        scales = True
         content = image_dataset.content_checksum(train, valid, test)
     else:
-        standardize = source.task == "regression" and getattr(config, "standardize_targets", False)
+        is_regression = source.task == "regression" and conversions.targets
+        standardize = is_regression and getattr(config, "standardize_targets", False)
         measures = standardize or pretrained is not None or used_normalize(config) == "channel"
-        inputs, targets = train.read_examples(STATISTICS_SAMPLES if measures else 1)
+        inputs, targets = train.read_examples(
+            STATISTICS_SAMPLES if measures else 1 if conversions.inputs else TRIAL_SAMPLES
+        )
         scaler = TargetScaler.fit(targets) if standardize else None
         shape = tuple(inputs.shape[1:])
         if isinstance(config, InMemoryImages):
             check_padding(config, *shape[1:])
-        mean, std = _input_mean_std(inputs, config)
-        measured = mean_std(inputs) if pretrained and inputs.dtype != torch.int64 and not mean.dim() else (mean, std)
-        kind = "int64" if inputs.dtype == torch.int64 else "float32"
+        if is_regression and not standardize and not conversions.inputs:
+            notes += target_scale_notes(targets)
+        measured = mean, std = torch.zeros(()), torch.ones(())
+        scales = _scales_inputs(config, conversions, pretrained)
+        if scales:
+            mean, std = _input_mean_std(inputs, config)
+            measured = (
+                mean_std(inputs) if pretrained and inputs.dtype != torch.int64 and not mean.dim() else (mean, std)
+            )
+        else:
+            notes += byte_notes(inputs)
+        kind = _input_type(inputs, is_scaled=scales)
     notes += split_notes
-    if pretrained is not None:
+    if pretrained is not None and scales:
         mean, std, scaling_notes = pretrained.input_scaling(config, (mean, std), measured, details.get("columns", []))
-        scaler = pretrained.target_scaling(scaler, details.get("target_names", source.labels))
         notes += scaling_notes
+    if pretrained is not None:
+        scaler = pretrained.target_scaling(scaler, details.get("target_names", source.labels))
     if scaler is None:  # only a scaler needs float64, to subtract the mean
         train, valid, test = (
-            part.with_loss_targets() if isinstance(part, TensorSamples) else part for part in (train, valid, test)
+            part.with_loss_targets(dtype=conversions.target_type) if isinstance(part, TensorSamples) else part
+            for part in (train, valid, test)
         )
     outputs = len(source.labels)
     return DataSet(
@@ -224,7 +242,11 @@ def _tree_dataset(
             f"data.normalize: it scales one tensor of inputs that are not tokens, but a batch of {config.name} is "
             f"{describe_tree(example)}; leave it out, and scale the inputs in the dataset or in data.collate"
         )
-    if inputs is not None and inputs.dtype != torch.int64 and (train.batcher.is_pair or config.normalize != "none"):
+    conversions, is_pair = train.batcher.conversions, train.batcher.is_pair
+    scales = config.normalize != "none" or (is_pair and _scales_inputs(config, conversions, pretrained))
+    notes += byte_notes(inputs) if inputs is not None and is_pair and not scales else ()
+    input_type = "float32" if inputs is None else _input_type(inputs, is_scaled=scales or conversions.inputs)
+    if inputs is not None and inputs.dtype != torch.int64 and scales:
         some = [inputs]
         if config.normalize == "channel" or pretrained is not None:
             some = [each for each in map(sole_input, some_batches()) if each is not None]
@@ -237,20 +259,31 @@ def _tree_dataset(
             notes += scaling_notes
         example = map_tensors(lambda each: (each - mean) / std if each is inputs else each, example)
     scaler = None
-    if source.task == "regression":
+    if source.task == "regression" and conversions.targets:
         if config.standardize_targets and config.encode_targets:
             scaler = _fit_scaler([split_batch(batch)[1] for batch in some_batches()])
         if pretrained is not None:
             scaler = pretrained.target_scaling(scaler, source.labels)
         if config.standardize_targets and scaler is None:
             notes += (_UNSCALED_NOTE,)
-        example = with_targets(example, loss_targets(split_batch(example)[1], scaler))
+        example = with_targets(example, loss_targets(split_batch(example)[1], scaler, conversions.target_type))
     return DataSet(
         config.name, source.task, train, valid, test, () if inputs is None else tuple(inputs.shape[1:]),
-        len(source.labels), mean, std, source.labels,
-        "int64" if inputs is not None and inputs.dtype == torch.int64 else "float32", notes, source.details,
+        len(source.labels), mean, std, source.labels, input_type, notes, source.details,
         scaler, split=partition.split, example_batch=example,
     )  # fmt: skip
+
+
+def _scales_inputs(config: DataConfig, conversions: Conversions, pretrained: PretrainedData | None) -> bool:
+    """Return whether the inputs of pairs are scaled: for a built-in model, by a key, or as its weights have had it."""
+    inherits = pretrained is not None and not pretrained.has_scaling(torch.zeros(()), torch.ones(()))
+    return conversions.inputs or used_normalize(config) != "none" or inherits
+
+
+def _input_type(inputs: Rows, *, is_scaled: bool) -> str:
+    """Return the name of the type in which the model gets some inputs."""
+    is_kept = not is_scaled or inputs.dtype in {torch.int64, torch.float64}
+    return str(inputs.dtype).removeprefix("torch.") if is_kept else "float32"
 
 
 def _fit_scaler(batches: list[Tensor]) -> TargetScaler | None:
@@ -379,6 +412,8 @@ def _input_mean_std(inputs: Rows, config: DataConfig) -> tuple[Tensor, Tensor]:
     Custom uint8 inputs are taken for pixels and divided by 255, because few models learn on values from 0 to 255.
     """
     normalize = used_normalize(config)
+    if inputs.dtype == torch.bool and normalize != "none":
+        raise ConfigError("data.normalize: the inputs are bool; leave it out, or set data.convert_inputs: true")
     if inputs.dtype == torch.int64:
         if isinstance(normalize, MeanStd):
             raise ConfigError("data.normalize: the inputs are int64, which stand for tokens; leave it out")

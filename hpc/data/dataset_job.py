@@ -5,7 +5,6 @@ compares those with the rank's, because the function may depend on something tha
 """
 
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
 from dataclasses import fields, replace
 from functools import cache, partial
 from itertools import islice
@@ -15,6 +14,7 @@ import torch
 
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.custom.target_encoding import TargetEncoding
 from structlearn.hpc.data.custom_data import call_data_function, tree_dataset
 from structlearn.hpc.data.dataset import PartName, RawDataset
@@ -22,13 +22,13 @@ from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.sample_identity import has_changed
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher, Collate, UserCollate
+from structlearn.hpc.data.trees.collate_draws import UndeclaredCollate
 from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.part_collates import load_user_collate
 from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples, evenly_spaced
 from structlearn.hpc.data.workers.pool import WorkerJob, check_importable
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.tasks.batch_tree import Batch
-from structlearn.torch_utils.restore_state import seed_generators
 
 _parts: dict[PartName, Any] = {}
 """In a worker, the result of the user's function. A worker serves one loader, and so one function."""
@@ -67,6 +67,7 @@ def _make_job(config: CustomData, seed: int, samples: TreeSamples) -> WorkerJob:
         "part": samples.part,
         "is_pair": isinstance(samples, PairSamples),
         "classes": samples.classes,
+        "conversions": batcher.conversions._asdict(),
         "batcher": {
             name: getattr(batcher, name) for name in ("name", "seed", "is_pair", "moves_channels", "soft_classes")
         },
@@ -74,7 +75,6 @@ def _make_job(config: CustomData, seed: int, samples: TreeSamples) -> WorkerJob:
         "encoding": {field.name: getattr(batcher.encoding, field.name) for field in fields(TargetEncoding)},
         "checksums": dict(first.items() & again.items()),
         "rank_threads": torch.get_num_threads(),
-        "rank_is_exclusive": batcher.reader.exclusive,
     }
     return WorkerJob(_set_up, setup)
 
@@ -94,35 +94,34 @@ def _use_once(samples: TreeSamples) -> None:
             samples.batcher.make_batch([first] * 2, 0, f"a batch of {samples.part!r}", training=training)
 
 
-def _describe_collate(collate: Collate | None) -> tuple[str, str] | str | None:
+def _describe_collate(collate: Collate | None) -> tuple[str, str, bool] | str | None:
     if isinstance(collate, UserCollate):
-        return collate.key, collate.name
+        return collate.key, collate.name, isinstance(collate, UndeclaredCollate)
     assert not callable(collate)
     return collate
 
 
 @cache
-def _load_collate(description: tuple[str, str] | str | None) -> Any:
-    return load_user_collate(*description) if isinstance(description, tuple) else description
+def _load_collate(description: tuple[str, str, bool] | str | None) -> Any:
+    if not isinstance(description, tuple):
+        return description
+    key, name, is_undeclared = description
+    collate = load_user_collate(key, name)
+    return UndeclaredCollate(key, name, collate.function) if is_undeclared else collate
 
 
 class _WorkerReader(ReaderThreads):
-    """Runs the user's code in the worker's main thread, which has the global generators to itself."""
+    """Runs the user's code in the worker's main thread."""
 
     def __init__(self, report_progress: Callable[[], None]) -> None:
         super().__init__("data", 0, float("inf"))
-        self._report_progress, self.exclusive = report_progress, True
+        self._report_progress = report_progress
 
     def report_progress(self) -> None:
         self._report_progress()
 
     def call[T](self, task: Callable[[], T]) -> T:
         return task()
-
-    def seeded(self, seed: int) -> AbstractContextManager[Any]:
-        if not self.exclusive:
-            seed_generators(torch.device("cpu"), seed)
-        return super().seeded(seed)
 
 
 def _set_up(
@@ -133,12 +132,12 @@ def _set_up(
     part: PartName,
     is_pair: bool,
     classes: Indices | None,
+    conversions: Mapping[str, bool],
     batcher: Mapping[str, Any],
     collates: Mapping[str, Any],
     encoding: Mapping[str, Any],
     checksums: Mapping[str, str],
     rank_threads: int,
-    rank_is_exclusive: bool,
 ) -> Callable[[Indices, int | None], Batch]:
     """Return the function that reads a batch of a part, in a worker. The arguments are from :func:`_make_job`."""
     torch.set_num_threads(rank_threads)  # what the function computes must be rounded as in the rank
@@ -146,7 +145,9 @@ def _set_up(
         _parts.update(call_data_function(CustomSection(**function), seed))
     reader = _WorkerReader(report_progress)
     loaded = {name: _load_collate(description) for name, description in collates.items()}
-    own_batcher = Batcher(reader=reader, encoding=TargetEncoding(**encoding), **batcher, **loaded)
+    own_batcher = Batcher(
+        reader=reader, encoding=TargetEncoding(**encoding), conversions=Conversions(**conversions), **batcher, **loaded
+    )
     report_progress()
     differs = RunError(
         f"data.workers: {function['name']} gives a worker other samples of {part!r} than the rank. A worker imports "
@@ -155,14 +156,12 @@ def _set_up(
     )
     if part not in _parts:
         raise differs
-    dataset = tree_dataset(_parts[part], own_batcher.name, part)
+    dataset = tree_dataset(_parts[part], own_batcher.name, part, own_batcher.conversions.float_type)
     samples = _whole(PairSamples if is_pair else TreeSamples, dataset, part, own_batcher)
-    # One thread and the global generator are quickest. But a sum over a large image is rounded differently in several
-    # threads, and stored runs read pairs with a private generator even if they call `torch.manual_seed`.
+    # One thread is quickest. But a sum over a large image is rounded differently in several threads.
     torch.set_num_threads(1)
     if not checksums.items() <= next(samples.checksum_readings()).items():
         torch.set_num_threads(rank_threads)
-        reader.exclusive = rank_is_exclusive
         if has_changed(checksums, samples.checksum_readings()):
             raise differs
     samples = replace(samples, classes=classes)

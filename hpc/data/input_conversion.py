@@ -1,16 +1,19 @@
 """Conversion of inputs of any dtype to the dtype and value range that a model was trained on.
 
 Equal values give equal model inputs. The exception is pixels, which come either as bytes or divided by 255: if the
-values show that training used one form and the inputs have the other, they are converted.
+values show that training used one form and the inputs have the other, they are converted. A run that
+converts no inputs only gives them the type that training had.
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, Literal
 
 import torch
 from torch import Tensor
 
 from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, row_blocks
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
@@ -56,6 +59,14 @@ def trained_input_range(metadata: Mapping[str, Any], config: DataConfig) -> str 
     return stored
 
 
+def _to_trained_type(dtype: torch.dtype, what: str, inputs: Tensor) -> Tensor:
+    converted = inputs.to(dtype)
+    if not dtype.is_floating_point and not torch.equal(converted.to(inputs.dtype), inputs):
+        name = str(dtype).removeprefix("torch.")
+        raise ConfigError(f"{what} have numbers that {name} cannot hold, the type of training; give values like those")
+    return converted
+
+
 def input_converter(
     examples: Rows, config: DataConfig, metadata: Mapping[str, Any], what: str
 ) -> Callable[[Tensor], Tensor]:
@@ -75,6 +86,15 @@ def input_converter(
 
     if metadata["input_type"] == "int64":
         return to_tokens
+    if not Conversions.from_metadata(metadata).inputs:
+        return partial(_to_trained_type, getattr(torch, metadata["input_type"]), what)
+    return _pixel_converter(examples, config, metadata, what)
+
+
+def _pixel_converter(
+    examples: Rows, config: DataConfig, metadata: Mapping[str, Any], what: str
+) -> Callable[[Tensor], Tensor]:
+    """Return the function of :func:`input_converter` for numbers, which may be pixels in another range."""
     trained = trained_input_range(metadata, config)
     given = trained and value_range(examples)
     examples = _sampled_rows(examples) if isinstance(examples, LazyRows) else examples

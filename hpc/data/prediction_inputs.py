@@ -16,6 +16,7 @@ from structlearn.hpc.config.data_files.locate import is_table
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.channels_first import choose_channels, to_channels_first
+from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.custom import arrays
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.image_preprocessing import sample_shape
@@ -26,6 +27,7 @@ from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.frame_converter import TableOptions
 from structlearn.hpc.data.tables.table_file import Table, read_table, table_from_frame
 from structlearn.hpc.data.tables.tabular_dataset import encode_table
+from structlearn.hpc.data.trees.collate import array_to_tensor
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -133,8 +135,12 @@ def _as_frame(given: Any) -> Any:
 
 
 def _tensor_inputs(values: Any, what: str, config: DataConfig, metadata: dict[str, Any]) -> PredictionInputs:
-    inputs = arrays.to_input_tensor(values, what)
     wanted = sample_shape(metadata)
+    if Conversions.from_metadata(metadata).inputs or (given := arrays.to_array(values, what)).dtype.kind == "U":
+        inputs = arrays.to_input_tensor(values, what)  # it refuses text
+    else:
+        is_scalar = given.shape[1:] in {(), (1,)} and wanted in {(), (1,)}  # a table has a column for it
+        inputs = array_to_tensor(given.reshape(len(given), *wanted) if is_scalar else given, torch.float64)
     channels = choose_channels(inputs.shape[1:], getattr(config, "move_channels", None), metadata)
     if channels.moves and channels_first_shape(inputs.shape[1:]) == wanted:
         inputs = to_channels_first(inputs)

@@ -35,23 +35,30 @@ class TargetScaler:
         """Return the scaler on a device."""
         return TargetScaler(self.mean.to(device), self.std.to(device))
 
-    def apply(self, targets: Tensor) -> Tensor:
-        """Return standardized targets as float32.
+    def apply(self, targets: Tensor, dtype: torch.dtype = torch.float32) -> Tensor:
+        """Return standardized targets.
 
         The mean is subtracted in float64: for a year or a timestamp, float32 would lose the digits that matter.
         """
-        return ((targets.double() - self.mean) / self.std).float()
+        return ((targets.double() - self.mean) / self.std).to(dtype)
 
     def to_dict(self) -> dict[str, Any]:
         """Return mean and standard deviation as JSON-compatible values."""
         return {"mean": self.mean.tolist(), "std": self.std.tolist()}
 
 
-def loss_targets(targets: Tensor, scaler: TargetScaler | None = None) -> Tensor:
-    """Return targets as the loss takes them: classes unchanged, numbers as float32, standardized by the scaler."""
+def loss_targets(
+    targets: Tensor, scaler: TargetScaler | None = None, dtype: torch.dtype | None = torch.float32
+) -> Tensor:
+    """Return targets as the loss takes them: classes unchanged, numbers standardized by the scaler and of a type.
+
+    Without a type, they are returned as they are.
+    """
+    if dtype is None:
+        return targets
     if scaler is not None:
-        return scaler.apply(targets)
-    return targets.float() if targets.is_floating_point() else targets
+        return scaler.apply(targets, dtype)
+    return targets.to(dtype) if targets.is_floating_point() else targets
 
 
 def mean_std(inputs: Rows) -> tuple[Tensor, Tensor]:

@@ -1,26 +1,23 @@
 """Turn values that hold objects into an ordinary configuration, and the functions that its names stand for."""
 
 import re
-from contextlib import suppress
-from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
 from torch import nn
-from torch.utils.data import default_collate
 
 from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run_config
 from structlearn.hpc.config.python_values import GivenObject, convert_argument, find_objects
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import COLLATE_KEYS, CustomData
-from structlearn.hpc.data.data_object import has_own_generator, name_data, some_samples
+from structlearn.hpc.data.data_object import has_own_generator, name_data
 from structlearn.hpc.methods.model_object import architecture_checksum, check_model_object, model_builder
 from structlearn.hpc.run_folder import has_results
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.object_names import DATA_NAME, OBJECT_PREFIX
+from structlearn.hpc.task.given_modules import check_apart_from_model, copy_given_module
 from structlearn.structure.surgery import deep_copy
 
 
@@ -36,6 +33,7 @@ def resolve_objects(values: dict[str, Any]) -> ObjectRun:
     """Name the objects in the values, in place, and resolve these. Raises ConfigError."""
     objects: dict[str, Any] = {}
     model = None
+    scorers = {key: given.value for key, _, given in find_objects(values) if key in {"loss.name", "task.name"}}
     for key, section, given in list(find_objects(values)):  # first, because a DataLoader brings a collate function
         if key == "data.name" and not given.is_definition:
             objects[DATA_NAME] = name_data(section)
@@ -52,15 +50,13 @@ def resolve_objects(values: dict[str, Any]) -> ObjectRun:
             name += "_"
         objects[name] = _as_named_code(key, given)
         section[key.rpartition(".")[2]] = name
+    check_apart_from_model(scorers, model)
     config = resolve_run_config(values)
     if config.data.name == DATA_NAME and (begun := _begun_config(config)) and begun.data.name == DATA_NAME:
         _follow_begun_data(values["data"], objects[DATA_NAME](), begun)
         config = resolve_run_config(values)
     if model is not None:
         objects[config.model.name] = model_builder(Path(config.run_dir), model)
-        if config.data.name == DATA_NAME and _keeps_target_units(config, model, objects[DATA_NAME]()):
-            values["data"].setdefault("standardize_targets", False)
-            config = resolve_run_config(values)
     return ObjectRun(config, objects, model)
 
 
@@ -74,6 +70,8 @@ def _follow_begun_data(section: dict[str, Any], data: Any, begun: Config) -> Non
     assert isinstance(begun.data, CustomData)
     if section["checksum"] != begun.data.options["checksum"] and has_own_generator(data):
         section["checksum"] = begun.data.options["checksum"]  # the run compares the samples when it resumes
+    if not begun.data.standardize_targets:
+        section.setdefault("standardize_targets", False)
     has_one_collate = begun.data.valid_collate is None and begun.data.test_collate is None
     if has_one_collate and (section.get("valid_collate") or section.get("test_collate")):
         print_notice(
@@ -94,6 +92,8 @@ def _as_named_code(key: str, given: GivenObject) -> Any:
         return value
     if kind == "model.name" and callable(value):  # a functools.partial, say; a module gets its builder later
         return value
+    if kind == "task.name" and isinstance(value, nn.Module):
+        return lambda: copy_given_module("task", value)
     if kind in {"task.name", "callbacks.name", "regularizers.name", "pruning.name"}:
         return lambda: value
     if kind == "regularizers.teacher" and isinstance(value, nn.Module):
@@ -112,17 +112,3 @@ def _torch_loss_section(loss: nn.Module) -> dict[str, Any]:
     """Return the section that builds one of torch's losses again. These keep their arguments as attributes."""
     options = {key: getattr(loss, key) for key in read_signature(type(loss)).parameters if hasattr(loss, key)}
     return {"name": f"torch.nn:{type(loss).__name__}", "options": convert_argument("loss.options", options)}
-
-
-def _keeps_target_units(config: Config, model: nn.Module, data: Any) -> bool:
-    """Return whether a model already predicts the targets in their units, which standardizing them would undo.
-
-    It does if its squared error is less than half of that of the output 0, near which a new model starts.
-    """
-    if begun := _begun_config(config):  # this call's weights are not the run's
-        return not getattr(begun.data, "standardize_targets", True)
-    with suppress(Exception), torch.no_grad():  # other samples than pairs are not standardized for a custom model
-        inputs, targets = default_collate(deepcopy(some_samples(data)))  # torch warns of read-only arrays
-        outputs = deep_copy(model, model).cpu().eval()(inputs.float() if inputs.is_floating_point() else inputs)
-        return bool((outputs.reshape(targets.shape) - targets).square().sum() < targets.square().sum() / 2)
-    return False

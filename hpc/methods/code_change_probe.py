@@ -60,7 +60,7 @@ def probe_model(config: ModelConfig, model: nn.Module, example: Batch, *, shorte
             batch = (
                 _uniform(make_generator(0, "probe", 0), example) if is_numbers else map_tensors(torch.clone, example)
             )
-            tensors = list(iter_tensors(ModelCall.from_signature(copied, batch)(copied, batch)))
+            tensors = list(iter_tensors(ModelCall.from_signature(copied, batch)(copied, batch), in_records=False))
             outputs = torch.cat([each.as_subclass(Tensor).detach().double().flatten() for each in tensors])
     except Exception:  # noqa: BLE001 - it is the user's code: perhaps it runs on another device only
         return None

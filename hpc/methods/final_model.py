@@ -25,8 +25,10 @@ from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedC
 from structlearn.hpc.files.checkpoints.run_checkpoints import open_run_checkpoints
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model, without_load_report
 from structlearn.hpc.methods.build_training import build_training, configured_methods
+from structlearn.hpc.methods.changed_attributes import SavedAttributes, load_attributes, owners_in
 from structlearn.hpc.methods.code_change_probe import is_short_probe, probe_model, probes_differ
 from structlearn.hpc.methods.last_model import ModelNotStoredError, load_last_model, stored_and_reported_epochs
+from structlearn.hpc.methods.loss_parameters import is_loss_parameter
 from structlearn.hpc.methods.model_object import check_model_object, model_builder, needs_model_error
 from structlearn.hpc.methods.scored_regularizers import (
     keep_for_evaluation,
@@ -41,10 +43,12 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, remember_objects, remembered_objects, using_objects
 from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.methods.unit_pruning import UnitRemoval
+from structlearn.rebuild.layer_description import TracedModule
 from structlearn.regularizers import Regularizer, Regularizers
 from structlearn.structure import Plan, Structure
 from structlearn.tasks.batch_tree import Batch, map_tensors
 from structlearn.tasks.model_call import ModelCall
+from structlearn.tasks.stored_batch import from_stored
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 from structlearn.training.core import TrainingCore
@@ -79,7 +83,7 @@ class FinishedRun(NamedTuple):
     regularizers: Regularizers
     """The regularizers of the training. Which loss the run computed depends on them."""
     task_state: dict[str, Any]
-    """The state of a custom task at the end of the run."""
+    """The state with which a custom task or loss has scored this model."""
     is_pruned: bool
     """Whether units were removed from the model."""
     objects: dict[str, Any]
@@ -102,6 +106,10 @@ class FinishedRun(NamedTuple):
     """How the model differs from the one that the run has scored, as predicates: "has the mean weights ..."."""
     samples_may_differ: bool = False
     """Whether the run has read its data in a way that has been corrected since."""
+    attributes: SavedAttributes = {}  # noqa: RUF012 - it is never modified
+    """The attributes that training has changed. The model has its own already."""
+    owners: Mapping[str, object] = MappingProxyType({})
+    """The objects in the model that these belong to."""
 
     def without_regularizers(self) -> FinishedRun:
         """Remove the `attached` regularizers from the model, in place, and return the run with these `changes`."""
@@ -161,15 +169,16 @@ def load_finished_run(
     shared |= earlier
     data = {**shared["data"], "split": _split_settings(config, shared), "order": _order_positions(config, shared)}
 
-    objects = _find_objects(config, run_dir, like)
+    objects, owners = _find_objects(config, run_dir, like), dict[str, object]()
     with using_objects(objects):
-        restore = partial(_restore_training, config, run_dir=run_dir, on_code_change=on_code_change)
+        restore = partial(_restore_training, config, run_dir=run_dir, on_code_change=on_code_change, owners=owners)
         if stored_epoch == epoch:
             training, call = restore(shared)
         else:
             try:
                 checkpoint = _checkpoint_of(checkpoints, epoch, config, is_checked=last_epoch)
                 last = shared | {"answer_plan": shared["pruning"].get("plan", {})}
+                last["answer_objects"] = {key: shared.get(key, {}) for key in ("task", "attributes")}
                 training, call = restore(last, last_checkpoint=checkpoint)
                 shared = last
             except ModelNotStoredError as reason:
@@ -196,12 +205,15 @@ def load_finished_run(
     scaler = None
     if standard := data.pop("targets", None):
         scaler = TargetScaler(*(torch.tensor(standard[key], dtype=torch.float64) for key in ("mean", "std")))
+    batch = from_stored(shared.get("example_batch"))
     finished = FinishedRun(
-        config, model, example, data, passed_over, shared["samples"], scaler, keep_eval, shared.get("example_batch"),
-        call, training.regularizers, shared.get("task", {}), is_cut or bool(data.get(WIDTHS_KEY)),
+        config, model, example, data, passed_over, shared["samples"], scaler, keep_eval, batch,
+        call, training.regularizers, shared.get("answer_objects", shared).get("task", {}),
+        is_cut or bool(data.get(WIDTHS_KEY)),
         objects, bool(earlier), size is None and _is_above_budget(config, shared), load_preprocessing(run_dir, data),
         _recorded_row(shared, epoch), epoch != stored_epoch, shared.get("stream"), tuple(attached),
         samples_may_differ=shared["samples_may_differ"],
+        attributes=_selected_attributes(shared), owners=owners,
     )  # fmt: skip
     return _fold_to_plain(finished, run_dir) if plain else finished
 
@@ -326,13 +338,17 @@ def _restore_training(
     run_dir: Path,
     on_code_change: Callable[[str], None],
     last_checkpoint: LoadedCheckpoint | None = None,
+    *,
+    owners: dict[str, object],
 ) -> tuple[TrainingCore, ModelCall]:
     """Return the final model with its methods, and how it takes a batch, from the shared state of a checkpoint.
 
     With `last_checkpoint`, the model is that of its training state. This may raise ModelNotStoredError.
+    `owners` is filled with the objects in the model that have attributes.
     """
     data, batch = shared["data"], _example_batch(shared)
     calls, inputs = list[ModelCall](), list[Any]()
+    attributes, host = _selected_attributes(shared), torch.device("cpu")
 
     def load(model: nn.Module) -> None:
         probe = shared["probe"]
@@ -346,6 +362,8 @@ def _restore_training(
         calls.append(ModelCall.for_model(model, batch))
         inputs.append(ModelCall.from_signature(model, batch).inputs(batch))
         narrow_model(model, inputs[0], data.get(WIDTHS_KEY, {}))
+        owners.update(owners_in(model, "model"))
+        _check_takes_attributes(owners, attributes, run_dir)
 
     sizes = SimpleNamespace(input_shape=tuple(data["input_shape"]), outputs=data["outputs"])
     methods = configured_methods(config)
@@ -360,11 +378,29 @@ def _restore_training(
             hook.after_cut(cut)
     if last_checkpoint is not None:
         load_last_model(model, config, last_checkpoint, is_above_size=_is_above_budget(config, shared))
+        load_attributes(owners, attributes, host)
     else:
         model_traits(model).resize_for(shared["answer"])
         with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
-            load_model_state(model, shared["answer"])
+            load_model_state(model, shared["answer"], skips=is_loss_parameter)
+            load_attributes(owners, attributes, host)
     return training, calls[0]
+
+
+def _selected_attributes(shared: Mapping[str, Any]) -> SavedAttributes:
+    attributes: SavedAttributes = shared.get("answer_objects", {}).get("attributes", {})
+    return attributes
+
+
+def _check_takes_attributes(owners: Mapping[str, object], attributes: SavedAttributes, run_dir: Path) -> None:
+    """Raise ConfigError if a model was rebuilt from traces, in which the attributes that have changed are constants."""
+    traced = {path for path, owner in owners.items() if isinstance(owner, TracedModule)}
+    for path, entries in attributes.items():
+        is_lost_helper = path not in owners and any(path.startswith(f"{each}.") for each in traced)
+        for name, entry in entries.items():
+            is_tensor = isinstance(entry["value"], list) and entry["value"][0] in {"tensor", "host"}
+            if is_lost_helper or (path in traced and not is_tensor):
+                raise needs_model_error(run_dir, f"training has changed {path}.{name}")
 
 
 def selected_plan_of(shared: Mapping[str, Any]) -> Plan:
@@ -375,6 +411,6 @@ def selected_plan_of(shared: Mapping[str, Any]) -> Plan:
 def _example_batch(shared: Mapping[str, Any]) -> Batch:
     """Return ``DataSet.example`` of a run."""
     if "example_batch" in shared:
-        return shared["example_batch"]
+        return from_stored(shared["example_batch"])
     data = shared["data"]
     return torch.zeros(2, *data["input_shape"], dtype=getattr(torch, data["input_type"]))

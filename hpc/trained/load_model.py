@@ -52,7 +52,7 @@ def load(run_dir: str | Path, model: nn.Module | None = None, *, size: float | s
     Example:
         >>> import structlearn, torch
         >>> x = torch.randn(500, 4)
-        >>> net, data = torch.nn.Linear(4, 1), (x, 100 + x.sum(1))
+        >>> net, data = torch.nn.Linear(4, 1), {"name": (x, 100 + x.sum(1)), "standardize_targets": True}
         >>> summary = structlearn.train(model=net, data=data, run_dir="runs/sum", progress="none")
         >>> round(structlearn.load("runs/sum")(torch.ones(1, 4)).item())
         104

@@ -185,7 +185,8 @@ def predict(
 
     Equal values give equal results in any dtype. Pixels from 0 to 1 are converted, with a note, for a model that was
     trained on uint8, and the reverse, if their values show it; otherwise a doubtful range gets a warning. For a model
-    trained on images of more than 8 bits, arrays other than uint8 are scaled like those images.
+    trained on images of more than 8 bits, arrays other than uint8 are scaled like those images. A run without
+    `data.convert_inputs` scales no pixels: its model gets the given values, in the type of training.
 
     Args:
         run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.
@@ -307,7 +308,7 @@ def _predict_model(
     if with_targets:
         samples, names = inputs
     elif _are_tree_samples(inputs, network):
-        inputs = open_samples(inputs, encoding or "utf-8")
+        inputs = open_samples(inputs, encoding or "utf-8", network.conversions.float_type)
         names = np.arange(len(inputs))
     else:
         samples, names = read_prediction_inputs(inputs, config, network.about, encoding)
@@ -351,10 +352,10 @@ def _collate(samples: Any, network: TrainedModel) -> Iterator[Batch]:
     assert isinstance(config, CustomData)
     reader = ReaderThreads("data.collate", 1, network.config.compute.deadline_s)
     with using_objects(network.finished.objects):
-        collate = load_collate(config, "test", augments=AUGMENTS_KEY in about)
+        collate = load_collate(config, "test", augments=bool(about.get(AUGMENTS_KEY)))
     setting = config.move_channels
     collator = SampleCollator(
-        Batcher("the inputs", network.config.seed, reader, collate),
+        Batcher("the inputs", network.config.seed, reader, collate, conversions=network.conversions),
         network.finished.batch,
         keeps_targets=RENUMBERED_KEY not in about,
         moves_channels=lambda shape: choose_channels(shape, setting, about).moves,

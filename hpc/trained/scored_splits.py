@@ -1,7 +1,7 @@
 """The samples that a trained model is scored on, the run's held-out ones or other data, and its scores on them."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
@@ -19,6 +19,7 @@ from structlearn.hpc.config.sections.data import COLLATE_KEYS, CustomData, DataC
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.named_unions import section_names, section_types
 from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.data.conversions import CONVERT_ALL, Conversions
 from structlearn.hpc.data.data_object import name_data
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.image_preprocessing import ImageSteps, sample_shape
@@ -27,7 +28,7 @@ from structlearn.hpc.data.reading.lazy_rows import map_rows
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.scored_samples import scored_samples_checksum
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.batcher import is_tensor_pair, with_targets
+from structlearn.hpc.data.trees.batcher import is_tensor_pair
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
 from structlearn.hpc.images.file_scan import format_some
@@ -41,7 +42,7 @@ from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.tasks.batch_tree import Batch, split_batch
+from structlearn.tasks.batch_tree import Batch, split_batch, with_targets
 from structlearn.tasks.model_call import ForwardFn
 from structlearn.torch_utils.seeding import seed_for
 
@@ -90,7 +91,10 @@ class ScoredSplit:
         """Return the run's task, set up for these samples."""
         network = self.network
         with self._evaluating():
-            needs_batch = network.finished.has_trial_batch and network.finished.batch is None
+            # A stored batch has only stand-ins for the user's classes.
+            needs_batch = network.finished.has_trial_batch and (
+                network.finished.batch is None or network.conversions != CONVERT_ALL
+            )
             return network.task(next(self.batches()) if needs_batch else None)
 
     def score(self, model: ForwardFn, task: Task, before_batch: Callable[[], object] = lambda: None) -> dict[str, Any]:
@@ -241,8 +245,8 @@ def _preprocessing_keys(network: TrainedModel, own: Mapping[str, Any], name: str
         crop = steps.pop("crop")
         return {**steps, "augment": {"crop": crop}}
     if not issubclass(kind, ImageFolders):
-        can_move = hasattr(kind, "move_channels")
-        return {"move_channels": own["move_channels"]} if can_move and "move_channels" in own else {}
+        keys = ("move_channels", "convert_inputs", "convert_targets")
+        return {key: own[key] for key in keys if hasattr(kind, key) and key in own}
     if isinstance(network.config.data, ImageFolders):
         return {field.name: own[field.name] for field in fields(ImageFolders) if field.name != "root"}
     shape = sample_shape(network.about)
@@ -286,6 +290,8 @@ def _output_indices(
         ConfigError: the task differs, or the model does not know a class of the `scored` samples.
     """
     known: list[str] = about["labels"]
+    if not Conversions.from_metadata(source.details).targets and not _have_names(source.labels, known):
+        return torch.arange(len(source.labels))
     if source.task != about["task"]:
         raise ConfigError(f"data: this is a {source.task}, but the network was trained for a {about['task']}")
     if source.task == "multilabel":
@@ -320,6 +326,11 @@ def _output_indices(
     return torch.tensor(numbers)
 
 
+def _have_names(*labels: Sequence[str]) -> bool:
+    """Return whether all these lists of outputs have names, and not only numbers."""
+    return not any(all(map(str.isdecimal, each)) for each in labels)
+
+
 def _used_classes(parts: Iterable[Samples], count: int, *, text: bool) -> list[int]:
     """Return the classes that occur in samples, or all `count` if unknown. For text, input tokens count too."""
     used = set[int]()
@@ -348,7 +359,7 @@ def _convert_samples(part: Samples, name: str, network: TrainedModel, source: Ra
             f"make them alike"
         )
     inputs = map_rows(input_converter(part.inputs, network.config.data, about, what), part.inputs)
-    if source.task == "regression":
+    if source.task == "regression" and Conversions.from_metadata(source.details).targets:
         return TensorSamples(inputs, map_rows(lambda targets: targets[..., numbers], part.targets))
     return replace(part, inputs=inputs)
 

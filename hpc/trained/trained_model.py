@@ -22,7 +22,9 @@ from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data import BatchLoader, ReadLimits
+from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.corrected_reading import CORRECTED_READING, are_same_classes
+from structlearn.hpc.data.custom.class_names import KEPT_CLASSES_KEY
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, sample_shape
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
@@ -31,6 +33,7 @@ from structlearn.hpc.data.trees.batcher import sole_input
 from structlearn.hpc.data.trees.part_collates import SOFT_LABELS_KEY
 from structlearn.hpc.data.trees.stream_search import NOT_FOUND_NOTE
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
+from structlearn.hpc.methods.changed_attributes import load_attributes, owners_in
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained import data_inheritance
 from structlearn.hpc.methods.scored_regularizers import parameter_state_hooks
@@ -87,6 +90,8 @@ class TrainedModel:
         self.config, self.about, self.scaler = finished.config, finished.data, finished.scaler
         self.device = device or default_device()
         self.model = finished.model.to(self.device)
+        if self.device.type != "cpu":  # `to` does not move tensors in plain attributes
+            load_attributes(finished.owners, finished.attributes, self.device)
         if self.config.compute.channels_last and finished.attached:
             # `variational` draws in the order of memory, so only the run's layout repeats its scores.
             self.model.to(memory_format=torch.channels_last)
@@ -170,6 +175,7 @@ class TrainedModel:
         about = about._replace(has_soft_labels=SOFT_LABELS_KEY in self.about, loss_facts=self.loss_facts)
         with using_objects(finished.objects):
             task = build_task(config, about, self.model, finished.call, finished.regularizers)
+        load_attributes(owners_in(task.user_object, "task"), finished.attributes, self.device)
         task.load_state_dict(finished.task_state)
         return task
 
@@ -195,7 +201,17 @@ class TrainedModel:
     @property
     def read_limits(self) -> ReadLimits:
         """The run's limits on reading trees and streams."""
-        return ReadLimits(self.config.compute.deadline_s, self.config.evaluation.samples)
+        return ReadLimits(
+            self.config.compute.deadline_s,
+            self.config.evaluation.samples,
+            sizes_model=KEPT_CLASSES_KEY not in self.about,
+            keeps_float64=self.conversions.keeps_float64,
+        )
+
+    @property
+    def conversions(self) -> Conversions:
+        """What the run has converted in its samples."""
+        return Conversions.from_metadata(self.about)
 
     @property
     def evaluation_batch_size(self) -> int | None:
@@ -208,11 +224,11 @@ class TrainedModel:
         zca = None if self.finished.preprocessing is None else self.finished.preprocessing.zca
         prior = data.PriorTraining(
             inherited, resumed=True, classes=labels, zca=zca, outputs=len(labels),
-            pixel_ranges=self.about.get("default_pixel_ranges", {}),
+            pixel_ranges=self.about.get("default_pixel_ranges", {}), recorded=self.about,
         )  # fmt: skip
         with using_objects(self.finished.objects):
             found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
-        found = recognize_run_data(found, self.run_dir)
+        found = recognize_run_data(found, self.run_dir, lambda: self.fingerprint)
         if NOT_FOUND_NOTE in found.notes:
             print_notice(NOT_FOUND_NOTE)
         if fingerprints_match(found.fingerprint(), self.fingerprint):
@@ -263,7 +279,7 @@ class TrainedModel:
             mean, std = torch.zeros_like(mean), torch.ones_like(std)
         dataset = DataSet(
             config.name, about["task"], samples, samples, samples, sample_shape(about), about["outputs"],
-            mean, std, tuple(about["labels"]), about["input_type"], scaler=scaler,
+            mean, std, tuple(about["labels"]), about["input_type"], details=self.conversions.metadata(), scaler=scaler,
         )  # fmt: skip
         config = replace(config, batch_size=min(config.batch_size, len(samples)), placement="host")
         loader = self.loader(dataset, config)

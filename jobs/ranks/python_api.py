@@ -69,8 +69,9 @@ def train(
     - `data` is a Dataset, `(inputs, targets)`, a dict of these under `train`, `valid` and `test`, or anything else that
       a custom data function may return. Missing splits are held out. Of each DataLoader, the run takes the dataset and
       the collate function. It takes the batch size of training, and always shuffles.
-      Regression targets are standardized, unless the model already
-      predicts them in their units.
+      As in your own loop, your model gets the inputs and your loss the targets as they were collated, but with
+      float32 for float64 unless that is the model's type. The keys `data.convert_inputs`, `data.encode_targets` and
+      `data.standardize_targets` ask for more.
     - Options go beside the object: `data={"name": dataset, "test": 0}`, `model={"name": net, "freeze": ["0.*"]}`.
     - `loss`, `task`, `metrics`, `callbacks` and a teacher may be objects too, or functions and classes of the notebook.
       A resumed run compares only the names of your own.

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from structlearn.arguments.method_defaults import IGNORE_INDEX
 from structlearn.arguments.signatures import read_signature
-from structlearn.tasks.batch_tree import Batch, label_key, map_tensors, split_batch
+from structlearn.tasks.batch_tree import COLLATED_TARGETS, Batch, label_key, map_tensors, split_batch
 from structlearn.tasks.own_loss import detect_label_shift
 from structlearn.torch_utils.example_inputs import (
     KeywordArguments,
@@ -137,12 +137,17 @@ class ModelCall:
         inputs = split_batch(batch)[0]
         if self.passing == "whole" and not isinstance(inputs, Mapping):
             return (inputs,)
+        if isinstance(inputs, list):
+            return tuple(inputs)
         return next(iter(inputs.values())) if self.passing == "single" else inputs
 
     def arguments(self, batch: Batch) -> tuple[tuple[Any, ...], Mapping[str, Any]]:
         """Return the positional and the keyword arguments of the model for a batch."""
         inputs, targets = split_batch(batch)
-        if self.labels_as is not None and self.ignored_label != IGNORE_INDEX and isinstance(targets, Tensor):
+        if isinstance(batch, Mapping):
+            targets = batch.get(COLLATED_TARGETS, targets)
+        may_be_padded = isinstance(targets, Tensor) and targets.is_signed()
+        if self.labels_as is not None and self.ignored_label != IGNORE_INDEX and may_be_padded:
             targets = targets.masked_fill(targets == IGNORE_INDEX, self.ignored_label)
         labels = {} if self.labels_as is None or targets is None else {self.labels_as: targets}
         if self.passing == "single":
@@ -213,7 +218,7 @@ def _loss_shifts_labels(call: ModelCall, model: nn.Module, batch: Batch) -> bool
     The labels of this trial alternate between 0 and 1, so that the two differ at every position.
     """
     labels = torch.ones_like(split_batch(batch)[1]).cumsum(1) % 2
-    output = call(model, {**map_tensors(torch.clone, batch), label_key(batch): labels})
+    output = call(model, {**map_tensors(torch.clone, split_batch(batch)[0]), label_key(batch): labels})
     logits, loss = find_logits(output), output_field(output, "loss")
     return logits is not None and loss is not None and detect_label_shift(loss, logits, labels).shifts
 

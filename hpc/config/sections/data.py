@@ -336,27 +336,34 @@ class CustomData(CustomSection, DataSection):
     demand from different data sets. Equal inputs can also occur by chance. So they are tolerated in up to 5 % of the
     held-out samples, and in more if the training samples have duplicates among themselves.
 
+    **Random numbers.** The generators of torch, numpy and Python, and those that a map-style data set or a collate
+    function owns, are seeded for each sample and batch. `torch.manual_seed` in such code acts on its own numbers, and
+    not on the training's. Not seeded are threads and processes that your code starts, a generator that it builds only
+    in a rare branch, and dropout on a GPU.
+
+    **`set_epoch(n)`** of a map-style training set is called before each pass, from 0, also behind `Subset` and
+    `ConcatDataset`. It must keep the length. A worker and a resumed job first catch up with the earlier epochs. If
+    held-out samples come from the same object, an evaluation puts it back as it was given, by `set_epoch(0)`.
+
     **Arrays in files** above 16 MiB are read as needed: memory-mapped arrays and tensors, and datasets of an open h5py
     file. They are read through at the start, to check them. Each sample still takes some indices in memory.
 
-    **Pairs** of a built-in task are converted. Inputs become float32, and uint8 is divided by 255; int32 and int64
-    become int64 tokens. Classes may be integers or text. Regression targets are standardized; a single number has the
-    shape (samples, 1). Splits are matched by the names in `class_to_idx` or `classes`, also behind `Subset` and
-    `ConcatDataset`, and data frames by their column names. A split without names is numbered like `train`. Every class
-    must occur in training.
+    **A custom model gets its inputs as they were collated, and a custom loss its targets.** The targets are a dict's
+    `labels` or `label`, or a tuple's last entry. Only float64 becomes float32, unless all the model's parameters are
+    float64; for such a model the function is called twice. Built-in models and the built-in loss get what they need by
+    `convert_inputs` and `convert_targets`. Data frames are matched by their column names.
 
-    **Other samples** reach the model as they are collated. Their targets are a dict's `labels` or `label`, or a tuple's
-    last entry. Classes are numbered alike in all splits. See also `encode_targets`. For a built-in model,
-    or one that takes `outputs`, ids, years or -1 and 1 are renumbered as in pairs. Mostly distinct whole numbers are
-    classes, with a warning, if they begin near 0, have few gaps, or a tenth of them repeat. Others, such as prices,
-    need `task`. Declared classes, tokens, and the targets of any other model must be numbered from 0.
+    **Classes** keep their numbers, which must be alike in all splits. For a built-in model or one that takes `outputs`,
+    under the built-in loss, ids, years or -1 and 1 are renumbered from 0; see also `encode_targets`. Mostly distinct
+    whole numbers need `task` in pairs. In other samples they are classes, with a warning, if they begin near 0, have
+    few gaps, or a tenth of them repeat.
 
     **The number of classes** comes from a `ClassLabel`, the attribute `classes`, a column of labels or the attribute
     `targets`. Without these, samples are read at the start: all pairs of a map-style data set; up to 20,000 other
     samples if they are in memory or have one class each; 5,000 of a stream of pairs or with one class each; otherwise
     512.
 
-    **Masks** for `segmentation` hold class numbers below 10,000, as (height, width), volumes or PIL images. With the
+    **Masks** for the built-in loss hold class numbers below 10,000, as (height, width), volumes or PIL images. With the
     values 0 and 255, 255 is the foreground. Beside classes below 250 it is the void label, as in Pascal VOC, and is
     ignored like -100. Gray levels such as 0, 128 and 255 are refused. Masks are read once before the run.
 
@@ -401,7 +408,9 @@ class CustomData(CustomSection, DataSection):
     """
 
     task: Literal["auto", "classification", "regression", "sequence", "multilabel", "segmentation", "custom"] = "auto"
-    """What the targets are. `auto` infers it from their type and shape, and asks if they are ambiguous.
+    """What the targets are. `auto` infers it from their type and shape. If they are ambiguous, it asks for the
+    built-in loss. Beside a custom loss it is a guess, which sizes a model and stratifies the splits, but neither
+    converts nor refuses targets. `custom` converts neither inputs nor targets.
 
     | task | logits | targets | loss |
     |---|---|---|---|
@@ -415,15 +424,16 @@ class CustomData(CustomSection, DataSection):
     For (input, target) pairs, `multilabel` must be named, and so must `segmentation` unless the masks are integers
     below 40 (or 255) of the images' size. One logit with binary cross-entropy always needs `multilabel`.
     A `classification` may have soft labels, (B, K), from the samples or from `collate`. Training takes them, and scores
-    take the most probable class, which a custom `loss` gets as one-hot rows. If the samples have them, name the task.
+    take the most probable class. If the samples have them, name the task.
     Except in a regression, targets of -100 count in neither loss nor metrics.
     Segmentation logits that are coarser than the masks by a whole factor are upsampled bilinearly.
     """
     normalize: Normalize = "none"
-    """`none`: leave the values as they are, but divide uint8 by 255. `channel`: standardize by the training samples,
-    per column (samples with one axis), per channel (the first of three or more axes), or over all values (two axes).
-    `imagenet`: by ImageNet's numbers, for pixels that are uint8 or from 0 to 1. Or the numbers, such as `{mean: 0.5,
-    std: 0.5}`, in the samples' units unless these are uint8. The inputs must be one tensor."""
+    """`none`: leave the values as they are, except as `convert_inputs` says. `channel`: standardize by the training
+    samples, per column (samples with one axis), per channel (the first of three or more axes), or over all values (two
+    axes). `imagenet`: by ImageNet's numbers, for pixels that are uint8 or from 0 to 1. Or the numbers, such as `{mean:
+    0.5, std: 0.5}`, in the samples' units unless these are uint8. The inputs must be one tensor. Under `model.weights`,
+    pairs are scaled as in the training of those weights."""
     move_channels: MoveChannels = None
     """Whether images that are stored as (height, width, channels), or as (height, width), reach the model as (channels,
     height, width). The inputs must be one tensor. Targets are not changed, and PIL images need no move.
@@ -433,7 +443,7 @@ class CustomData(CustomSection, DataSection):
     - `auto`: as true for two axes, and for three that end in up to 4 channels or begin with a square, such as
       (48, 64, 3) or (64, 64, 13). Shapes that begin with up to 4 channels or end in a square stay. The run says when it
       moves the channels, and when it is in doubt. This is the default for the built-in image models (all but `mlp`,
-      `lstm`, `gpt` and `llama`), and for those of torchvision and timm.
+      `lstm`, `gpt` and `llama`).
     - null: as false, with a message if the samples look like images with the channels last.
 
     Unless this is false, `evaluate` and `predict` take images in either order.
@@ -441,27 +451,48 @@ class CustomData(CustomSection, DataSection):
     test: Fraction = 0.2
     """Fraction of the samples held out for the test if the function returns no test split."""
     standardize_targets: Flag = False
-    """As for `tabular`: train a regression on targets with mean 0 and standard deviation 1. The default is then true,
-    except with a custom `loss` other than torch's MSE and L1. Predictions and the built-in loss stay in the targets'
-    units."""
+    """As for `tabular`: train a regression on targets with mean 0 and standard deviation 1. The default is true only
+    for a built-in model under the built-in loss. It needs `convert_targets`, whose default it makes true. Predictions
+    and the built-in loss stay in the targets' units."""
     convert_inputs: Flag = True
-    """Convert the inputs of pairs for a built-in model. The default is false for a custom model."""
+    """Convert the inputs of (input, target) pairs as the built-in models need them. The default is false for a custom
+    model, which gets type, scale and shape as they were collated.
+
+    If true, inputs become float32, and uint8 is divided by 255; int32 and int64 become int64 tokens. A single number
+    gets the shape (samples, 1), and values that are not finite are refused. `evaluate` and `predict` convert pixels
+    from 0 to 1 for a model that was trained on uint8, and the reverse. Classes are renumbered as by `encode_targets`.
+    """
     convert_targets: Flag = True
-    """Convert the targets for the built-in loss. The default is false beside a custom `loss` or `task`."""
+    """Give the targets the type and shape that the built-in loss needs; see `task`. The default is false beside a
+    custom `loss` or `task`, which gets them as they were collated.
+
+    If true, classes become int64 (samples,), and may be text in pairs. A single number of a regression gets the shape
+    (samples, 1), 255 in masks becomes void or the foreground, and pairs with values that the loss cannot take are
+    refused. A custom model that takes a dict's `labels` for its own loss still gets them as they were collated, unless
+    their classes are renumbered or `encode_targets` is true.
+    """
     encode_targets: Flag = False
-    """Read the targets of dicts, streams and collated batches like those of pairs: classes may be text, gaps between
-    their numbers are closed, `standardize_targets` applies, and values that the built-in loss cannot take are refused.
-    Declared classes and tokens keep their numbers. The default is true for a built-in model without a custom `task`
-    or `loss`. Any other model may compute its own loss from the targets as they are given."""
+    """Number the classes from 0 without gaps, for any model. They may be text. The splits of pairs are matched by the
+    names in `class_to_idx` or `classes`, also behind `Subset` and `ConcatDataset`, and every class must occur in
+    training. In dicts, streams and collated batches, declared classes and tokens keep their numbers,
+    `standardize_targets` applies, and values that the built-in loss cannot take are refused.
+
+    The default is true for a built-in model without a custom `task` or `loss`. It needs `convert_targets`, whose
+    default it makes true.
+    """
     collate: Annotated[str | None, AfterValidator(_check_collate), IfNull(reason="samples are stacked")] = None
     """How a list of samples becomes a batch: in training and, unless `valid_collate` differs, in evaluation.
 
-    - null: samples are stacked, and must have one size. float64 becomes float32, a PIL image becomes (channels, height,
-      width) from 0 to 1, and text is collected in a list.
+    - null: samples are stacked, and must have one size. A custom model or loss gets what torch's `default_collate`
+      gives, with these exceptions: a list of numbers becomes one tensor; a PIL image becomes (channels, height, width)
+      from 0 to 1; and lists of texts or dicts are collected in a list, with an entry for each sample.
     - `pad`: each axis is also padded at its end. The value is -100 under the keys `labels`, `label`, `targets` and
       `target` and in a tuple's last entry, else 0. No `attention_mask` is added.
-    - `package.module:function`: your function or callable object. It returns dicts, tuples and lists of tensors,
-      arrays, numbers and text, or a `BatchEncoding`.
+    - `package.module:function`: your function or callable object. A custom model, loss or task gets its result as it
+      is, except that numpy's arrays become tensors. Tensors are moved to the device within dicts, tuples, lists,
+      dataclasses, and objects that have a method `to` or `pin_memory`. The run stores one batch, of whose classes it
+      keeps only the fields; `workers` send only dicts, tuples and lists. If both inputs and targets are converted, a
+      mapping or dataclass becomes a dict, and other objects are refused.
 
     If the data function has a parameter `collate`, it gets this key instead. To use both, put the function's into
     `options`.
@@ -470,11 +501,10 @@ class CustomData(CustomSection, DataSection):
     """How validation samples become a batch, also those that are held out from `train`.
 
     - `stack`, `pad` or `package.module:function`: as for `collate`, where `stack` is null.
-    - null: by `collate`.
-    - `auto`, the default if `collate` is a function: by that function, unless it mixes samples or draws random numbers.
-      Then it is the function that `test_collate` names or, for samples with a class number, `stack`, and the run says
-      so. If stacking gives inputs of another form or scale, a function that mixes is refused. Any other function that
-      draws is kept, with a warning.
+    - null: by `collate`, whatever it does, as is usual for masked tokens.
+    - `auto`, the default if `collate` is a function: by that function, unless it draws random numbers or mixes the
+      labels of different samples. Then it is the function that `test_collate` names, and without one the run is
+      refused. A function that draws only for some samples is refused at the first evaluated batch that has one.
     """
     test_collate: Annotated[PartCollate | None, IfNull(rule="as `valid_collate`")] = None
     """The same for the test samples, and for the inputs of `predict`; null: as `valid_collate`."""
@@ -482,7 +512,8 @@ class CustomData(CustomSection, DataSection):
     """Number of threads of each rank that read a map-style data set. Use more than one only if it is thread-safe; one
     that shares an open file is not. Each thread reads one sample at a time, so on slow storage give more threads than
     cores. If no sample arrives for `compute.deadline_s`, the run fails. Python's lock holds threads to about two cores,
-    so use `workers` for code that computes. With those, threads read only what is needed before the first step."""
+    so use `workers` for code that computes. With those, threads read only what is needed before the first step.
+    Several threads share the generators of numpy and Python, so only torch's numbers then repeat."""
     workers: Natural | None = None
     """Number of processes of each rank that read a map-style data set and collate its batches, for training and
     evaluation; null or 0: `threads` do that. Give one for each of the rank's cores if the run waits for its data. The
@@ -494,7 +525,7 @@ class CustomData(CustomSection, DataSection):
       functions of the main script, are refused. So are a training stream, and two arrays, which run none of your code.
     - A worker sees nothing that the rank changes in the data set or its module. The run fails if a few samples differ
       between the two at the start.
-    - `get_worker_info()` returns None, since the run divides the samples. Only a stream's `set_epoch` is called.
+    - `get_worker_info()` returns None, since the run divides the samples.
     - A worker cannot use MPI or a GPU. Its batches arrive as plain tensors, without a subclass such as `MetaTensor`.
     - If a worker dies, or gives no sample for `compute.deadline_s`, the run fails. It has at least 300 s to start.
 

@@ -1,4 +1,4 @@
-"""Conversion of the arrays that a user's function returns into tensors of the dtypes used in training.
+"""Conversion of the arrays that a user's function returns into tensors, under ``data.convert_inputs``.
 
 | given | stored as | model input |
 |---|---|---|
@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.data.reading.lazy_rows import Rows
+from structlearn.hpc.data.reading.lazy_rows import Rows, map_rows
 from structlearn.hpc.runtime.errors import ConfigError
 
 Array = npt.NDArray[Any]
@@ -162,6 +162,17 @@ def to_tensor(converted: Array) -> Tensor:
     odd = size > 8 or (converted.dtype.kind == "u" and size > 1)  # long double; uint16 to uint64
     converted = converted.astype(np.float64 if odd else converted.dtype.newbyteorder("="), copy=False)
     return torch.from_numpy(np.require(converted, requirements=["C", "W"]))
+
+
+def is_holdable(rows: Rows) -> bool:
+    """Return whether rows are dense real numbers of a type that numpy has, which ``TensorSamples`` can hash."""
+    is_dense = not isinstance(rows, Tensor) or (type(rows) is Tensor and rows.layout == torch.strided)
+    return is_dense and rows.ndim > 0 and rows.dtype != torch.bfloat16 and not rows.dtype.is_complex
+
+
+def as_tokens(inputs: Rows) -> Rows:
+    """Return int32 inputs as int64, to look for tokens in them. Other inputs pass through."""
+    return map_rows(Tensor.long, inputs) if inputs.dtype == torch.int32 else inputs
 
 
 def check_parts_match(found: Mapping[PartName, Rows], name: str) -> None:

@@ -2,9 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
+import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset
 
@@ -13,7 +14,10 @@ from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy
 from structlearn.hpc.data.custom.target_encoding import (
     RANK_SHARE_ADVICE,
     TargetEncoding,
+    check_class_numbers,
     check_two_classes,
+    count_classes,
+    numbered_labels,
     without_ignored,
 )
 from structlearn.hpc.data.dataset import PartName
@@ -24,6 +28,8 @@ from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 ClassNames = dict[int, str]
 """The name of each class number."""
+KEPT_CLASSES_KEY: Final = "classes_kept"
+"""Key in a dataset's metadata: the classes of its pairs were not renumbered."""
 
 
 class NamedTargets(NamedTuple):
@@ -48,8 +54,12 @@ def encode_classes(
     name: str,
     prior: PriorTraining,
     config: CustomData,
+    *,
+    sizes_model: bool,
 ) -> tuple[TargetEncoding, dict[PartName, Tensor]]:
     """Return the encoding of pairs with its classes, and the class of each sample. Parts are matched by name.
+
+    A custom model with outputs of its own gives the numbers their meaning, so they are kept for it.
 
     Args:
         encoding: the encoding that has checked the targets.
@@ -58,10 +68,14 @@ def encode_classes(
         name: name of the user's function, for errors.
         prior: the model's prior training.
         config: the ``data`` section.
+        sizes_model: whether the model gets its number of outputs from the data.
 
     Raises:
         ConfigError: there is only one class, one does not occur in training, or they cannot be matched.
     """
+    is_text = any(values.dtype.kind == "U" for values in targets.values())
+    if not (config.convert_inputs or config.encode_targets or sizes_model or is_text):
+        return _keep_classes(encoding, datasets, targets, name, prior)
     matched, names = _match_parts(datasets, targets, name, new_classes=bool(prior.evaluated))
     encoding = encoding.with_classes(_distinct_classes(matched, name, prior))
     labels = tuple(names.get(int(label), "") for label in encoding.labels) if names else ("",)
@@ -75,6 +89,38 @@ def encode_classes(
     else:
         encoding = replace(encoding, labels=labels)
     return encoding, {part: encoding.encode(column, name) for part, column in matched.items()}
+
+
+def _keep_classes(
+    encoding: TargetEncoding,
+    datasets: Mapping[PartName, Any],
+    targets: Mapping[PartName, Array],
+    name: str,
+    prior: PriorTraining,
+) -> tuple[TargetEncoding, dict[PartName, Tensor]]:
+    """Return the result of :func:`encode_classes` for classes that keep their numbers."""
+    numbers = {part: values.astype(np.int64) for part, values in targets.items()}
+    scans = {part: encoding.scan(values) for part, values in numbers.items()}
+    check_class_numbers(scans, name)
+    matched, names = _match_parts(datasets, numbers, name, new_classes=True)
+    for part, values in numbers.items():
+        if not np.array_equal(matched[part], values):
+            raise ConfigError(
+                f"{name}: the classes of {part!r} have other numbers than those of the same names in 'train'; number "
+                f"them alike, or set data.encode_targets: true to match them by name"
+            )
+    count, trained, notes = count_classes(scans), scans["train"].values, list[str]()
+    if not prior.evaluated:
+        check_two_classes(trained, numbers["train"], f"{name}: the targets of 'train'")
+        if len(trained) < count:
+            notes.append(
+                f"data: training has {len(trained):,} classes, which keep their numbers, so the model needs {count:,} "
+                f"outputs; data.encode_targets: true numbers them from 0 without gaps"
+            )
+    is_named = all(number in names for number in range(count))
+    labels = tuple(names[number] for number in range(count)) if is_named else numbered_labels(count)
+    encoding = replace(encoding, labels=labels, notes=tuple(notes), details={KEPT_CLASSES_KEY: True})
+    return encoding, {part: torch.from_numpy(values) for part, values in numbers.items()}
 
 
 def _distinct_classes(columns: Mapping[PartName, Array], name: str, prior: PriorTraining) -> Array:

@@ -33,6 +33,8 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import iter_tensors
 
+MAX_CLASSES: Final = 2_000_000
+"""Limit on class numbers. Larger numbers are identifiers or quantities."""
 _MULTI_LABEL: Final = (
     "for multi-label targets set data.task: multilabel, whose loss is BCEWithLogitsLoss; if a single 1 marks the "
     "class, take argmax(1)"
@@ -76,12 +78,12 @@ def infer_task(batches: Sequence[Array], inputs: Any, what: str, *, guesses: boo
         ConfigError: the task is ambiguous.
     """
     targets = batches[0]
-    task = _guessed_task(batches, inputs) if guesses else _certain_task(targets, inputs)
+    task = guess_task(batches, inputs) if guesses else _certain_task(targets, inputs)
     if task is not None:
         return task
     single = targets.shape[1:] in {(), (1,)}
     found = f"{targets.dtype} {targets.shape}"
-    if targets.ndim == 2 and not single and _are_flags(batches):
+    if targets.ndim == 2 and not single and are_flags(batches):
         raise ConfigError(
             f"data.task: {what} are whole numbers ({found}), all zeros and ones, which suit several tasks; set "
             f"data.task: multilabel, sequence or regression. The multi-label loss is BCEWithLogitsLoss; if a single 1 "
@@ -109,10 +111,11 @@ def _certain_task(targets: Array, inputs: Tensor) -> Task | None:
     return None
 
 
-def _guessed_task(batches: Sequence[Array], inputs: Any) -> Task | None:
+def guess_task(batches: Sequence[Array], inputs: Any) -> Task | None:
+    """Return the task that transformers would take the targets for; None if they suit several."""
     targets, shapes = batches[0], {batch.shape[1:] for batch in batches}
     if targets.dtype.kind == "f":
-        if not _are_flags(batches):
+        if not are_flags(batches):
             return "regression"
         if isinstance(inputs, Tensor):  # the model does not get the targets of a pair
             return None
@@ -122,10 +125,11 @@ def _guessed_task(batches: Sequence[Array], inputs: Any) -> Task | None:
     if targets.ndim > 2:
         return "segmentation"
     by_position = any(tensor.shape[:2] == targets.shape for tensor in iter_tensors(inputs))
-    return "sequence" if by_position or len(shapes) > 1 or not _are_flags(batches) else None
+    return "sequence" if by_position or len(shapes) > 1 or not are_flags(batches) else None
 
 
-def _are_flags(batches: Sequence[Array]) -> bool:
+def are_flags(batches: Sequence[Array]) -> bool:
+    """Return whether all targets are 0, 1 or ignored."""
     return all(np.isin(block, (0, 1, IGNORE_INDEX)).all() for targets in batches for block in row_blocks(targets))
 
 
@@ -185,7 +189,7 @@ class TargetEncoding:
     Attributes:
         task: the kind of task.
         is_strict: whether targets must suit the built-in loss. Otherwise they may be for the model's own, so numbers
-            only become int64 or float32.
+            only become int64 or floats.
         input_axes: the number of axes of a batch of inputs; None: masks and regression targets keep their shape.
         class_values: the sorted targets that the classes stand for; None: their own numbers.
         white: what 255 in a mask becomes: -100, 1 or 255.
@@ -218,7 +222,10 @@ class TargetEncoding:
         if self.task == "multilabel" and self.is_strict:
             return multilabel_targets(given, what).numpy()
         if self.task == "regression":
-            numbers = _regression_targets(given, what, single=single) if self.is_strict else given.astype(np.float32)
+            if self.is_strict:
+                numbers = _regression_targets(given, what, single=single)
+            else:
+                numbers = given.astype(np.float64 if given.dtype == np.float64 else np.float32)
             return numbers[:, None] if numbers.ndim == 1 and self.input_axes is not None else numbers
         axes, description = _TARGET_AXES[self.task]
         if given.ndim not in axes:
@@ -328,6 +335,22 @@ def check_two_classes(classes: Array, targets: Array, what: str) -> None:
     if len(without_ignored(targets)) < len(targets):
         raise ConfigError(f"{what} have {len(classes)} class(es) beside {IGNORE_INDEX}, which is ignored; give two")
     raise ConfigError(f"{what} are {classes[0]!s} for every sample; give two classes or more. {RANK_SHARE_ADVICE}")
+
+
+def check_class_numbers(scans: Mapping[PartName, TargetScan], name: str) -> None:
+    """Raise ConfigError if targets that keep their numbers are negative, or too large to have an output each."""
+    for part, scan in scans.items():
+        if len(scan.values) and scan.values[0] < 0:
+            raise ConfigError(
+                f"{name}: the targets of {part!r} have {scan.values[0]}, but classes are numbered from 0; mark what "
+                f"has no label with {IGNORE_INDEX}, and leave out a part without labels. To renumber them, set "
+                f"data.encode_targets: true, and for quantities data.task: regression"
+            )
+    if count_classes(scans) > MAX_CLASSES:
+        raise ConfigError(
+            f"{name}: the targets have {count_classes(scans) - 1}, but classes are numbered from 0 to at most "
+            f"{MAX_CLASSES - 1:,}; set data.encode_targets: true to renumber them, or data.task: regression"
+        )
 
 
 def _check_label_counts(scans: Mapping[PartName, TargetScan], name: str) -> None:

@@ -49,7 +49,7 @@ _STEPS_AT_ONCE: Final = 256
 class InMemoryLoader(BatchLoader):
     """Load batches of ``TensorSamples``.
 
-    Inputs are float32 ``(x - mean) / std``, except tokens, which stay int64. Targets are as in ``TensorSamples``, with
+    Inputs are floats ``(x - mean) / std`` if the dataset scales them. Targets are as in ``TensorSamples``, with
     regression targets standardized. Images are zero-padded before they are normalized, unless that mixes pixels.
 
     **Memory.** ``placement: auto`` puts all parts on the device if they take at most a quarter of its free memory, and
@@ -96,11 +96,11 @@ class InMemoryLoader(BatchLoader):
         self._channels_last, self._sharing = channels_last, sharing
         self._augment = config.augment if isinstance(config, InMemoryImages) and config.augment != Augment() else None
         self._carry = config.carries_state
-        self._scaled = dataset.input_type != "int64"
+        self._scaled = dataset.scales_inputs
         self._mean, self._std = dataset.mean.to(device), dataset.std.to(device)
         self._preprocessing = None if dataset.preprocessing is None else dataset.preprocessing.to(device)
         self._parts = {
-            name: part.with_loss_targets(dataset.scaler)
+            name: part.with_loss_targets(dataset.scaler, dataset.conversions.target_type)
             for name, part in dataset.parts().items()
             if isinstance(part, TensorSamples)
         }
@@ -289,7 +289,9 @@ class InMemoryLoader(BatchLoader):
 def _cheap_batch_size(dataset: DataSet, max_values: int = _MAX_EVALUATION_VALUES) -> int:
     """Return how many samples are evaluated at once, even if training takes fewer. It speeds up small samples."""
     values = math.prod(dataset.input_shape if dataset.preprocessing is None else dataset.preprocessing.image_shape)
-    if dataset.input_type == "int64" or dataset.task == "sequence":  # each token becomes a vector, and may get logits
+    if (
+        dataset.input_type in {"int32", "int64"} or dataset.task == "sequence"
+    ):  # each token becomes a vector, and may get logits
         values *= max(dataset.outputs, _TYPICAL_EMBEDDING)
     return min(EVALUATION_BATCH, max_values // max(values, dataset.outputs))
 

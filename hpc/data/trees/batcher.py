@@ -9,15 +9,28 @@ from torch import Tensor
 
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.channels_first import to_channels_first
+from structlearn.hpc.data.conversions import CONVERT_ALL, Conversions
 from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy, to_input_tensor
 from structlearn.hpc.data.custom.target_encoding import TargetEncoding, are_soft_labels
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
-from structlearn.hpc.data.trees.collate import CollateError, make_plain, stack_samples
+from structlearn.hpc.data.trees.collate import CollateError, finish_collated, stack_samples
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, label_key, map_tensors, split_batch
+from structlearn.tasks.batch_tree import (
+    COLLATED_TARGETS,
+    Batch,
+    describe_tree,
+    iter_tensors,
+    map_tensors,
+    split_batch,
+    with_targets,
+)
 
 Collate = Callable[[list[Any]], Any] | Literal["stack", "pad"]
+
+
+class UndeclaredCollateError(ConfigError):
+    """A collate function draws or mixes, and no key says whether evaluated samples get that."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -56,11 +69,6 @@ def with_channels_first(batch: Batch) -> Batch:
     return map_tensors(lambda tensor: to_channels_first(tensor) if tensor is images else tensor, batch)
 
 
-def with_targets(batch: Batch, targets: Tensor) -> Batch:
-    """Return a batch with other targets."""
-    return {**batch, label_key(batch): targets} if isinstance(batch, Mapping) else (*batch[:-1], targets)
-
-
 def given_targets(batch: Batch) -> Array | None:
     """Return the targets of a collated batch if they are numbers or text."""
     targets = split_batch(batch)[1]
@@ -80,7 +88,8 @@ class Batcher:
         reader: the threads in which the user's code runs.
         collate: the user's function, or the name of a built-in one.
         encoding: the task, and the form in which its loss takes the targets.
-        is_pair: whether batches are (inputs, targets) of a built-in task. Their inputs are converted as arrays are.
+        conversions: what is converted after the collation. Without that, the encoding only describes the targets.
+        is_pair: whether batches are one tensor of inputs, and targets. Such inputs are converted as arrays are.
         moves_channels: whether the inputs are images whose channels are moved to the front.
         training_collate: makes the batches of training steps, with an augmentation; None: `collate` does.
         evaluation_collates: the functions of validation and test, if they are not `collate`.
@@ -94,6 +103,7 @@ class Batcher:
     reader: ReaderThreads
     collate: Collate = "stack"
     encoding: TargetEncoding = field(default_factory=TargetEncoding)
+    conversions: Conversions = CONVERT_ALL
     is_pair: bool = False
     moves_channels: bool = False
     training_collate: Collate | None = None
@@ -124,9 +134,9 @@ class Batcher:
         collate = self.choose_collate(training=training)
         try:
             if isinstance(collate, str):
-                batch = stack_samples(samples, pad=collate == "pad")
+                batch = stack_samples(samples, pad=collate == "pad", conversions=self.conversions)
             else:
-                batch = make_plain(self._call_collate(collate, samples, draw, what))
+                batch = finish_collated(self._call_collate(collate, samples, draw, what), self.conversions)
             return self.convert(map_tensors(Tensor.cpu, batch), what, training=training)
         except CollateError as error:
             raise ConfigError(f"{self.name}: in {what}, {error}") from None
@@ -136,6 +146,8 @@ class Batcher:
         try:
             with self.reader.seeded(draw):
                 return collate(copies)
+        except UndeclaredCollateError:
+            raise
         except Exception as error:
             entries = samples[0].items() if isinstance(samples[0], Mapping) else ()
             texts = ", ".join(str(key) for key, value in entries if isinstance(value, str))
@@ -149,16 +161,25 @@ class Batcher:
         """Return a collated batch in the form that the task takes. Raises ConfigError if it has no targets for it."""
         if self.moves_channels:
             batch = with_channels_first(batch)
-        if self.encoding.task == "custom":
-            return batch
-        batch = map_tensors(_without_batched_metadata, batch)
+        if self.encoding.task != "custom":
+            batch = map_tensors(_without_batched_metadata, batch)
+            if self.conversions.targets:
+                batch = self._convert_targets(batch, what, training=training)
+        if self.is_pair and self.conversions.inputs:
+            return to_input_tensor(batch[0], f"{self.name}: the inputs in {what}"), batch[1]
+        return batch
+
+    def _convert_targets(self, batch: Batch, what: str, *, training: bool) -> Batch:
+        """Return a batch with the targets of the built-in loss. A dict keeps those that a model's own loss takes."""
+        encoding, given = self.encoding, split_batch(batch)[1]
         if training and self._has_soft_labels(given_targets(batch)):
-            targets = split_batch(batch)[1].float()
-        else:
-            targets = self.encoding.encode(self.checked_targets(batch, what), f"{self.name}: the targets in {what}")
-        if self.is_pair:
-            return to_input_tensor(batch[0], f"{self.name}: the inputs in {what}"), targets
-        return with_targets(batch, targets)
+            return with_targets(batch, given.float())
+        targets = encoding.encode(self.checked_targets(batch, what), f"{self.name}: the targets in {what}")
+        batch = with_targets(batch, targets)
+        if self.conversions.inputs or encoding.is_strict or encoding.class_values is not None:
+            return batch
+        may_differ = encoding.task == "segmentation" or (given.dtype, given.shape) != (targets.dtype, targets.shape)
+        return {**batch, COLLATED_TARGETS: given} if may_differ and isinstance(batch, dict) else batch
 
     def _has_soft_labels(self, targets: Array | None) -> bool:
         return bool(self.soft_classes) and targets is not None and are_soft_labels(targets, one_hot=True)
@@ -174,7 +195,7 @@ class Batcher:
         if targets.dtype.kind == "U" and not self.encoding.is_strict:
             raise ConfigError(
                 f"{self.name}: the targets are text, such as {str(targets[0])[:30]!r}; number the classes from 0, in "
-                f"the dataset (Hugging Face: class_encode_column) or in data.collate"
+                f"the dataset (Hugging Face: class_encode_column) or in data.collate, or set data.encode_targets: true"
             )
         if self._has_soft_labels(targets):
             targets = targets.argmax(1)

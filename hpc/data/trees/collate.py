@@ -2,15 +2,17 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from structlearn.hpc.data.conversions import CONVERT_ALL, Conversions
 from structlearn.hpc.data.custom.arrays import image_to_array, to_tensor
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.tasks.batch_tree import Batch
+from structlearn.tasks.batch_tree import Batch, map_tensors
 from structlearn.torch_utils.example_inputs import LABEL_KEYS
 
 TARGET_KEYS: Final = frozenset({*LABEL_KEYS, "targets", "target"})
@@ -23,24 +25,46 @@ class CollateError(Exception):
     """The samples do not make a batch. The message says why, and what to do."""
 
 
-def stack_samples(samples: Sequence[Any], *, pad: bool = False) -> Batch:
+class _Rules(NamedTuple):
+    """How one place in the samples is stacked."""
+
+    pad: bool
+    conversions: Conversions
+    is_target: bool
+
+    @property
+    def follows_torch(self) -> bool:
+        """Whether the user's code gets this place, and so expects the containers of ``default_collate``."""
+        return not (self.conversions.targets if self.is_target else self.conversions.inputs)
+
+
+def stack_samples(samples: Sequence[Any], *, pad: bool = False, conversions: Conversions = CONVERT_ALL) -> Batch:
     """Return a batch with the structure of the samples, whose tensors have a new first axis.
 
-    Numbers, lists of numbers, arrays and PIL images (from 0 to 1) become tensors, float64 becomes float32. Text,
-    and lists of texts or dicts, are collected in a list.
+    Numbers, lists of numbers, arrays and PIL images (from 0 to 1) become tensors. Text, and lists of texts or dicts,
+    are collected in a list. Inputs and targets that are not converted have torch's containers: a namedtuple stays, and
+    any other tuple within a sample becomes a list, even if it holds only numbers.
 
     Args:
         samples: dicts, tuples, tensors or lists of numbers, nested in any way.
         pad: pad each axis at its end to the largest size: the targets with -100, all else with zeros.
+        conversions: what the run converts afterwards, and the type that float64 becomes.
 
     Raises:
         CollateError: the samples differ in structure or, without `pad`, in size.
     """
-    if has_entries(samples[0]):
-        columns = _transpose(samples, "")
-        last = len(columns) - 1 or None
-        return tuple(_stack(each, f"[{i}]", pad=pad, is_target=i == last) for i, each in enumerate(columns))
-    return _stack(samples, "", pad=pad, is_target=False)
+    if not has_entries(samples[0]):
+        return _stack(samples, "", _Rules(pad, conversions, is_target=False))
+    columns = _transpose(samples, "")
+    last = len(columns) - 1 or None
+    entries = [_stack(each, f"[{i}]", _Rules(pad, conversions, i == last)) for i, each in enumerate(columns)]
+    is_named = hasattr(samples[0], "_fields") and conversions != CONVERT_ALL
+    return type(samples[0])(*entries) if is_named else tuple(entries)
+
+
+def stack_entries(values: Sequence[Any], conversions: Conversions, *, is_target: bool) -> Any:
+    """Return the inputs or the targets of :func:`stack_samples`, given those of each pair."""
+    return _stack(values, f"[{int(is_target)}]", _Rules(pad=False, conversions=conversions, is_target=is_target))
 
 
 def has_entries(sample: Any) -> bool:
@@ -52,7 +76,7 @@ def has_entries(sample: Any) -> bool:
     return len(sample) == 2 or not all(isinstance(each, list) for each in sample)
 
 
-def _stack(values: Sequence[Any], path: str, *, pad: bool, is_target: bool) -> Any:
+def _stack(values: Sequence[Any], path: str, rules: _Rules) -> Any:
     first = next((each for each in values if not (isinstance(each, list) and not each)), values[0])
     if isinstance(first, Mapping):
         if odd := [each for each in values if not isinstance(each, Mapping) or each.keys() != first.keys()]:
@@ -61,20 +85,23 @@ def _stack(values: Sequence[Any], path: str, *, pad: bool, is_target: bool) -> A
                 f"one sample{path} has the keys {list(first)}, but another {found}; make them alike, or set {_COLLATE}"
             )
         return {
-            key: _stack([each[key] for each in values], f"{path}[{key!r}]", pad=pad, is_target=key in TARGET_KEYS)
+            key: _stack(
+                [each[key] for each in values], f"{path}[{key!r}]", rules._replace(is_target=key in TARGET_KEYS)
+            )
             for key in first
         }
     if all(each is None for each in values):
         return None
     inner = first[0] if isinstance(first, list | tuple) and first else None
     if isinstance(first, str) or (isinstance(first, list) and isinstance(inner, str | Mapping)):
-        return [make_plain(each) for each in values]
-    if isinstance(first, list | tuple) and not _has_only_numbers(first):
-        columns = _transpose(values, path)
-        return tuple(_stack(each, f"{path}[{i}]", pad=pad, is_target=is_target) for i, each in enumerate(columns))
-    return _join(
-        [_to_leaf(each, path, pad=pad, is_target=is_target) for each in values], path, pad=pad, is_target=is_target
-    )
+        return [finish_collated(each, rules.conversions) for each in values]
+    has_places = rules.follows_torch and isinstance(first, tuple) and (not rules.pad or hasattr(first, "_fields"))
+    if has_places or (isinstance(first, list | tuple) and not _has_only_numbers(first)):
+        entries = [_stack(each, f"{path}[{i}]", rules) for i, each in enumerate(_transpose(values, path))]
+        if not rules.follows_torch:
+            return tuple(entries)
+        return type(first)(*entries) if hasattr(first, "_fields") else entries
+    return _join([_to_leaf(each, path, rules) for each in values], path, rules)
 
 
 def _has_only_numbers(values: list[Any] | tuple[Any, ...]) -> bool:
@@ -96,41 +123,40 @@ def _transpose(values: Sequence[Any], path: str) -> list[tuple[Any, ...]]:
     return list(zip(*values, strict=True))
 
 
-def _to_leaf(value: Any, path: str, *, pad: bool, is_target: bool) -> Tensor:
+def _to_leaf(value: Any, path: str, rules: _Rules) -> Tensor:
     """Convert one sample's value to a tensor."""
     if isinstance(value, Tensor):
         return value.detach()
     if hasattr(value, "getbands"):  # the palette indices of a PIL mask are its classes
-        value = np.asarray(value) if is_target else image_to_array(value) / np.float32(255)
+        value = np.asarray(value) if rules.is_target else image_to_array(value) / np.float32(255)
     try:
         array = np.asarray(value)
     except ValueError:  # lists of several lengths, such as the choices of a question
-        rows = [_to_leaf(each, path, pad=pad, is_target=is_target) for each in value]
-        return _join(rows, path, pad=pad, is_target=is_target)
-    if array.dtype.kind not in "biuf":
+        return _join([_to_leaf(each, path, rules) for each in value], path, rules)
+    if array.dtype.kind not in "biufc":
         raise CollateError(
             f"a sample{path} is {type(value).__name__} {str(value)[:30]!r}, which cannot be stacked; give numbers, "
             f"leave it out, or set {_COLLATE}"
         )
-    return array_to_tensor(array)
+    return array_to_tensor(array, rules.conversions.float_type)
 
 
-def _join(tensors: list[Tensor], path: str, *, pad: bool, is_target: bool) -> Tensor:
+def _join(tensors: list[Tensor], path: str, rules: _Rules) -> Tensor:
     """Stack tensors, padded if that is needed and allowed."""
     filled = [each for each in tensors if each.numel()] or tensors  # an empty list has no dtype, and one axis
     dtype = filled[0].dtype
     for other in {each.dtype for each in filled}:
         dtype = torch.promote_types(dtype, other)
-    dtype = torch.float32 if dtype == torch.float64 else dtype
+    dtype = rules.conversions.float_type if dtype == torch.float64 else dtype
     shapes = sorted({tuple(each.shape) for each in tensors})
     if len(shapes) == 1:
         return torch.stack(tensors).to(dtype)
-    if not pad or len({each.dim() for each in filled}) > 1:
-        advice = f"set {_COLLATE}" if pad else f"set data.collate: pad, or {_COLLATE}"
+    if not rules.pad or len({each.dim() for each in filled}) > 1:
+        advice = f"set {_COLLATE}" if rules.pad else f"set data.collate: pad, or {_COLLATE}"
         raise CollateError(
             f"one sample{path} has the shape {shapes[0]}, but another {shapes[-1]}; give them one size, or {advice}"
         )
-    fill = IGNORE_INDEX if is_target and dtype != torch.bool else 0
+    fill = IGNORE_INDEX if rules.is_target and dtype != torch.bool else 0
     sizes = [max(axis) for axis in zip(*(each.shape for each in filled), strict=True)]
     padded = torch.full((len(tensors), *sizes), fill, dtype=torch.int64 if fill and dtype == torch.uint8 else dtype)
     for row, each in enumerate(tensors):
@@ -139,12 +165,23 @@ def _join(tensors: list[Tensor], path: str, *, pad: bool, is_target: bool) -> Te
     return padded
 
 
-def array_to_tensor(array: np.ndarray[Any, Any]) -> Tensor:
-    """Convert an array of numbers. float64 becomes float32, and unsigned integers above a byte become int64."""
+def array_to_tensor(array: np.ndarray[Any, Any], float_type: torch.dtype = torch.float32) -> Tensor:
+    """Convert an array of numbers. float64 becomes `float_type`, and unsigned integers above a byte become int64."""
     if array.dtype.kind == "u" and array.dtype.itemsize > 1:
         array = array.astype(np.int64)
-    tensor = to_tensor(array)
-    return tensor.float() if tensor.dtype == torch.float64 else tensor
+    tensor = torch.tensor(array) if array.dtype.kind == "c" else to_tensor(array)
+    return tensor.to(float_type) if tensor.dtype == torch.float64 else tensor
+
+
+def finish_collated(batch: Any, conversions: Conversions) -> Batch:
+    """Return a collate function's result. The user's own code gets it as it is, but with tensors for numpy's arrays."""
+    if conversions == CONVERT_ALL:
+        return make_plain(batch)
+    return map_tensors(partial(_numbers_to_tensor, conversions.float_type), batch, np.ndarray)
+
+
+def _numbers_to_tensor(float_type: torch.dtype, array: np.ndarray[Any, Any]) -> Any:
+    return array_to_tensor(array, float_type) if array.dtype.kind in "biufc" else array
 
 
 def make_plain(batch: Any) -> Batch:

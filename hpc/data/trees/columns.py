@@ -8,11 +8,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.custom.arrays import is_array
+from structlearn.hpc.data.conversions import Conversions
+from structlearn.hpc.data.custom.arrays import is_array, is_holdable
 from structlearn.hpc.data.custom.stored_arrays import convert_rows, is_stored
 from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.collate import array_to_tensor
+from structlearn.hpc.data.trees.collate import CollateError, array_to_tensor, stack_entries
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.tasks.batch_tree import Batch
 
@@ -30,13 +31,14 @@ class Columns:
     Args:
         tree: the columns; see :func:`is_columns`.
         what: name of the data in errors.
+        float_type: the type that float64 becomes.
 
     Raises:
         ConfigError: the columns differ in length.
     """
 
-    def __init__(self, tree: Any, what: str) -> None:
-        self.tree = _map_columns(partial(_to_column, what), tree)
+    def __init__(self, tree: Any, what: str, float_type: torch.dtype = torch.float32) -> None:
+        self.tree = _map_columns(partial(_to_column, what, float_type), tree)
         (first, column), *others = _named_columns(self.tree, "")
         self._length = len(column)
         for name, other in others:
@@ -72,16 +74,28 @@ class Columns:
         return _map_columns(lambda column: column.index_select(0, rows), self.tree)
 
 
-def _to_column(what: str, values: Any) -> Rows | list[Any]:
-    if isinstance(values, list):
+def _to_column(what: str, float_type: torch.dtype, values: Any) -> Rows | list[Any]:
+    if isinstance(values, list | LazyRows):
         return values
+    convert = partial(array_to_tensor, float_type=float_type)
     if is_stored(values):
         keeps_type = isinstance(values, Tensor) and values.dtype != torch.float64
-        return convert_rows(values, lambda rows, _: (torch.from_numpy if keeps_type else array_to_tensor)(rows), what)
+        return convert_rows(values, lambda rows, _: (torch.from_numpy if keeps_type else convert)(rows), what)
     if isinstance(values, Tensor):
-        return values.detach().to("cpu", torch.float32 if values.dtype == torch.float64 else values.dtype)
+        return values.detach().to("cpu", float_type if values.dtype == torch.float64 else values.dtype)
     array = np.asarray(values)
-    return array_to_tensor(array) if array.dtype.kind in "biuf" else list(array.tolist())
+    return convert(array) if array.dtype.kind in "biufc" else list(array.tolist())
+
+
+def hold_column(values: Any, what: str, conversions: Conversions) -> Rows | None:
+    """Return all rows of an array, as a batch of them would be stacked; None unless that is a holdable tensor."""
+    column = _to_column(what, conversions.float_type, values)
+    if isinstance(column, list):
+        try:
+            column = stack_entries(column, conversions, is_target=False)
+        except CollateError, IndexError:  # rows of several sizes, or none
+            return None
+    return column if isinstance(column, Rows) and is_holdable(column) else None
 
 
 def _map_columns(function: Callable[[Any], Any], tree: Any) -> Any:

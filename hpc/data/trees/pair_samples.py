@@ -1,4 +1,4 @@
-"""Trees with two leaves: (input, target) pairs by index, of a built-in task and without ``data.collate``.
+"""Trees with two leaves: (input, target) pairs by index, without ``data.collate``.
 
 Their batches equal those of the same samples in two arrays, so a run treats them as it treats built-in data. Stored
 runs rely on their hashes and seeds, which differ from those of other trees.
@@ -16,18 +16,19 @@ from torch import Tensor
 from torch.utils.data import Subset
 
 from structlearn.hpc.data.channels_first import to_channels_first
-from structlearn.hpc.data.custom.arrays import Array, image_to_array, to_array, to_input_tensor
+from structlearn.hpc.data.custom.arrays import Array, image_to_array, is_holdable, to_array, to_input_tensor
 from structlearn.hpc.data.custom.masks import MaskCounts
 from structlearn.hpc.data.custom.target_encoding import TargetScan
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.data.lazy_samples import InputConverter, LazySamples
+from structlearn.hpc.data.lazy_samples import BatchFormat, InputConverter
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows, splitmix64
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.trees.collate import CollateError, stack_entries
 from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, MAX_HASHED_SAMPLES, TreeSamples
 from structlearn.hpc.data.workers.pool import WorkerJob, WorkerPool
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, describe_tree
 
@@ -50,6 +51,7 @@ class PairSamples(TreeSamples):
         pixels: the classes in each mask of a segmentation; else None.
         unmatched: the classes before they were matched by name, which the fingerprint covers; None: `classes`.
         convert: converts inputs to the form that a trained model takes; None: no conversion.
+        target_size: the values in a sample's target, if the targets were not scanned; else 0.
     """
 
     labelled: Array | None = None
@@ -57,9 +59,9 @@ class PairSamples(TreeSamples):
     pixels: MaskCounts | None = None
     unmatched: Indices | None = None
     convert: InputConverter | None = None
+    target_size: int = 0
 
     is_tree = False
-    finish_batch = LazySamples.finish_batch
 
     @property
     def in_memory(self) -> bool:
@@ -87,6 +89,8 @@ class PairSamples(TreeSamples):
 
     def target_count(self) -> int | None:
         """Return the number of classes, labels or pixels of all samples, the ignored ones included."""
+        if self.target_size:
+            return len(self) * self.target_size
         return super().target_count() if self.pixels is None else int(self.pixels.select(self.indices).pixels.sum())
 
     def labelled_fraction(self) -> float:
@@ -119,8 +123,12 @@ class PairSamples(TreeSamples):
             inputs = ([self.read_pair(number)[0] for number in chunk.tolist()] for chunk in chunks)
             return np.concatenate(list(map(_hash_inputs, inputs)))
 
+        def read_as_given() -> Keys:
+            with self.at_epoch(None):
+                return read_keys()
+
         with seeded_global_rngs(0):
-            return self.reader.call(read_keys)
+            return self.reader.call(read_as_given)
 
     def read_examples(self, count: int) -> tuple[Tensor, Tensor]:
         """Read up to `count` evenly spaced samples, as in evaluation."""
@@ -146,10 +154,23 @@ class PairSamples(TreeSamples):
             raise NotAPairError(
                 f"{what} is of type {type(sample).__name__}; return an input and its target: (input, target)"
             )
-        inputs = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)
+        if self.batcher.conversions.inputs:
+            inputs = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)
+        else:
+            inputs = self._plain_inputs(sample[0], what)
         if self.batcher.moves_channels:
             inputs = to_channels_first(inputs)
         return inputs if self.convert is None else self.convert(inputs), sample[1]
+
+    def _plain_inputs(self, given: Any, what: str) -> Tensor:
+        """Return an input as the plain path stacks it. Raises NotAPairError unless that gives one ordinary tensor."""
+        try:
+            inputs = stack_entries([given], self.batcher.conversions, is_target=False)
+        except CollateError as error:
+            raise NotAPairError(f"{what}: {error}") from None
+        if not isinstance(inputs, Tensor) or not is_holdable(inputs):
+            raise NotAPairError(f"{what} has the inputs {describe_tree(given)}; give all samples one tensor of numbers")
+        return inputs.cpu()
 
     def map_pairs[T](self, function: Callable[[int, Tensor, Any], T], join: Callable[[list[T]], T]) -> list[T]:
         """Read the whole dataset in all threads, and apply a function to each sample's index, input and target.
@@ -178,17 +199,35 @@ class PairSamples(TreeSamples):
     def read_samples(self, index: Indices, epoch: int | None = None) -> list[tuple[Tensor, Any]]:
         """Read samples as :meth:`read_pair` does. Each has its own seed, even if the dataset has ``__getitems__``."""
         chosen = self.indices[index]
-        return list(map(self.read_pair, chosen.tolist(), [draw for draw, _ in self._draws(chosen, epoch)], strict=True))
+        draws = [draw for draw, _ in self._draws(chosen, epoch)]
+        with self.at_epoch(epoch):
+            return list(map(self.read_pair, chosen.tolist(), draws, strict=True))
 
     def read_batch(self, index: Indices, epoch: int | None = None) -> tuple[Tensor, Tensor]:
         """Read and stack samples, in a reader thread. Raises RunError if they differ in shape or dtype."""
         chosen = self.indices[index]
         samples = self.read_samples(index, epoch)
         inputs = self._stack([inputs for inputs, _ in samples], "inputs", chosen)
-        if self.classes is not None:
+        if not self.batcher.conversions.targets:
+            return inputs, self._plain_targets([target for _, target in samples], chosen)
+        if self.classes is not None and not self.has_had_epoch:
             return inputs, torch.from_numpy(self.classes[chosen])
         targets = list(map(self._encode_target, chosen.tolist(), [target for _, target in samples], strict=True))
         return inputs, self._stack(targets, "targets", chosen)
+
+    def _plain_targets(self, given: list[Any], chosen: Indices) -> Tensor:
+        try:
+            targets: Tensor = stack_entries(given, self.batcher.conversions, is_target=True)
+        except CollateError as error:
+            raise ConfigError(f"{self.batcher.name}: in the batch with {self.describe(chosen[0])}, {error}") from None
+        return targets.cpu()
+
+    def finish_batch(self, read: Batch, to: BatchFormat, *, training: bool) -> Batch:
+        """Scale the inputs and targets of a batch on its device."""
+        (inputs, targets), conversions = read, self.batcher.conversions
+        if inputs.dtype != torch.int64 and (to.normalizes or (conversions.inputs and inputs.dtype != torch.float32)):
+            inputs = (inputs - to.mean).div_(to.std)
+        return to.lay_out(inputs), loss_targets(targets, to.scaler, conversions.target_type)
 
     def _read_in_worker(self, workers: WorkerPool, job: WorkerJob, index: Indices, epoch: int | None) -> Batch:
         inputs, targets = super()._read_in_worker(workers, job, index, epoch)
@@ -207,9 +246,9 @@ class PairSamples(TreeSamples):
         return encoded
 
     def _stack(self, values: list[Tensor], kind: str, chosen: Indices) -> Tensor:
-        first = values[0]
+        first, promotes = values[0], kind == "inputs" and not self.batcher.conversions.inputs
         for number, value in zip(chosen, values, strict=True):
-            if value.shape != first.shape or value.dtype != first.dtype:
+            if value.shape != first.shape or (value.dtype != first.dtype and not promotes):
                 raise RunError(
                     f"{self.batcher.name}: sample {chosen[0]} has {kind} {describe_tree(first[0])}, but sample "
                     f"{number} has {kind} {describe_tree(value[0])}, in one batch of {self.part!r}; give all samples "

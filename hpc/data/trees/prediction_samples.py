@@ -24,7 +24,8 @@ from structlearn.hpc.data.trees.batcher import Batcher, input_shape, with_channe
 from structlearn.hpc.data.trees.collate import array_to_tensor, has_entries
 from structlearn.hpc.data.trees.columns import Columns, is_columns
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, label_key, split_batch
+from structlearn.tasks.batch_tree import Batch, describe_tree, is_record, iter_tensors, label_key, split_batch
+from structlearn.tasks.stored_batch import named_tuple
 from structlearn.torch_utils.example_inputs import LABEL_KEYS
 
 JSON_LINES: Final = (".jsonl", ".ndjson")
@@ -54,12 +55,13 @@ class _JsonLines:
                     ) from None
 
 
-def open_samples(given: Any, encoding: str = "utf-8") -> Any:
+def open_samples(given: Any, encoding: str = "utf-8", float_type: torch.dtype = torch.float32) -> Any:
     """Return samples with a length: those of a .jsonl or .npz file, the rows of columns, or a list or dataset.
 
     Args:
         given: the samples, or the path of their file.
         encoding: that of a .jsonl file.
+        float_type: the type that columns of float64 get.
 
     Raises:
         ConfigError: they are none of these, or there are none.
@@ -69,9 +71,9 @@ def open_samples(given: Any, encoding: str = "utf-8") -> Any:
     elif hasattr(given, "columns") and hasattr(given, "iloc"):
         given = given.to_dict("records")
     if isinstance(given, Mapping) and all(isinstance(each, list) or is_columns(each) for each in given.values()):
-        given = Columns(dict(given), "the input") if given else []
+        given = Columns(dict(given), "the input", float_type) if given else []
     elif not isinstance(given, list | _JsonLines) and is_columns(given):
-        given = Columns(given, "the input")
+        given = Columns(given, "the input", float_type)
     elif isinstance(given, Mapping) or not (isinstance(given, Iterable) or hasattr(given, "__getitem__")):
         raise ConfigError(f"the inputs are {describe_tree(given)}; give a list of samples, or a dict of arrays")
     elif not hasattr(given, "__len__"):
@@ -130,8 +132,9 @@ class SampleCollator:
         """Return the function that collates such samples. If there is none, raise the error of the samples as given."""
         errors = []
         placeholders = [None, *(partial(self._add_target, key) for key in LABEL_KEYS)]
+        to_tensors = partial(_to_tensors, self.batcher.conversions.float_type)
         for add_target, arrange, convert in product(
-            placeholders, (_unchanged, self._rearrange), (_unchanged, _to_tensors, _to_lists)
+            placeholders, (_unchanged, self._rearrange), (_unchanged, to_tensors, _to_lists)
         ):
             collate = partial(self._collate, (arrange, add_target or _unchanged, convert), add_target is None)
             try:
@@ -161,9 +164,11 @@ class SampleCollator:
             known = _conform(targets, like_targets) if has_targets and self.keeps_targets else None
         if isinstance(self.example, Mapping):
             return inputs if known is None else {**inputs, label_key(self.example): known}
-        if isinstance(self.example, Tensor):
+        if not isinstance(self.example, tuple | list):
             return inputs
-        return (*(inputs if len(self.example) > 2 else [inputs]), known)[: len(self.example)]
+        entries = (*(inputs if len(self.example) > 2 else [inputs]), known)[: len(self.example)]
+        is_named = hasattr(self.example, "_fields")
+        return named_tuple(self.example._fields, entries) if is_named else entries
 
     def _rearrange(self, sample: Any) -> Any:
         """Return a dict's values in their order; or a lone value under the name of the model's only input."""
@@ -189,15 +194,15 @@ def _unchanged(sample: Any) -> Any:
     return sample
 
 
-def _to_tensors(sample: Any) -> Any:
+def _to_tensors(float_type: torch.dtype, sample: Any) -> Any:
     """Convert the arrays and the lists of numbers in a sample to tensors."""
     if isinstance(sample, Mapping):
-        return {key: _to_tensors(each) for key, each in sample.items()}
+        return {key: _to_tensors(float_type, each) for key, each in sample.items()}
     if isinstance(sample, list | np.ndarray):
         with suppress(ValueError):  # entries of several sizes
             if (array := np.asarray(sample)).dtype.kind in "biuf":
-                return array_to_tensor(array)
-    return type(sample)(map(_to_tensors, sample)) if type(sample) in {tuple, list} else sample
+                return array_to_tensor(array, float_type)
+    return type(sample)(_to_tensors(float_type, each) for each in sample) if type(sample) in {tuple, list} else sample
 
 
 def _to_lists(sample: Any) -> Any:
@@ -226,5 +231,8 @@ def _conform(tree: Any, like: Any) -> Any:
     if isinstance(like, list) and isinstance(tree, list):  # perhaps an entry for each sample
         return tree
     if isinstance(like, tuple) and isinstance(tree, tuple | list) and len(tree) == len(like):
-        return tuple(map(_conform, tree, like, strict=False))
+        entries = tuple(map(_conform, tree, like, strict=False))
+        return type(tree)(*entries) if hasattr(tree, "_fields") else entries
+    if is_record(like) and is_record(tree):
+        return tree
     raise ValueError("its structure differs")

@@ -56,12 +56,14 @@ class ReadLimits:
         evaluation_samples: samples to take from a validation or test stream; None: up to the limits.
         needs_length: whether a training stream must have a length, because the run goes by epochs.
         sizes_model: whether the model gets its number of outputs from the data.
+        keeps_float64: whether the model's parameters are float64.
     """
 
     deadline_s: float = Compute().deadline_s
     evaluation_samples: int | None = None
     needs_length: bool = False
     sizes_model: bool = True
+    keeps_float64: bool = False
 
 
 DEFAULT_LIMITS: Final = ReadLimits()

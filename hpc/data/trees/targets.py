@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy, to_array, to_input_tensor
+from structlearn.hpc.data.custom.arrays import Array, as_tokens, readable_by_numpy, to_array
 from structlearn.hpc.data.custom.class_names import is_subset, stored_targets
 from structlearn.hpc.data.custom.stored_arrays import is_stored
 from structlearn.hpc.data.custom.target_encoding import TargetScan, check_two_classes, largest_token, without_ignored
@@ -76,7 +76,7 @@ def scan_trees(part: Part, trials: list[Batch], batcher: Batcher, batch_size: in
         targets = batcher.checked_targets(batch, what)
         inputs = sole_input(batch) if encoding.is_strict else split_batch(batch)[0]
         if batcher.is_pair:
-            inputs = to_input_tensor(inputs, f"{batcher.name}: the inputs in {what}")
+            inputs = as_tokens(inputs)
         if isinstance(inputs, Tensor) and inputs.shape == targets.shape:
             return encoding.scan(targets, largest_token(inputs))
         return encoding.scan(targets)
@@ -116,7 +116,7 @@ def scan_pairs(part: PairSamples) -> TargetScan:
     encoding = part.batcher.encoding
 
     def scan_sample(number: int, inputs: Tensor, target: Any) -> TargetScan:
-        return encoding.scan(part.checked_target(number, target), largest_token(inputs))
+        return encoding.scan(part.checked_target(number, target), largest_token(as_tokens(inputs)))
 
     targets = None
     if encoding.task == "multilabel":
@@ -149,7 +149,7 @@ def _stored_pair_targets(part: PairSamples) -> Array | None:
     targets = to_array(stored, f"{part.batcher.name}: the targets of {part.part!r}")
     for number in (0, len(part) - 1):
         inputs, target = part.reader.call(partial(part.read_pair, number))
-        has_tokens = targets.ndim > 1 and inputs.dtype == torch.int64  # the largest token may be an input
+        has_tokens = targets.ndim > 1 and as_tokens(inputs).dtype == torch.int64  # the largest token may be an input
         if has_tokens or not np.array_equal(targets[number], readable_by_numpy(target)):
             return None
     return targets

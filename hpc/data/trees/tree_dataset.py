@@ -1,6 +1,7 @@
 """Read a user's datasets and streams: try some samples of each part, and find the task and the outputs."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any, Final
@@ -11,19 +12,30 @@ from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.channels_first import choose_channels, to_channels_first
-from structlearn.hpc.data.custom.arrays import check_parts_match, readable_by_numpy, to_array, to_input_tensor
+from structlearn.hpc.data.conversions import Conversions
+from structlearn.hpc.data.custom.arrays import (
+    Array,
+    as_tokens,
+    check_parts_match,
+    readable_by_numpy,
+    to_array,
+)
 from structlearn.hpc.data.custom.class_names import encode_classes
 from structlearn.hpc.data.custom.target_encoding import (
+    MAX_CLASSES,
     TargetEncoding,
     TargetScan,
     are_soft_labels,
+    check_class_numbers,
     count_classes,
     infer_task,
     largest_token,
     numbered_labels,
+    without_ignored,
 )
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.input_conversion import describe_inputs
+from structlearn.hpc.data.integer_targets import quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.batcher import Batcher, given_targets, input_shape, sole_input, with_channels_first
@@ -31,6 +43,7 @@ from structlearn.hpc.data.trees.pair_samples import PairSamples, unmatched_class
 from structlearn.hpc.data.trees.part_collates import SOFT_LABELS_KEY, load_collate, with_part_collates
 from structlearn.hpc.data.trees.stream import StreamSamples, StreamStart, UserStream, is_stream
 from structlearn.hpc.data.trees.stream_split import ReadLimits, read_evaluation_stream
+from structlearn.hpc.data.trees.target_guess import are_class_numbers, likely_task
 from structlearn.hpc.data.trees.targets import (
     RENUMBERED_KEY,
     TRIAL_SAMPLES,
@@ -47,9 +60,23 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 
-MAX_CLASSES: Final = 2_000_000
-"""Limit on class numbers. Larger numbers are identifiers or quantities."""
+_TEXT_NOTE: Final = "data: the loss gets the targets as text; data.encode_targets: true numbers them as classes"
+_NO_CLASSES_NOTE: Final = (
+    "data: the targets are no class numbers, and the loss gets them as they are, so the model gets one output; "
+    "data.encode_targets: true numbers them as classes"
+)
+_FLAT_NOTE: Final = (
+    "warning: data: the loss gets outputs (samples, 1) and targets (samples,), which broadcast to (samples, samples) "
+    "unless it reshapes them; data.convert_targets: true gives it targets (samples, 1)"
+)
 _SOFT_SCORES_NOTE: Final = "data: training takes the soft labels, and scores take the most probable class of each"
+
+
+def conversions_of(config: CustomData, limits: ReadLimits) -> Conversions:
+    """Return what a run converts in its custom data."""
+    return Conversions(
+        config.convert_inputs, config.convert_targets, limits.keeps_float64 and not config.convert_inputs
+    )
 
 
 def read_trees(
@@ -77,8 +104,15 @@ def read_trees(
         )
     reader = ReaderThreads(name, config.threads, limits.deadline_s)
     seeds_own = _seeds_own_generators(config) and not is_stream(datasets["train"])
-    batcher = Batcher(name, seed, reader, load_collate(config), seeds_own_generators=seeds_own)
-    parts, notes, of_collate = _open_parts(config, datasets, batcher, limits)
+    batcher = Batcher(
+        name,
+        seed,
+        reader,
+        load_collate(config),
+        conversions=conversions_of(config, limits),
+        seeds_own_generators=seeds_own,
+    )
+    parts, notes, of_collate = _open_parts(config, datasets, batcher, prior, limits)
     batcher = parts["train"].batcher
     trials = {part: _call_for_batches(each, TRIAL_SAMPLES, config.batch_size) for part, each in parts.items()}
     channels = choose_channels(input_shape(trials["train"][0]), config.move_channels, prior.evaluated)
@@ -87,7 +121,8 @@ def read_trees(
         trials = {part: list(map(with_channels_first, batches)) for part, batches in trials.items()}
     batcher = _with_task(batcher, trials["train"], config)
     _check_batches(trials, batcher, config)
-    encoding, scans = _fit_encoding(datasets, parts, trials, batcher, config, prior, limits)
+    fit = _fit_encoding if config.convert_targets else _describe_targets
+    encoding, scans = fit(datasets, parts, trials, batcher, config, prior, limits)
     batcher = replace(batcher, encoding=encoding)
     for part, opened in parts.items():
         if encoding.task == "classification" and isinstance(opened, TreeSamples) and scans[part].is_complete:
@@ -99,7 +134,9 @@ def read_trees(
     assert not isinstance(valid, UserStream)
     assert not isinstance(test, UserStream)
     samples = StreamSamples(train, 1) if isinstance(train, UserStream) else train  # the split finds its length
-    notes += encoding.notes + (_SOFT_SCORES_NOTE,) * _have_soft_labels(trials["train"], batcher.encoding.task)
+    notes += encoding.notes + (_SOFT_SCORES_NOTE,) * (
+        config.convert_targets and _have_soft_labels(trials["train"], encoding.task)
+    )
     details = {**encoding.details, **of_collate, **({SOFT_LABELS_KEY: True} if batcher.soft_classes else {})}
     return channels.recorded_in(RawDataset(samples, valid, test, encoding.labels, encoding.task, notes, details))
 
@@ -117,11 +154,18 @@ def read_pairs(
         RunError: a sample cannot be read, or the targets suit no task.
     """
     reader = ReaderThreads(name, config.threads, limits.deadline_s)
-    batcher = Batcher(name, seed, reader, is_pair=True, seeds_own_generators=_seeds_own_generators(config))
+    batcher = Batcher(
+        name,
+        seed,
+        reader,
+        conversions=conversions_of(config, limits),
+        is_pair=True,
+        seeds_own_generators=_seeds_own_generators(config),
+    )
     parts = {part: PairSamples.of(dataset, part, batcher) for part, dataset in datasets.items()}
     numbers = range(min(FINGERPRINT_SAMPLES, len(parts["train"])))
     for samples in parts.values():
-        reader.detect_global_rng(partial(samples.read_pair, 0))
+        reader.call(partial(samples.read_pair, 0))
     first = batcher.reader.call(lambda: list(map(parts["train"].read_pair, numbers)))
     check_parts_match(batcher.reader.call(lambda: {part: parts[part].read_pair(0)[0] for part in parts}), name)
     channels = choose_channels(first[0][0].shape[1:], config.move_channels, prior.evaluated)
@@ -130,7 +174,7 @@ def read_pairs(
         parts = {part: replace(samples, batcher=batcher) for part, samples in parts.items()}
         first = [(to_channels_first(inputs), target) for inputs, target in first]
     all_targets = cache(lambda part: pair_targets(parts[part]))
-    task, inputs = config.task, first[0][0]
+    task, inputs = config.task, as_tokens(first[0][0])
     if task != "segmentation":  # only masks may differ in size
         some = to_array([np.asarray(readable_by_numpy(target)) for _, target in first], f"{name}: the first targets")
     if task == "auto":
@@ -139,11 +183,13 @@ def read_pairs(
         decisive = some if some.dtype.kind == "f" or by_position else all_targets("train")
         task = infer_task([decisive], inputs, f"the targets of {config.name}")
 
-    encoding = TargetEncoding(task, is_strict=True, input_axes=inputs.dim())
+    encoding = TargetEncoding(task, is_strict=True, input_axes=max(2, inputs.ndim))
     parts = _with_encoding(parts, encoding)
     if task == "classification":
         given = {part: encoding.check(all_targets(part), f"{name}: the targets of {part!r}") for part in parts}
-        encoding, classes = encode_classes(encoding, datasets, given, name, prior, config)
+        encoding, classes = encode_classes(
+            encoding, datasets, given, name, prior, config, sizes_model=limits.sizes_model
+        )
         for part, samples in _with_encoding(parts, encoding).items():
             unmatched = unmatched_classes(given, part, classes[part])
             parts[part] = replace(samples, classes=classes[part].numpy(), unmatched=unmatched)
@@ -189,7 +235,7 @@ def example_batch(train: TreeSamples | StreamSamples, batch_size: int) -> Batch:
 
 
 def _open_parts(
-    config: CustomData, datasets: Mapping[PartName, Any], batcher: Batcher, limits: ReadLimits
+    config: CustomData, datasets: Mapping[PartName, Any], batcher: Batcher, prior: PriorTraining, limits: ReadLimits
 ) -> tuple[dict[PartName, Part], tuple[str, ...], dict[str, bool]]:
     """Return each dataset with its collate function, notes, and metadata. Evaluated streams are read into memory."""
     parts: dict[PartName, Part] = {
@@ -198,12 +244,12 @@ def _open_parts(
     }
     if isinstance(parts["train"], UserStream):
         parts["train"] = replace(parts["train"], start=batcher.reader.call(partial(StreamStart, datasets["train"])))
-    batcher.reader.detect_global_rng(partial(_try_first_sample, parts["train"]))
-    batcher, notes, details = with_part_collates(parts["train"], config)
+    batcher.reader.call(partial(_try_first_sample, parts["train"]))
+    batcher, notes, details = with_part_collates(parts["train"], config, prior.evaluated or prior.recorded)
     parts = {part: replace(each, batcher=batcher.for_part(part)) for part, each in parts.items()}
     evaluated = {part: each for part, each in parts.items() if part != "train"}
     for each in evaluated.values():
-        batcher.reader.detect_global_rng(partial(_try_first_sample, each))
+        batcher.reader.call(partial(_try_first_sample, each))
     for part, each in evaluated.items():
         if isinstance(each, UserStream):
             parts[part], more = read_evaluation_stream(each, limits.evaluation_samples)
@@ -232,15 +278,21 @@ def _with_task(batcher: Batcher, trials: list[Batch], config: CustomData) -> Bat
     task, inputs = "classification" if batcher.soft_classes else config.task, split_batch(trials[0])[0]
     if task == "auto":
         targets = [found for found in map(given_targets, trials) if found is not None and found.ndim]
-        task = infer_task(targets, inputs, f"the targets of {config.name}", guesses=True) if targets else "custom"
+        if not targets:
+            task = "custom"
+        elif config.convert_targets:
+            task = infer_task(targets, inputs, f"the targets of {config.name}", guesses=True)
+        else:
+            task = likely_task(targets, inputs)
+    is_pair = isinstance(inputs, Tensor) and split_batch(trials[0])[1] is not None
     if task == "custom":
-        return batcher
+        return replace(batcher, is_pair=is_pair and config.task != "custom" and not config.convert_targets)
     if _have_soft_labels(trials, task):
         batcher = replace(batcher, soft_classes=split_batch(trials[0])[1].shape[-1])
-    is_pair = isinstance(inputs, Tensor)
-    shaped_for = sole_input(trials[0]) if is_pair or config.encode_targets else None
+    is_strict = config.encode_targets and config.convert_targets
+    shaped_for = sole_input(trials[0]) if is_pair or is_strict else None
     axes = None if shaped_for is None else max(2, shaped_for.dim())
-    return replace(batcher, encoding=TargetEncoding(task, config.encode_targets, axes), is_pair=is_pair)
+    return replace(batcher, encoding=TargetEncoding(task, is_strict, axes), is_pair=is_pair)
 
 
 def _have_soft_labels(batches: list[Batch], task: str) -> bool:
@@ -265,7 +317,7 @@ def _check_batches(trials: Mapping[PartName, list[Batch]], batcher: Batcher, con
                 f"{describe_tree(first)}; make them alike or, if a sample is a list of crops, name a function in "
                 f"data.collate that joins them, such as monai.data:list_data_collate"
             )
-    padded = task == "regression" and config.collate == "pad"
+    padded = task == "regression" and config.convert_targets and config.collate == "pad"
     if padded and any(IGNORE_INDEX in batcher.checked_targets(batch, "a batch") for batch in trials["train"]):
         raise ConfigError(
             f"data.collate: pad fills the targets with {IGNORE_INDEX}, which a regression takes for a number; give "
@@ -283,7 +335,8 @@ def _shared_classes(datasets: Mapping[PartName, Any], name: str, task: Task, *, 
             if ours != theirs:
                 raise ConfigError(
                     f"{name}: class {number} is {ours!r} in 'train', but {theirs!r} in {part!r}; number the classes "
-                    f"of all parts alike (Hugging Face: cast_column with one ClassLabel)"
+                    f"of all parts alike (Hugging Face: cast_column with one ClassLabel), or for pairs set "
+                    f"data.encode_targets: true"
                 )
     return names
 
@@ -327,17 +380,70 @@ def _fit_encoding(
     if task == "classification" and not names:
         inputs = iter_tensors([split_batch(batch)[0] for batch in trials["train"]])
         if batcher.is_pair:
-            inputs = (to_input_tensor(tensor, name) for tensor in inputs)
+            inputs = map(as_tokens, inputs)
         token = max((largest_token(tensor) for tensor in inputs if tensor.dim() > 1), default=0)
         values, doubts = number_classes(scans, token, config, prior, sizes_model=limits.sizes_model)
         encoding = replace(encoding, notes=encoding.notes + doubts)
         if values is not None:
             return replace(encoding.with_classes(values), details={RENUMBERED_KEY: True}), scans
     if task != "custom":
-        _check_class_numbers(scans, name)
+        check_class_numbers(scans, name)
     elif count_classes(scans) > MAX_CLASSES:
         return replace(encoding, labels=names), scans
     return encoding.fit(scans, names, name, prior), scans
+
+
+def _describe_targets(
+    datasets: Mapping[PartName, Any],
+    parts: Mapping[PartName, Part],
+    trials: Mapping[PartName, list[Batch]],
+    batcher: Batcher,
+    config: CustomData,
+    prior: PriorTraining,
+    limits: ReadLimits,
+) -> tuple[TargetEncoding, dict[PartName, TargetScan]]:
+    """Return the result of :func:`_fit_encoding` for targets that stay as they are. If they suit no task, it is custom.
+
+    Raises:
+        ConfigError: the parts give a class number different names, or the targets lack the form of a given task.
+    """
+    encoding, name, task, first = batcher.encoding, batcher.name, batcher.encoding.task, trials["train"][0]
+    given = given_targets(first)
+    if task == "custom" and (given is None or not given.ndim or given.dtype.kind not in "biuf"):
+        is_text = given is not None and given.dtype.kind == "U" and config.task == "auto"
+        return replace(encoding, notes=(_TEXT_NOTE,) * is_text), {}
+    if task == "custom":
+        return _fit_encoding(datasets, parts, trials, batcher, config, prior, limits)
+    single = (
+        batcher.checked_targets(first, "a batch of 'train'").ndim == 1
+        if config.task != "auto"
+        else task == "classification"
+    )
+    names = _shared_classes(datasets, name, task, single=single) or numbered_labels(batcher.soft_classes)
+    with suppress(ConfigError):
+        size, has_names = config.batch_size, bool(names)
+        scans = {part: scan_trees(parts[part], trials[part], batcher, size, has_names=has_names) for part in parts}
+        if count_classes(scans) <= MAX_CLASSES and (config.task != "auto" or are_class_numbers(scans)):
+            notes = _output_notes(scans["train"], task, given, config) if limits.sizes_model and not names else ()
+            return replace(encoding.fit(scans, names, name, prior), notes=notes), scans
+        return TargetEncoding(labels=numbered_labels(1), notes=(_NO_CLASSES_NOTE,) * limits.sizes_model), {}
+    return TargetEncoding(labels=names), {}
+
+
+def _output_notes(scan: TargetScan, task: Task, given: Array | None, config: CustomData) -> tuple[str, ...]:
+    """Return what the user must know if a model gets its outputs from targets that stay as they are."""
+    if task in {"regression", "multilabel"}:
+        return (_FLAT_NOTE,) * (config.convert_inputs and given is not None and given.ndim == 1)
+    if not scan.is_complete:
+        return (_partial_scan_note(scan),) * (task == "classification" and len(scan.values) > 0)
+    if task != "classification" or not len(classes := scan.values[scan.values >= 0]):
+        return ()
+    notes = quantity_notes(without_ignored(scan.rows), f"the targets of {config.name}") if config.task == "auto" else ()
+    gaps = (
+        f"data: training has {len(classes):,} classes, which keep their numbers up to {classes[-1]:,}, with an output "
+        f"for each number; data.encode_targets: true numbers them from 0 without gaps"
+    )
+    return notes + (gaps,) * bool(len(classes) <= classes[-1])
 
 
 def _partial_scan_note(scan: TargetScan) -> str:
@@ -345,19 +451,3 @@ def _partial_scan_note(scan: TargetScan) -> str:
     if scan.values.dtype.kind == "U":
         return f"{start} {len(scan.values)}, number them from 0 and list them in the dataset's attribute `classes`"
     return f"{start} {scan.values[-1] + 1}, list them in the dataset's attribute `classes`"
-
-
-def _check_class_numbers(scans: Mapping[PartName, TargetScan], name: str) -> None:
-    """Raise ConfigError if targets that keep their numbers are negative, or too large to have an output each."""
-    for part, scan in scans.items():
-        if len(scan.values) and scan.values[0] < 0:
-            raise ConfigError(
-                f"{name}: the targets of {part!r} have {scan.values[0]}, but classes are numbered from 0; mark what "
-                f"has no label with {IGNORE_INDEX}, and leave out a part without labels. For quantities, set "
-                f"data.task: regression"
-            )
-    if count_classes(scans) > MAX_CLASSES:
-        raise ConfigError(
-            f"{name}: the targets have {count_classes(scans) - 1}, but classes are numbered from 0 to at most "
-            f"{MAX_CLASSES - 1:,}; renumber them, or set data.task: regression"
-        )

@@ -1,6 +1,7 @@
 """Samples of any structure that are read by index: from a map-style dataset, a list, or columns."""
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import islice
@@ -14,21 +15,23 @@ from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.custom.class_names import is_subset
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples
+from structlearn.hpc.data.reading.dataset_epochs import at_epoch, find_epoch_datasets, has_had_epoch
 from structlearn.hpc.data.reading.own_generators import OwnGenerator, seed_own_generators
 from structlearn.hpc.data.reading.prefetch import PendingBatch, start_reading
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.reading.sample_generators import SampleGenerators
+from structlearn.hpc.data.reading.thread_rng import ThreadLocalRng
 from structlearn.hpc.data.sample_hashing import Keys, splitmix64
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.batcher import Batcher, sole_input, with_targets
+from structlearn.hpc.data.trees.batcher import Batcher, sole_input
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.stream import UserStream
 from structlearn.hpc.data.trees.tree_hash import Checksums, count_bytes, entry_checksums, hash_tree, split_sample
 from structlearn.hpc.data.workers.pool import CHANNELS_PER_WORKER, WorkerJob, WorkerPool
 from structlearn.hpc.runtime.errors import RunError
-from structlearn.tasks.batch_tree import Batch, map_tensors, split_batch
+from structlearn.tasks.batch_tree import Batch, map_tensors, split_batch, with_targets
 from structlearn.torch_utils.seeding import per_sample_uniforms
 
 FINGERPRINT_SAMPLES: Final = 16
@@ -116,7 +119,35 @@ class TreeSamples(LazySamples):
     def draws_at_random(self) -> bool:
         """Return whether the first sample depends on the random generators."""
         first = np.zeros(1, np.int64)
-        return self.reader.call(lambda: hash_tree(self.read_samples(first)) != hash_tree(self.read_samples(first, 0)))
+        other = replace(self, batcher=replace(self.batcher, seed=self.batcher.seed + 1))
+        return self.reader.call(lambda: hash_tree(self.read_samples(first)) != hash_tree(other.read_samples(first)))
+
+    def uses_torch_generator(self) -> bool:
+        """Return whether the dataset draws from torch's generator, or sets it, for the samples of the fingerprint."""
+
+        def read() -> bool:
+            rng = ThreadLocalRng(0)
+            with self.at_epoch(None), rng.activate():
+                for number in self.indices[evenly_spaced(len(self), FINGERPRINT_SAMPLES)].tolist():
+                    self.dataset[number]
+            return rng.is_used
+
+        return type(self.dataset) not in {list, Columns} and self.reader.call(read)
+
+    @cached_property
+    def _epoch_datasets(self) -> list[Any]:
+        return find_epoch_datasets(self.dataset)
+
+    def at_epoch(self, epoch: int | None) -> AbstractContextManager[None]:
+        """Keep a dataset with ``set_epoch`` at an epoch of training, in a reader thread; None: as it was given."""
+        if not self._epoch_datasets:
+            return nullcontext()
+        return at_epoch(self._epoch_datasets, epoch, self.batcher.seed, self.reader.report_progress)
+
+    @property
+    def has_had_epoch(self) -> bool:
+        """Whether ``set_epoch`` may have changed the samples, so that `classes` need not be theirs any more."""
+        return has_had_epoch(self._epoch_datasets)
 
     @cached_property
     def _own_generators(self) -> SampleGenerators:
@@ -217,8 +248,9 @@ class TreeSamples(LazySamples):
 
     def finish_batch(self, read: Batch, to: BatchFormat, *, training: bool) -> Batch:
         """Scale the inputs and targets of a batch on its device, and give its images their memory format."""
-        if self.batcher.encoding.task == "regression":
-            read = with_targets(read, loss_targets(split_batch(read)[1], to.scaler))
+        dtype = self.batcher.conversions.target_type
+        if self.batcher.encoding.task == "regression" and dtype is not None:
+            read = with_targets(read, loss_targets(split_batch(read)[1], to.scaler, dtype))
         if to.normalizes:
             inputs = sole_input(read)
             read = map_tensors(lambda tensor: (tensor - to.mean).div_(to.std) if tensor is inputs else tensor, read)
@@ -235,10 +267,11 @@ class TreeSamples(LazySamples):
         if stacks and isinstance(self.dataset, Columns) and self.dataset.has_only_tensors:
             return self.batcher.convert(self.dataset.select_rows(chosen), what, training=training)
         draw = 0 if stacks else self._draws(chosen[:1], epoch)[0][1]
-        samples = self.read_samples(index, epoch)
-        if not stacks and self.generators is not None:
-            self._seed_own_generators(self.generators.of_collates, draw)
-        return self.batcher.make_batch(samples, draw, what, training=training)
+        with self.at_epoch(epoch):  # the collate function may be a method of the dataset
+            samples = self.read_samples(index, epoch)
+            if not stacks and self.generators is not None:
+                self._seed_own_generators(self.generators.of_collates, draw)
+            return self.batcher.make_batch(samples, draw, what, training=training)
 
     def read_samples(self, index: Indices, epoch: int | None = None) -> list[Any]:
         """Read samples, in a reader thread. Raises RunError if the dataset raises an error."""
@@ -250,9 +283,11 @@ class TreeSamples(LazySamples):
             return [self.dataset[each] for each in chosen.tolist()]
         base, rows = _unwrap_subsets(self.dataset, chosen)
         draws = [draw for draw, _ in self._draws(chosen, epoch)]
-        if callable(getattr(base, "__getitems__", None)):
-            return list(self._fetch(base.__getitems__, rows.tolist(), draws[0], chosen[0]))
-        return list(map(partial(self._fetch, base.__getitem__), rows.tolist(), draws, chosen.tolist(), strict=True))
+        with self.at_epoch(epoch):
+            if callable(getattr(base, "__getitems__", None)):
+                return list(self._fetch(base.__getitems__, rows.tolist(), draws[0], chosen[0]))
+            fetch = partial(self._fetch, base.__getitem__)
+            return list(map(fetch, rows.tolist(), draws, chosen.tolist(), strict=True))
 
     def describe(self, number: int) -> str:
         """Return the name of a sample of the dataset, for errors."""

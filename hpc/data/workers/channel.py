@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.tasks.stored_batch import named_tuple
 
 Bytes = npt.NDArray[np.uint8]
 Allocator = Callable[[list[int], torch.dtype], Tensor]
@@ -116,6 +117,8 @@ class Channel:
             return ["bytes", len(value), self._write(value)]
         if isinstance(value, Mapping):
             return ["dict", *([self._encode(key), self._encode(item)] for key, item in value.items())]
+        if isinstance(value, tuple) and hasattr(value, "_fields"):
+            return ["named", value._fields, *map(self._encode, value)]
         if isinstance(value, tuple | list):
             return ["tuple" if isinstance(value, tuple) else "list", *map(self._encode, value)]
         value = value.item() if isinstance(value, np.generic) else value
@@ -164,10 +167,10 @@ class Channel:
                 return self._view(offset, length).tobytes()
             case ["dict", *pairs]:
                 return {self._decode(key, allocate): self._decode(item, allocate) for key, item in pairs}
-            case ["tuple", *items]:
-                return tuple(self._decode(item, allocate) for item in items)
-            case ["list", *items]:
-                return [self._decode(item, allocate) for item in items]
+            case ["named", names, *items]:
+                return named_tuple(names, [self._decode(item, allocate) for item in items])
+            case ["tuple" | "list" as kind, *items]:
+                return (tuple if kind == "tuple" else list)(self._decode(item, allocate) for item in items)
         return node
 
     def _write(self, values: Bytes | bytes) -> int:
@@ -217,6 +220,6 @@ def _torch_name(value: torch.dtype | torch.layout) -> str:
 
 def _cannot_send(what: str) -> str:
     return (
-        f"data.workers: a batch holds {what}, but a worker sends only dense and sparse tensors, numbers and text; "
-        f"convert it in the model, or set data.workers: 0"
+        f"data.workers: a batch holds {what}, but a worker sends only dense and sparse tensors, numbers and text, "
+        f"in dicts, tuples and lists; convert it in the model, or set data.workers: 0"
     )
