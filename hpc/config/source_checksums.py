@@ -10,9 +10,9 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.code_copy.overlay.files import is_installed
 from structlearn.hpc.config.run_config import Config
 
-_INSTALLED: Final = ("site-packages", "dist-packages")
 _IGNORED_TOKENS: Final = frozenset({tokenize.COMMENT, tokenize.NL})
 """Tokens that do not affect a program: comments, and line breaks within or between statements."""
 
@@ -47,7 +47,7 @@ def find_source_file(module: str, *, installed: bool = False) -> Path | None:
         if spec is None:
             return None
         places, origin = spec.submodule_search_locations, spec.origin
-    if origin is None or not origin.endswith(".py") or (not installed and any(each in origin for each in _INSTALLED)):
+    if origin is None or not origin.endswith(".py") or (not installed and is_installed(origin)):
         return None
     return Path(origin)
 

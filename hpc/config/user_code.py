@@ -1,7 +1,6 @@
 """Load and call the user's functions and classes, which a configuration names as ``package.module:function``."""
 
 import importlib
-import inspect
 import sys
 import traceback
 from collections.abc import Callable, Mapping
@@ -12,6 +11,7 @@ from typing import Any
 
 from structlearn.arguments.hook_names import RenamedMethodError
 from structlearn.arguments.signatures import read_signature
+from structlearn.hpc.code_copy.overlay.files import is_installed
 from structlearn.hpc.config.sections.custom_code import CustomSection, missing_module_problem
 from structlearn.hpc.config.sections.src_layout import src_layout_advice
 from structlearn.hpc.config.shared_keys import SHARED_KEYS
@@ -97,8 +97,7 @@ def user_error_location(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)[1:]  # the first one is our call
     while frames and frames[0].filename.startswith(ours):
         del frames[0]
-    installed = ("site-packages", "dist-packages", str(Path(inspect.__file__).parent), ours)
-    user_frames = [frame for frame in frames if not any(folder in frame.filename for folder in installed)]
+    user_frames = [frame for frame in frames if not is_installed(frame.filename)]
     if not frames:
         return ""
     frame = (user_frames or frames)[-1]

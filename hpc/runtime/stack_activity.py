@@ -4,7 +4,6 @@ Inspecting the stack after the fact adds no cost to a training step.
 """
 
 import sys
-import sysconfig
 import traceback
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
@@ -12,6 +11,8 @@ from linecache import getline
 from pathlib import Path
 from types import FrameType
 from typing import Final
+
+from structlearn.hpc.code_copy.overlay.files import is_installed
 
 Stack = Sequence[tuple[FrameType, int]]
 """Frames with their line numbers, the outermost first."""
@@ -83,12 +84,10 @@ def classify_stack(stack: Stack) -> Activity:
 
 def find_user_line(stacks: Iterable[Stack]) -> str:
     """Return the innermost line of the user's code in the first stack that has one, in parentheses; or ""."""
-    installed = (sysconfig.get_path("purelib"), sysconfig.get_path("platlib"))
     for stack in stacks:
         for frame, number in reversed(stack):
             package, path = _module_name(frame).partition(".")[0], frame.f_code.co_filename
-            library = package in sys.stdlib_module_names or path.startswith(installed) or "-packages" in path
-            if not library and package not in {"structlearn", "__main__", ""}:
+            if not is_installed(path) and package not in {"__main__", "", *sys.stdlib_module_names}:
                 return f" ({Path(path).name}, line {number}: {getline(path, number).strip()})"
     return ""
 

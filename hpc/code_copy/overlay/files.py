@@ -33,12 +33,13 @@ MISSING = "missing"
 _stat = getattr(posix.stat, "__wrapped__", posix.stat)  # an overlay may be installed already
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))))
 _LIBRARIES = tuple(
-    os.path.realpath(folder) + os.sep
+    spelling + os.sep
     for folder in (
         os.path.dirname(os.__file__),
         os.path.join(sys.prefix, "bin"),
         *(os.path.join(_PACKAGE, part) for part in ("", "hpc", "jobs", "analysis")),
     )
+    for spelling in (folder, os.path.realpath(folder))
 )
 
 
@@ -62,8 +63,13 @@ unobserved: Unobserved = getattr(sys.modules.get("_structlearn_overlay.files"), 
 
 
 def is_installed(path: str | os.PathLike[str]) -> bool:
-    """Return whether an absolute path belongs to Python, to an installed package or to structlearn."""
+    """Return whether an absolute path belongs to Python, to an installed package or to structlearn.
+
+    All other code is the user's. This is the only definition of that.
+    """
     folder = os.fspath(path) + os.sep
+    if folder.startswith("<frozen "):  # the file name of a module that is built into Python
+        return True
     return "/site-packages/" in folder or "/dist-packages/" in folder or folder.startswith(_LIBRARIES)
 
 

@@ -7,7 +7,6 @@ So they are seeded for each sample, like the global ones.
 import dis
 import random
 import sys
-import sysconfig
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -26,6 +25,8 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from structlearn.hpc.code_copy.overlay.files import is_installed
+
 OwnGenerator = random.Random | np.random.Generator | np.random.RandomState | torch.Generator
 MAX_SEARCHED_ITEMS: Final = 100
 """A longer list or dict may hold all samples, so its rest is searched only if these first items have a generator."""
@@ -39,7 +40,6 @@ _WRAPPERS: Final[Mapping[type, tuple[str, ...]]] = {
     property: ("fget",),
 }
 _CONSTRUCTORS: Final = ("__new__", "__init__", "__post_init__")
-_STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 _SEED_STEP: Final = 0x9E3779B97F4A7C15
 
 
@@ -85,6 +85,17 @@ def seed_own_generators(generators: Sequence[OwnGenerator], seed: int) -> None:
             except TypeError:  # it is built on another algorithm than the Mersenne Twister
                 algorithm = getattr(np.random, generator.get_state(legacy=False)["bit_generator"])
                 generator.set_state(np.random.RandomState(algorithm(own)).get_state(legacy=False))
+
+
+def generator_position(generator: OwnGenerator) -> Any:
+    """Return a value that changes with each draw from a generator."""
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy().tobytes()
+    if isinstance(generator, random.Random):
+        return random.Random.getstate(generator)  # that of `SystemRandom` raises
+    if isinstance(generator, np.random.Generator):
+        return str(generator.bit_generator.state)
+    return str(generator.get_state(legacy=False))
 
 
 def _referents(value: Any, found: Sequence[OwnGenerator], classes: set[int]) -> Iterator[Any]:
@@ -137,8 +148,8 @@ def _function_referents(function: FunctionType) -> Iterator[Any]:
         if name != "__class__":  # of `super()`; it would lead to the constructor
             with suppress(ValueError):  # it is empty
                 yield cell.cell_contents
-    if _is_users_file(function.__code__.co_filename):
-        codes = list(_with_inner_code(function.__code__))
+    if not is_installed(function.__code__.co_filename):
+        codes = list(nested_code(function.__code__))
         names = [name for code in codes for name in code.co_names]  # these include attributes, as in `self.rng`
         loaded = [each.argval for code in codes for each in dis.get_instructions(code) if each.opname == "LOAD_GLOBAL"]
         for value in _named(function.__globals__, loaded):
@@ -147,12 +158,12 @@ def _function_referents(function: FunctionType) -> Iterator[Any]:
                 yield from _named(vars(value), names)
 
 
-def _with_inner_code(code: CodeType) -> Iterator[CodeType]:
+def nested_code(code: CodeType) -> Iterator[CodeType]:
     """Yield code, and that of its lambdas and comprehensions."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _with_inner_code(constant)
+            yield from nested_code(constant)
 
 
 def _named(variables: Mapping[str, Any], names: Iterable[str]) -> list[Any]:
@@ -171,8 +182,4 @@ def _is_users(module: ModuleType | None) -> bool:
     package = "" if module is None else module.__name__.partition(".")[0]
     if package in {"", "structlearn"} or package in sys.stdlib_module_names:
         return False
-    return _is_users_file(vars(module).get("__file__") or "")
-
-
-def _is_users_file(path: str) -> bool:
-    return "-packages" not in path and not path.startswith((_STANDARD_LIBRARY, "<frozen"))
+    return not is_installed(vars(module).get("__file__") or "")

@@ -8,7 +8,6 @@ import inspect
 import sys
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
@@ -16,6 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+
+from structlearn.hpc.code_copy.overlay.files import is_installed
 
 Label = tuple[tuple[str, Any], ...]
 """The way from an optimizer to a tensor, alike for all parameters. Each step is a kind and a key: `attribute` or
@@ -79,7 +80,7 @@ def is_own_module(name: str, packages: Collection[str]) -> bool:
     if package in _OTHERS_PACKAGES:
         return False
     file = getattr(sys.modules.get(name), "__file__", None) or ""
-    return package in packages or {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
+    return package in packages or not is_installed(file)
 
 
 class ObjectGraph:

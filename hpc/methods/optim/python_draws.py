@@ -14,6 +14,8 @@ from typing import Any, Final
 
 import numpy as np
 
+from structlearn.hpc.data.reading.own_generators import nested_code
+
 MAX_OBJECTS: Final = 200_000
 """A search that has not ended after this many objects counts as a find."""
 _NAMES: Final = frozenset({"random", "__import__", "import_module", "resolve_name", "globals", "exec"})
@@ -61,7 +63,7 @@ def reached_from(value: Any) -> Iterator[Any]:
         # Also for a library's function, which may be a decorator's wrapper around the user's.
         yield from (value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value))
         if not _is_library(value.__globals__.get("__name__")):
-            yield from _nested_code(value.__code__)
+            yield from nested_code(value.__code__)
             yield from (value.__globals__[name] for name in global_names(value))
     elif issubclass(kind, ModuleType):
         if not _is_library(vars(value).get("__name__")):
@@ -72,14 +74,7 @@ def reached_from(value: Any) -> Iterator[Any]:
 
 def global_names(function: FunctionType) -> list[str]:
     """Return the globals that a function names, as far as they exist."""
-    return [name for code in _nested_code(function.__code__) for name in code.co_names if name in function.__globals__]
-
-
-def _nested_code(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _nested_code(constant)
+    return [name for code in nested_code(function.__code__) for name in code.co_names if name in function.__globals__]
 
 
 def _is_library(module: object) -> bool:

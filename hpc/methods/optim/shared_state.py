@@ -1,22 +1,22 @@
 """What an optimizer keeps in class attributes and globals, which its trials share with each other and with the run."""
 
 import gc
-import random
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
 from types import FunctionType, ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
 import numpy as np
 import torch
 
+from structlearn.hpc.data.reading.own_generators import OwnGenerator
 from structlearn.hpc.methods.optim.object_graph import is_own_module
 from structlearn.hpc.methods.optim.python_draws import MAX_OBJECTS, global_names, reachable, reached_from
 from structlearn.hpc.methods.optim.state_encoding import digest_of, generator_state
 
-_GENERATORS: Final = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
+_GENERATORS: Final = get_args(OwnGenerator)
 _DATA: Final = (int, float, torch.Tensor, np.ndarray, Iterator, *_GENERATORS)
 _PRINTED_ENTRIES: Final = 10_000
 """More than the state of a generator has."""
