@@ -27,6 +27,7 @@ from structlearn.hpc.recovery.foreign_errors import is_caused_by_stop
 from structlearn.hpc.recovery.lost_hosts import watching_hosts
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.child_processes import protect_child_processes
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.startup.custom_mpi import custom_code_uses_mpi
@@ -46,6 +47,8 @@ def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_js
     Returns:
         The exit code: 0 done or paused, 75 stopped and resumable. Errors end all ranks with 1 (or 2, or 75) at once.
     """
+    if stop.last:  # the process is our own, and not that of a script which calls `structlearn.train`
+        protect_child_processes()
     run_dir, holding, began = Path(config.run_dir), False, time.time()
 
     def train(comm: Communicator) -> int:

@@ -168,6 +168,8 @@ class _LoggerProcess:
             with suppress(BrokenPipeError):  # its exit code says why
                 requests.write(f"{json.dumps(message)}\n".encode())
 
+        replies = select.poll()  # `select` takes no descriptor above 1,023
+        replies.register(process.stdout, select.POLLIN)
         send(self._header)
         while True:
             last_message = self._last_message
@@ -178,7 +180,7 @@ class _LoggerProcess:
                 if last_message:
                     send(last_message)
                     requests.close()
-            if select.select([process.stdout], [], [], _POLL_S)[0]:
+            if replies.poll(1000 * _POLL_S):
                 if not (line := process.stdout.readline()):
                     return error
                 reply = json.loads(line)

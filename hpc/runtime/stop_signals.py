@@ -65,6 +65,15 @@ class StopRequest:
         self.requested, self.name = True, signal.Signals(number).name
 
 
+def _end_at_sigterm() -> None:
+    """Let a forked child end at SIGTERM, as ``multiprocessing`` expects. It would take that for a request to stop."""
+    if isinstance(getattr(signal.getsignal(signal.SIGTERM), "__self__", None), StopRequest):
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+os.register_at_fork(after_in_child=_end_at_sigterm)
+
+
 def end_with_parent(parent: int | None = None, by: signal.Signals = signal.SIGKILL) -> None:
     """Ask Linux to end this process when its parent dies, however it dies.
 

@@ -16,6 +16,7 @@ from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.machine.launcher import RANKS_VARIABLE
 from structlearn.hpc.machine.thread_binding import unset_binding_variables
+from structlearn.hpc.runtime.child_processes import protect_child_processes
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 
 
@@ -25,6 +26,7 @@ def rank_process() -> Iterator[StopRequest]:
     unset_binding_variables()
     if RANKS_VARIABLE in os.environ:  # ranks that our own launcher has started must not outlive it
         end_with_parent()
+    protect_child_processes()
     with StopRequest(last=True) as stop:
         yield stop
 

@@ -319,6 +319,8 @@ def _forward_output(pipe: IO[bytes], out: TextIO | None, keep: list[bytes]) -> N
                 try:
                     text = text[os.write(descriptor, text) :]
                 except BlockingIOError:  # a terminal that is busy
-                    select.select([], [descriptor], [])
+                    terminal = select.poll()
+                    terminal.register(descriptor, select.POLLOUT)
+                    terminal.poll()
                 except OSError:
                     descriptor = None

@@ -3,7 +3,7 @@
 import ctypes
 import os
 import platform
-import select
+import selectors
 import signal
 import socket
 import sys
@@ -16,6 +16,7 @@ from importlib import import_module
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
+from structlearn.hpc.runtime.child_processes import protect_child_processes
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stack_activity import find_user_line, thread_stacks
 from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS, end_with_parent
@@ -36,6 +37,7 @@ def serve(start: Mapping[str, Any]) -> None:
         signal.signal(number, lambda *_: None)
         signal.siginterrupt(number, False)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    protect_child_processes()
     sys.argv[:] = start["argv"]
     for descriptor in (start["inquiries"], *(each for pair in start["channels"] for each in pair)):
         os.set_inheritable(descriptor, False)
@@ -45,9 +47,11 @@ def serve(start: Mapping[str, Any]) -> None:
 
     channels = [Channel(*descriptors) for descriptors in start["channels"]]
     server = _Server(start["heartbeat_s"])
-    with suppress(ConnectionError):
+    with suppress(ConnectionError), selectors.PollSelector() as selector:  # `select` takes no descriptor above 1,023
+        for channel in channels:
+            selector.register(channel.socket, selectors.EVENT_READ)
         while True:
-            ready = select.select([channel.socket for channel in channels], [], [])[0]
+            ready = [key.fileobj for key, _ in selector.select()]
             channel = next(each for each in channels if each.socket in ready)
             channels.remove(channel)
             channels.append(channel)  # the others come first next time
