@@ -264,7 +264,7 @@ def encode_targets_for_built_in_models(config: Config, _given: Collection[str]) 
 
 @_rule
 def keep_augmenting_collate_to_training(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
-    """Evaluate without a collate function that augments (`data.valid_collate: auto`)."""
+    """Ask how to evaluate beside a collate function that draws or mixes (`data.valid_collate: auto`)."""
     return {"data.valid_collate": "auto"} if ":" in (getattr(config.data, "collate", None) or "") else {}
 
 

@@ -12,6 +12,7 @@ from structlearn.hpc.config.python_values import convert_argument
 from structlearn.hpc.data.custom.arrays import is_array
 from structlearn.hpc.data.custom.stored_arrays import is_stored
 from structlearn.hpc.data.custom_data import PART_NAMES, is_array_pair
+from structlearn.hpc.data.reading.dataset_epochs import rewind_epochs
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.sample_identity import MAX_READINGS
 from structlearn.hpc.data.trees.stream import is_stream
@@ -40,6 +41,7 @@ def name_data(section: dict[str, Any]) -> Callable[..., Any]:
         data = {key: _without_loader(part) for key, part in given.items()}
     else:
         data = _without_loader(given)
+    rewind_epochs(_training_part(data))
     # Reports take runs with equal configurations for repetitions. A resumed run compares its samples more closely.
     section.update(name=DATA_NAME, checksum=_checksum(data))
 
@@ -52,7 +54,7 @@ def name_data(section: dict[str, Any]) -> Callable[..., Any]:
 def _collate_keys(parts: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of ``data`` by which each DataLoader keeps its collate function.
 
-    A part without a loader is `auto`: it follows training, unless that augments.
+    A part without a loader is `auto`: it follows training or, if that draws or mixes, the other evaluated part.
     """
     found = {
         PART_NAMES[key]: "stack" if part.collate_fn is default_collate else part.collate_fn

@@ -8,19 +8,20 @@ from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-import torch
 from PIL import Image
 
 from structlearn.hpc.config.user_code import describe_user_error, load_user_object
 from structlearn.hpc.data.reading.own_generators import find_own_generators, seed_own_generators
 from structlearn.hpc.data.reading.reader_threads import drawing_in_turn
-from structlearn.hpc.data.reading.rng import ThreadLocalRng, seeded_global_rngs
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
+from structlearn.hpc.data.reading.thread_rng import ThreadLocalRng
 from structlearn.hpc.images.decode import Values, to_bytes
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 TrialChecksums = tuple[tuple[int, int], ...]
 TRANSFORM_KEY: Final = "data.augment.transform"
-_TRIALS: Final = 4
+_FIRST_USES: Final = 4
+"""Calls before the search for a transform's generators, which it may build only when it needs them."""
 _COMPARED_SEEDS: Final = 8
 _MAX_ATTEMPTS: Final = 100
 """A transform with a generator that cannot be seeded may give the same result twice by chance."""
@@ -44,7 +45,8 @@ class ImageTransform:
         self._label, self._deadline_s = f"{TRANSFORM_KEY}: {name}", deadline_s
         with seeded_global_rngs(0):
             self._function = _load_transform(name)
-            self._try(size)
+            for seed in range(_FIRST_USES):
+                self._apply(Image.fromarray(_trial_image(size)), seed, lambda: "a trial image")
         self._generators = find_own_generators(self._function)
 
     def __call__(self, pixels: Values, seed: int, describe: Callable[[], str]) -> None:
@@ -75,22 +77,10 @@ class ImageTransform:
         self(pixels, seed, lambda: "a trial image")
         return zlib.crc32(pixels.data)
 
-    def _try(self, size: int) -> None:
-        pixels = _trial_image(size)
-        torch.rand(1)  # no seed gives the state after this
-        before = torch.get_rng_state()
-        for seed in range(_TRIALS):
-            self._apply(Image.fromarray(pixels), seed, lambda: "a trial image")
-        if not torch.equal(before, torch.get_rng_state()):
-            raise ConfigError(
-                f"{self._label} sets torch's global generator, or draws in a way that the run cannot seed for "
-                f"each image; leave out torch.manual_seed, and draw with torch.rand, torch.randint or the like"
-            )
-
     def _apply(self, image: Image.Image, seed: int, describe: Callable[[], str]) -> Image.Image:
         size = image.size
         try:
-            with ThreadLocalRng(seed):
+            with ThreadLocalRng(seed).activate():
                 result = self._function(image)
         except Exception as error:
             raise RunError(

@@ -159,6 +159,10 @@ class Samples(ABC):
         """Return whether the keys of the samples may depend on the random generators."""
         return False
 
+    def uses_torch_generator(self) -> bool:
+        """Return whether the user's code draws from torch's generator, or sets it, for a few samples."""
+        return False
+
     def is_repeatable(self) -> bool:
         """Return whether a loader draws the same again, although the user's code has generators of its own."""
         return False

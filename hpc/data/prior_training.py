@@ -149,6 +149,7 @@ class PriorTraining:
         zca: the whitening that the run has stored; None: it is inherited or fitted, if the data ask for one.
         outputs: the number of the model's outputs, if it is known before the data are read.
         pixel_ranges: black and white of images of more than 8 bits, by their type, in place of measured ones.
+        recorded: ``DataSet.metadata`` of the run's own first start, whose choice of collate functions holds.
     """
 
     pretrained: PretrainedData | None = None
@@ -158,6 +159,7 @@ class PriorTraining:
     zca: Zca | None = None
     outputs: int | None = None
     pixel_ranges: Mapping[str, Any] = field(default_factory=dict)
+    recorded: Mapping[str, Any] | None = None
 
     @classmethod
     def for_evaluation(cls, metadata: Mapping[str, Any]) -> Self:

@@ -32,6 +32,10 @@ _AUGMENTED_SCORES_NOTE: Final = (
     "data: validation or test samples are augmented at random, so the scores are of augmented samples; return data "
     "sets for valid and test without that augmentation"
 )
+_UNSEEDED_DRAWS_NOTE: Final = (
+    "data: the samples of {!r} have other values than at the run's first start. Either they have changed, or they draw "
+    "from torch in a way that was not seeded then. Their number and classes are the same, so the run takes them"
+)
 EQUAL_DRAWS_WARNING: Final = (
     "data: the data set's own generator has a fixed seed, so all ranks draw the same augmentations, and each resumed "
     "job draws them again; leave the seed out"
@@ -80,6 +84,8 @@ class DataIdentity:
         std: ``DataSet.std``, likewise.
         targets: ``TargetScaler.to_dict``; empty if targets are not standardized.
         keys: for a stream, the hashes of some training samples and of those that are held out; else empty.
+        has_seeded_draws: whether all draws from torch's generator were seeded for each sample. If not, the values of
+            samples that draw from it may not recur.
     """
 
     fingerprint: str
@@ -88,13 +94,15 @@ class DataIdentity:
     std: Any
     targets: Mapping[str, Any]
     keys: Mapping[str, list[int]]
+    has_seeded_draws: bool = False
 
     @classmethod
     def from_dataset(cls, dataset: DataSet) -> Self:
         """Return the identity of a result of :func:`with_checksums`."""
         targets = dataset.scaler.to_dict() if dataset.scaler else {}
         keys = stream_keys(dataset) if isinstance(dataset.train, StreamSamples) else {}
-        return cls(dataset.fingerprint(), dataset.checksums, dataset.mean.tolist(), dataset.std.tolist(), targets, keys)
+        mean, std = dataset.mean.tolist(), dataset.std.tolist()
+        return cls(dataset.fingerprint(), dataset.checksums, mean, std, targets, keys, has_seeded_draws=True)
 
     def recognize(self, dataset: DataSet) -> DataSet:
         """Return a dataset with this fingerprint and scaling if it has the same samples, and else as it is."""
@@ -115,8 +123,15 @@ class DataIdentity:
         parts = _checked_parts(dataset)
         if parts.keys() != self.checksums.keys() or dataset.train.is_stream != bool(self.keys):
             return None
-        if any(has_changed(self.checksums[name], part.checksum_readings()) for name, part in parts.items()):
-            return None
+        for name, part in parts.items():
+            stored = self.checksums[name]
+            if not has_changed(stored, part.checksum_readings()):
+                continue
+            if self.has_seeded_draws or not part.uses_torch_generator():
+                return None
+            if stored.get("selection") != next(part.checksum_readings()).get("selection"):
+                return None
+            dataset = replace(dataset, notes=(*dataset.notes, _UNSEEDED_DRAWS_NOTE.format(name)))
         return find_held_out_again(dataset, self.keys) if self.keys else dataset
 
 

@@ -48,8 +48,8 @@ class ImageAugment:
 
     Its random numbers depend only on the seed, the epoch and the image. That holds for the global generators of torch,
     numpy and Python, and for those that it owns, as in albumentations. It does not hold for one in compiled code or
-    behind `functools.cache`, so give such a generator no fixed seed. It must not call `torch.manual_seed`. It runs
-    in `workers` or, without them, in one thread at a time."""
+    behind `functools.cache`, so give such a generator no fixed seed. Nor is one seeded that it builds only in a rare
+    branch. It runs in `workers` or, without them, in one thread at a time."""
     erase: Fraction = 0.0
     """Probability that a random rectangle of an image is erased."""
     mixup: NonNegative = 0.0

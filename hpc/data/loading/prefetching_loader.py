@@ -82,7 +82,7 @@ class PrefetchingLoader(BatchLoader):
             self._ahead = ahead
         else:
             self._threads = reader
-            self._ahead = 0 if reader.exclusive else max(ahead, reader.count)
+            self._ahead = max(ahead, reader.count)
         self.reader_threads, self.workers, self._prefetch = self._threads.count, workers, ahead
         memory = BatchMemory(device, max(ahead, CHANNELS_PER_WORKER * workers) + 3)
         self._pool = WorkerPool(f"data: {dataset.name}", workers, deadline_s, memory)

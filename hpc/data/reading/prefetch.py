@@ -22,15 +22,8 @@ class PendingBatch(NamedTuple):
 
 
 def start_reading(read: Callable[[], Batch], threads: ReaderThreads, device: torch.device) -> PendingBatch:
-    """Start a batch that a single task reads and pins. Exclusive threads finish it before this returns."""
-
-    def task() -> Batch:
-        return pin_batch(read(), device)
-
-    if threads.exclusive:
-        batch = threads.call(task)
-        return PendingBatch([], lambda: batch)
-    future = threads.submit(task)
+    """Start a batch that a single task reads and pins."""
+    future = threads.submit(lambda: pin_batch(read(), device))
     return PendingBatch([future], future.result)
 
 

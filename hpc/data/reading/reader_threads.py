@@ -16,14 +16,14 @@ from typing import Any, Final
 
 import torch
 
-from structlearn.hpc.data.reading.rng import PYTHON_RNG_TURNS, ThreadLocalRng
-from structlearn.hpc.runtime.errors import ReadTimeoutError
+from structlearn.hpc.data.reading.rng import PYTHON_RNG_TURNS
+from structlearn.hpc.data.reading.thread_rng import ThreadLocalRng
+from structlearn.hpc.runtime.errors import ConfigError, ReadTimeoutError
 from structlearn.hpc.runtime.stack_activity import find_user_line, thread_stacks
 from structlearn.torch_utils.restore_state import (
     current_device,
     preserve_python_rng_state,
     preserve_rng_state,
-    seed_generators,
 )
 
 _Tasks = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]
@@ -41,14 +41,10 @@ class ReaderThreads:
         deadline_s: how long a wait may last while none of its tasks ends and nothing calls :meth:`report_progress`.
         runs_user_code: whether tasks may draw from the generators of Python and numpy. A single thread then restores
             them after each task.
-
-    Attributes:
-        exclusive: whether the user's code needs torch's global generator, as ``torch.manual_seed`` does. Dropout draws
-            from that one, so tasks must then run only while the training thread waits for them.
     """
 
     def __init__(self, name: str, count: int, deadline_s: float, *, runs_user_code: bool = True) -> None:
-        self.count, self.exclusive = count, False
+        self.count = count
         self._name, self.deadline_s, self._has_progressed = name, deadline_s, False
         self._tasks: _Tasks = SimpleQueue()
         context = partial(drawing_in_turn, deadline_s, restores=count == 1) if runs_user_code else nullcontext
@@ -101,23 +97,18 @@ class ReaderThreads:
     def call[T](self, task: Callable[[], T]) -> T:
         """Run a task and wait for it. torch's global generators are left as they are."""
         with preserve_rng_state(current_device()):
-            return self.result(self.submit(task))
+            seed = torch.default_generator.initial_seed()
+            result = self.result(self.submit(task))
+            if torch.default_generator.initial_seed() != seed:
+                raise ConfigError(
+                    f"{self._name} seeds the object torch.default_generator, which belongs to the training; call "
+                    f"torch.manual_seed, which seeds what your data draw from"
+                )
+        return result
 
-    def detect_global_rng(self, task: Callable[[], object]) -> None:
-        """Run a task, and set :attr:`exclusive` if it has touched torch's global generator."""
-        with preserve_rng_state(current_device()):
-            torch.rand(1)  # no seed gives the state after this
-            before = torch.get_rng_state()
-            self.result(self.submit(task))
-            self.exclusive |= not torch.equal(before, torch.get_rng_state())
-
-    def seeded(self, seed: int) -> AbstractContextManager[Any]:
+    def seeded(self, seed: int) -> AbstractContextManager[None]:
         """Seed what a task draws from Python, numpy and, inside the returned context, torch."""
-        private = ThreadLocalRng(seed)
-        if not self.exclusive:
-            return private
-        seed_generators(current_device(), seed)
-        return nullcontext()
+        return ThreadLocalRng(seed).activate()
 
 
 def gpu_initializer() -> Callable[[], None]:

@@ -2,19 +2,19 @@
 
 Code that produces samples draws from the global generators of Python, numpy and torch. A resumed run must draw the same
 numbers again. Also, dropout uses torch's global CPU generator, so a loader thread that drew from it would change the
-training.
+training. Such a thread has the generators of ``thread_rng.py``.
 """
 
 import random
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 
 import numpy as np
 import torch
-from torch.overrides import TorchFunctionMode
 
+from structlearn.hpc.data.reading.thread_rng import seed_python_and_numpy
 from structlearn.hpc.runtime.errors import ReadTimeoutError
 from structlearn.torch_utils.restore_state import (
     current_device,
@@ -23,23 +23,13 @@ from structlearn.torch_utils.restore_state import (
     seed_generators,
 )
 
-_RANDOM_FUNCTIONS: Final = frozenset(
-    {torch.rand, torch.randn, torch.randint, torch.randperm, torch.normal, torch.bernoulli, torch.multinomial}
-    | {torch.rand_like, torch.randn_like}
-    | {torch.poisson, torch.binomial, torch.Tensor.bernoulli, torch.Tensor.multinomial}
-    | {torch._standard_gamma, torch._sample_dirichlet}  # noqa: SLF001 - what torch.distributions.Beta calls
-    | {torch.Tensor.uniform_, torch.Tensor.normal_, torch.Tensor.random_, torch.Tensor.bernoulli_}
-    | {torch.Tensor.exponential_, torch.Tensor.log_normal_, torch.Tensor.cauchy_, torch.Tensor.geometric_}
-)
-"""Random functions of torch that accept a generator."""
-
 
 @contextmanager
 def seeded_global_rngs(seed: int) -> Iterator[None]:
     """Seed the global generators, and restore their states on exit. For the main thread only."""
     with preserve_rng_state(current_device()), preserve_python_rng_state():
         seed_generators(current_device(), seed)
-        _seed_python_and_numpy(seed)
+        seed_python_and_numpy(seed)
         yield
 
 
@@ -111,7 +101,7 @@ def seeded_beside_readers(seed: int, device: torch.device, deadline_s: float | N
         seed_generators(device, seed)
         with preserve_python_rng_state() if is_alone else nullcontext():
             if is_alone:
-                _seed_python_and_numpy(seed)
+                seed_python_and_numpy(seed)
             yield
 
 
@@ -119,55 +109,3 @@ def python_rng_position() -> Any:
     """Return a value that changes with each draw from the global generator of Python or numpy."""
     _, key, *rest = np.random.get_state()  # noqa: NPY002 - users draw from it
     return random.getstate(), np.asarray(key).tobytes(), rest
-
-
-class ThreadLocalRng(TorchFunctionMode):
-    """Make the current thread draw torch's random numbers from private generators, one for each device.
-
-    Python's and numpy's generators are seeded too. All threads share those, so their numbers are reproducible only if a
-    single thread draws.
-    """
-
-    def __init__(self, seed: int) -> None:
-        super().__init__()
-        self._seed = seed
-        self._generators: dict[torch.device, torch.Generator] = {}
-        _seed_python_and_numpy(seed)
-
-    def __torch_function__(
-        self, function: Callable[..., Any], types: Iterable[type], args: Any = (), kwargs: Any = None
-    ) -> Any:
-        """Call a torch function, passing the private generator to random functions that were given none."""
-        options = dict(kwargs or {})
-        if function in _RANDOM_FUNCTIONS and options.get("generator") is None:
-            options["generator"] = self._generator(_result_device(args, options))
-        return function(*args, **options)
-
-    def state_dict(self) -> dict[str, torch.Tensor]:
-        """Return the state of each generator that has been used, by the type of its device."""
-        return {device.type: generator.get_state() for device, generator in self._generators.items()}
-
-    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Continue from the result of :meth:`state_dict`."""
-        for device, values in state.items():
-            self._generator(_result_device((), {"device": device})).set_state(values)
-
-    def _generator(self, device: torch.device) -> torch.Generator:
-        if device not in self._generators:
-            self._generators[device] = torch.Generator(device).manual_seed(self._seed)
-        return self._generators[device]
-
-
-def _result_device(args: Iterable[Any], options: Mapping[str, Any]) -> torch.device:
-    """Return the device on which a random function draws, with its index."""
-    if options.get("device") is not None:
-        return torch.empty(0, device=options["device"]).device
-    for value in (*args, *options.values()):
-        if isinstance(value, torch.Tensor) and value.is_cuda:
-            return value.device
-    return torch.device("cpu")
-
-
-def _seed_python_and_numpy(seed: int) -> None:
-    random.seed(seed)
-    np.random.seed(seed % 2**32)  # noqa: NPY002 - users draw from it

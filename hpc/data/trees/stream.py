@@ -13,7 +13,6 @@ from itertools import islice
 from typing import Any, Final, NoReturn
 
 import numpy as np
-import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -21,7 +20,7 @@ from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import Samples
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
-from structlearn.hpc.data.reading.rng import ThreadLocalRng
+from structlearn.hpc.data.reading.thread_rng import ThreadLocalRng
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.trees.batcher import Batcher
 from structlearn.hpc.data.trees.tree_hash import VARIES, Checksums, entry_checksums, hash_tree, split_sample
@@ -130,7 +129,7 @@ class StreamPass:
         self._ended = False
         self._loaded: Any = None
         key = ("train", "valid", "test").index(stream.part)
-        self._torch_rng = stream.batcher.reader.seeded(seed_for(stream.batcher.seed, "data", key, number))
+        self._torch_rng = ThreadLocalRng(seed_for(stream.batcher.seed, "data", key, number))
         self._states = _rng_states()
 
     def take(self, count: int) -> list[Any]:
@@ -138,13 +137,11 @@ class StreamPass:
         stream, reader, samples = self._stream, self._stream.batcher.reader, list[Any]()
         if self._ended:
             return samples
-        python_state, numpy_state, torch_state = self._states
+        python_state, numpy_state = self._states
         random.setstate(python_state)
         np.random.set_state(numpy_state)  # noqa: NPY002 - users draw from it
-        if reader.exclusive:
-            torch.set_rng_state(torch_state)
         try:
-            with self._torch_rng:
+            with self._torch_rng.activate():
                 if self._samples is None:
                     self._samples = self._open()
                 for sample in islice(self._samples, count):
@@ -173,26 +170,26 @@ class StreamPass:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the user's stream and of its random generators."""
-        python_state, (name, key, *rest), torch_state = self._states
+        python_state, (name, key, *rest) = self._states
         return {
             "stream": self._stream.dataset.state_dict(),
             "count": self.count,
             "ended": self._ended,
             "python": python_state,
             "numpy": (name, key.tolist(), *rest),
-            "torch": self._torch_rng.state_dict() if isinstance(self._torch_rng, ThreadLocalRng) else torch_state,
+            "torch": self._torch_rng.state_dict(),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Let a pass that has not been read continue from the result of :meth:`state_dict`."""
         self._loaded, self.count, self._ended = state["stream"], state["count"], state["ended"]
-        self._states = state["python"], state["numpy"], state["torch"]
-        if isinstance(self._torch_rng, ThreadLocalRng):
-            self._torch_rng.load_state_dict(state["torch"])
+        self._states = state["python"], state["numpy"]
+        of_torch = state["torch"]  # a bookmark may have the state of the CPU's generator alone
+        self._torch_rng.load_state_dict({"cpu": of_torch} if isinstance(of_torch, Tensor) else of_torch)
 
 
-def _rng_states() -> tuple[Any, Any, Tensor]:
-    return random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002 - users draw from it
+def _rng_states() -> tuple[Any, Any]:
+    return random.getstate(), np.random.get_state()  # noqa: NPY002 - users draw from it
 
 
 @dataclass(frozen=True, eq=False)

@@ -74,7 +74,7 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
     candidates = [] if old is None else [old.data]
     if new.name == about["name"]:
         candidates.append(replace(new, **settings))
-    prior = data.PriorTraining(resumed=True, classes=about["labels"], outputs=len(about["labels"]))
+    prior = data.PriorTraining(resumed=True, classes=about["labels"], outputs=len(about["labels"]), recorded=about)
     for candidate in candidates:
         unwhitened = replace(candidate, zca=False) if isinstance(candidate, InMemoryImages) else candidate  # faster
         try:

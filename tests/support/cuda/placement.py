@@ -42,7 +42,6 @@ def install():
         setattr(torch.Tensor, name, _drawing_on_host(getattr(torch.Tensor, name)))
     # `with torch.device(...)` and torch.compile recognize the factories by tables, which must be filled by now.
     _device._device_constructors()
-    importlib.import_module("structlearn.hpc.data.reading.rng")  # it has such a table, too
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         importlib.import_module("torch.utils.mkldnn")  # with CUDA, torch.compiler.reset() would, and it warns
     for name in _FACTORIES:

@@ -95,15 +95,17 @@ def test_a_begun_run_of_an_earlier_version_keeps_the_function_of_training(capsys
 
 @pytest.mark.parametrize("collate", [mixup, noisy])
 @pytest.mark.parametrize("samples", [PARTS["train"], Stream()], ids=["list", "stream"])
-def test_an_augmenting_function_is_left_out_of_evaluation(collate, samples):
-    summary = train({"name": {"train": samples, "test": PARTS["test"]}, "collate": collate, "batch_size": 8})
+def test_an_augmenting_function_needs_the_key_that_leaves_it_out_of_evaluation(collate, samples):
+    data = {"name": {"train": samples, "test": PARTS["test"]}, "collate": collate, "batch_size": 8}
+    with pytest.raises(ConfigError, match="valid_collate"):
+        train(data, run_dir="refused")
+    summary = train(data | {"valid_collate": "stack"})
     assert summary["test_loss"] == loss_on(PARTS["test"])
     predicted = structlearn.predict("run", ROWS[:5], probabilities=True)["probabilities"]
     assert np.allclose(predicted, structlearn.load("run")(X[:5]).softmax(1).detach(), atol=1e-6)
-    assert "valid_collate" in notes()
 
 
-def test_a_function_that_mixes_rarely_or_by_a_fixed_share_is_left_out_of_evaluation():
+def test_a_function_that_mixes_rarely_or_by_a_fixed_share_needs_the_key():
     def rarely(rows):
         return mixup(rows) if random.random() < 0.1 else default_collate(rows)
 
@@ -114,16 +116,39 @@ def test_a_function_that_mixes_rarely_or_by_a_fixed_share_is_left_out_of_evaluat
 
     for collate in (rarely, by_halves):
         shutil.rmtree("run", ignore_errors=True)
-        assert train({"name": PARTS, "collate": collate, "batch_size": 4})["test_loss"] == loss_on(PARTS["test"])
+        data = {"name": PARTS, "collate": collate, "batch_size": 4}
+        with pytest.raises(ConfigError, match="valid_collate"):
+            train(data, run_dir=collate.__name__)
+        assert train(data | {"valid_collate": "stack"})["test_loss"] == loss_on(PARTS["test"])
 
 
-@pytest.mark.parametrize("change", ["noise", "one-hot"])
-def test_a_function_that_also_scales_stays_in_evaluation(change):
+@pytest.mark.parametrize("draw", [random.random, lambda: torch.rand(())], ids=["python", "torch"])
+def test_the_evaluation_notices_a_draw_that_the_trial_has_not_met(draw):
+    def collate(rows):
+        inputs, classes = default_collate(rows)
+        return inputs + draw() if (inputs == X[99]).all(1).any() else inputs, classes
+
+    with pytest.raises(ConfigError, match="valid_collate"):
+        train({"name": PARTS, "collate": collate, "batch_size": 8})
+
+
+@pytest.mark.parametrize("recorded", [{}, {"collate_augments": True}])
+def test_a_begun_run_and_its_sweep_keep_the_recorded_choice(monkeypatch, recorded):
+    data = {"name": PARTS, "collate": noisy, "batch_size": 8}
+    with monkeypatch.context() as patch:
+        patch.setattr("structlearn.hpc.building.run_data.read_recorded_collate", lambda *_, **__: recorded)
+        train(data, run_dir="first")
+    assert train(data, run_dir="first", epochs=2)["test_loss"] == structlearn.evaluate("first")["test_loss"]
+    Path("sweep").mkdir()
+    Path("sweep/defaults.json").write_text('{"defaults_version": 15}')
+    assert (train(data, seed=1)["test_loss"] == loss_on(PARTS["test"])) == bool(recorded)
+
+
+@pytest.mark.parametrize("labels", [torch.eye(3), torch.tensor([[0.8, 0.2, 0], [0.1, 0.8, 0.1], [0, 0.2, 0.8]])])
+def test_a_deterministic_function_needs_no_key(labels):
     def collate(rows):
         inputs, classes = scaled(0.1)(rows)
-        if change == "noise":
-            return inputs + 1e-9 * torch.randn_like(inputs), classes
-        return inputs, functional.one_hot(classes, 3).float()
+        return inputs, labels[classes]
 
     assert train({"name": PARTS, "collate": collate})["test_loss"] == loss_on(PARTS["test"], 0.1)
 
@@ -139,14 +164,14 @@ def test_a_loss_for_soft_labels_gets_one_hot_rows_in_evaluation():
     def soft_cross_entropy(logits, labels):
         return -(labels * logits.log_softmax(1)).sum(1).mean()
 
-    summary = train({"name": PARTS, "collate": mixup, "batch_size": 8}, loss=soft_cross_entropy)
+    summary = train({"name": PARTS, "collate": mixup, "valid_collate": "stack"}, loss=soft_cross_entropy)
     assert summary["test_loss"] == loss_on(PARTS["test"])
     assert structlearn.evaluate("run")["test_loss"] == loss_on(PARTS["test"])
 
 
 def test_held_out_samples_are_not_mixed_and_keep_their_strata(load_custom, user_module):
     user_module.mixup = mixup
-    dataset = load_custom(ROWS, collate="mine:mixup", valid_collate="auto")
+    dataset = load_custom(ROWS, collate="mine:mixup", valid_collate="stack")
     assert (dataset.task, dataset.outputs, np.bincount(dataset.test.strata).tolist()) == ("classification", 3, [8] * 3)
     inputs, classes = next(loader_of(dataset).evaluation_batches("test"))
     assert torch.equal(inputs, X[dataset.test.indices[:8]])
@@ -197,12 +222,12 @@ def test_mixing_whose_samples_do_not_stack_asks_for_a_function():
     assert "test_accuracy" in train(data | {"valid_collate": lambda rows: default_collate(widen(rows))})
 
 
-@pytest.mark.parametrize(("valid_collate", "warns"), [("auto", True), (None, False)])
-def test_random_masks_also_make_the_evaluation(load_custom, user_module, valid_collate, warns):
+def test_random_masks_make_the_evaluation_if_the_key_says_so(load_custom, user_module):
     user_module.mask = lambda rows: (torch.stack(rows) * torch.rand(len(rows), 4), torch.stack(rows))
-    dataset = load_custom(list(X), collate="mine:mask", valid_collate=valid_collate)
+    with pytest.raises(ConfigError, match="valid_collate"):
+        load_custom(list(X), collate="mine:mask", valid_collate="auto")
+    dataset = load_custom(list(X), collate="mine:mask", valid_collate=None)
     assert not torch.equal(*next(loader_of(dataset).evaluation_batches("test")))
-    assert any("valid_collate" in note for note in dataset.notes) == warns
 
 
 def test_a_function_with_a_generator_of_its_own_says_that_a_resume_is_not_exact():
@@ -211,8 +236,9 @@ def test_a_function_with_a_generator_of_its_own_says_that_a_resume_is_not_exact(
         return inputs + torch.from_numpy(np.random.default_rng().random(4, "f4")), classes
 
     model = nn.Linear(4, 3)
-    train(DataLoader(ROWS, 8, collate_fn=collate), model=model)
-    assert train(DataLoader(ROWS, 8, collate_fn=collate), model=model, epochs=2)["epochs"] == 2
+    data = {"name": DataLoader(ROWS, 8, collate_fn=collate), "valid_collate": "stack"}
+    train(data, model=model)
+    assert train(data, model=model, epochs=2)["epochs"] == 2
     assert "not exact" in notes()
 
 

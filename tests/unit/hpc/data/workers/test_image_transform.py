@@ -54,11 +54,6 @@ def shrink(image):
     return image.resize((3, 3))
 
 
-def reseed(image):
-    torch.manual_seed(0)
-    return image
-
-
 def fussy(image):
     return image if np.asarray(image).std() > 50 else 1 / 0
 """
@@ -117,7 +112,6 @@ def test_workers_change_no_batch_of_a_packed_file(open_loader, tmp_path, channel
     [
         ("to_array", "must return a PIL image"),
         ("shrink", "16 x 16 pixels, and returns one of 3 x 3"),
-        ("reseed", "leave out torch.manual_seed"),
         ("number", "is a int"),
         ("missing", "cannot be loaded"),
         ("fussy", r"fails on \S+\.jpg: ZeroDivisionError.*lab\.py, line"),
