@@ -167,7 +167,7 @@ class ClosureStep:
                 if state:
                     stack.callback(owner.load_state_dict, _copy_state(state))
             stack.enter_context(preserve_attributes([self._state.recurrent_state, *regularizers, *custom]))
-            stack.enter_context(trial_pass(components.model))
+            stack.enter_context(trial_pass(components.model, parameters=False))
             yield
 
 

@@ -22,6 +22,7 @@ from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.locks.atomic_write import append_line
 from structlearn.hpc.loop.observer import LoopObserver
+from structlearn.hpc.methods.loss_parameters import count_model_parameters
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
 from structlearn.hpc.reporting.reporter import Reporter
@@ -50,7 +51,7 @@ class RehearsalClock(LoopObserver):
         self._costs = LaunchCosts(
             steps_per_pass=components.loader.steps_per_epoch if "train" in counts else None,
             split_counts={part: counts[part] for part in ("valid", "test")},
-            parameters=sum(parameter.numel() for parameter in components.model.parameters()),
+            parameters=count_model_parameters(components.model),
             waiting_advice=components.loader.waiting_advice,
             max_cuts=pruner.schedule.max_cuts if isinstance(pruner, StepPruner) else 0,
             is_asynchronous=isinstance(components.exchange, AsynchronousExchange) and components.comm.size > 1,

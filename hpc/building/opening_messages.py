@@ -30,6 +30,7 @@ from structlearn.hpc.data.partition.class_counts import describe_shares
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange.sync_batch_norm import batch_norm_warnings
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
+from structlearn.hpc.methods.loss_parameters import count_model_parameters
 from structlearn.hpc.reporting.progress_display import ProgressDisplay
 from structlearn.hpc.run_folder import (
     keep_complete_record,
@@ -113,7 +114,7 @@ def opening_line(
     config: Config, comm: Communicator, components: Components, engine: Engine, loaded: LoadedCheckpoint | None
 ) -> str:
     """Return the run's folder, model, data and methods, and where it resumes."""
-    parameters = sum(parameter.numel() for parameter in components.model.parameters())
+    parameters = count_model_parameters(components.model)
     choices = [f"optimizer: {describe_optimizer(config)}"]
     for key, section in (("pruning", config.pruning), ("sparsity", config.sparsity)):
         if section and section.name != "none":

@@ -17,6 +17,7 @@ from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.methods.build_optimizer import build_optimizer
+from structlearn.hpc.methods.loss_parameters import is_loss_parameter
 from structlearn.hpc.methods.torch_state import load_model_state
 from structlearn.hpc.run_folder import RECORD_FILE, RULE_FILE
 from structlearn.hpc.runtime.errors import ConfigError
@@ -79,7 +80,9 @@ def load_last_model(model: nn.Module, config: Config, loaded: LoadedCheckpoint, 
         raise ModelNotStoredError("its ranks have stored only their own buffers")
     weights = {**network["parameters"], **ranks[0]["buffers"], **_mean_buffers(ranks)}
     model_traits(model).resize_for(weights)
-    load_model_state(model, weights)
+    if is_averaged and any(map(is_loss_parameter, weights)):
+        raise ModelNotStoredError("the parameters of its loss were averaged for the evaluation alone")
+    load_model_state(model, weights, skips=is_loss_parameter)
     if not is_averaged:
         return
     if config.ema is not None or config.swa is not None:

@@ -9,16 +9,17 @@ import json
 import re
 import zlib
 from collections.abc import Callable
-from copy import deepcopy
 from pathlib import Path
 
-from torch import nn
+from torch import Tensor, nn
 
 from structlearn.hpc.files.safetensors_state import read_safetensors, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import MODEL_OBJECT_FILE
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.task.given_modules import copy_given_module
 from structlearn.rebuild.layer_description import build_layers, describe_layers, named_tensors
+from structlearn.rebuild.module_copy import copy_module
 from structlearn.structure.surgery import deep_copy
 from structlearn.torch_utils.fsdp_modules import is_under_fsdp
 from structlearn.torch_utils.restore_state import restore_modes
@@ -85,7 +86,7 @@ def model_builder(run_dir: Path, model: nn.Module | None) -> Callable[..., nn.Mo
         if differing := shapes.items() ^ expected.items():
             raise needs_model_error(run_dir, f"the given one differs in {min(differing)[0]}")
         replacements = {id(old): tensors[name] for name, old in named_tensors(template).items() if name in tensors}
-        built = deepcopy(template, replacements)
+        built = copy_module(template, replacements)
         restore_modes({module: name not in about["eval"] for name, module in built.named_modules()})
         return built
 
@@ -103,15 +104,10 @@ def needs_model_error(run_dir: Path, reason: str) -> ConfigError:
 
 def _copy_without_weights(model: nn.Module) -> nn.Module:
     """Return a copy whose parameters take no memory: it is kept as long as the process lives."""
-    replacements: dict[int, object] = {}
+    replacements: dict[int, Tensor] = {}
     for tensor in named_tensors(model).values():
         if isinstance(tensor, nn.Parameter):
             replacements[id(tensor)] = nn.Parameter(tensor.detach().to("meta"), requires_grad=False)
         else:
             replacements[id(tensor)] = tensor.detach().to("cpu", copy=True)
-    try:
-        return deepcopy(model, replacements)
-    except (TypeError, RuntimeError) as error:
-        raise ConfigError(
-            f"model: a run needs a copy of it, but copy.deepcopy fails ({error}); remove that attribute"
-        ) from error
+    return copy_given_module("model", model, replacements)

@@ -2,7 +2,8 @@
 
 import logging
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -20,6 +21,7 @@ from structlearn.hpc.comm.shard_groups import ShardGroups
 from structlearn.hpc.config.checks.all_checks import check_length
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength, with_known_steps
+from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.config.sections.tokens import TokensPerParameter
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
@@ -34,8 +36,10 @@ from structlearn.hpc.methods.build_training import (
     build_training,
     configured_methods,
 )
+from structlearn.hpc.methods.changed_attributes import owners_in
 from structlearn.hpc.methods.code_change_probe import probe_model
 from structlearn.hpc.methods.custom_pruning import load_pruning_method
+from structlearn.hpc.methods.loss_parameters import attach_loss_parameters
 from structlearn.hpc.methods.model_check import check_added_norms, check_model, example_output
 from structlearn.hpc.methods.optim.parameter_groups import UserParameters, divide_parameters
 from structlearn.hpc.methods.pretrained import load_weights
@@ -47,6 +51,7 @@ from structlearn.hpc.methods.used_values.of_model import model_choices
 from structlearn.hpc.methods.used_values.of_optimizer import optimizer_choices
 from structlearn.hpc.methods.used_values.of_scores import score_choices
 from structlearn.hpc.run_warnings import show_and_save
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
@@ -68,9 +73,11 @@ from structlearn.hpc.task.task_setup import (
     has_plain_loss,
     needs_trial_batch,
 )
+from structlearn.methods.method import Method
 from structlearn.regularizers.self_distillation import declare_trained_outputs
 from structlearn.tasks.batch_tree import map_tensors
 from structlearn.tasks.model_call import ModelCall
+from structlearn.torch_utils.restore_state import preserve_rng_state, trial_pass
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.training.core import TrainingCore
 from structlearn.training.model_analysis import ModelAnalysis
@@ -91,6 +98,8 @@ class RunModel(NamedTuple):
     """What was chosen for the keys of the model, the optimizer, the methods and the scores."""
     parameters: int | None
     """The parameters that `tokens.per_parameter` counts; None without that key."""
+    owners: dict[str, object]
+    """The objects whose attributes custom code may change: those in the model, and in a custom loss or task."""
 
 
 class _PlainModel(NamedTuple):
@@ -129,9 +138,9 @@ def build_run_model(
         **distillation_methods(config, dataset, comm, warn),
     }
     tried = needs_trial_batch(config, dataset.task, is_tree=dataset.example_batch is not None)
-    plain: list[_PlainModel] = []
-    named: list[UserParameters] = []
+    plain, named = list[_PlainModel](), list[UserParameters]()
     widths: dict[str, Any] = {}
+    owners: dict[str, object] = {}
     analysis = ModelAnalysis() if groups is None else ShardedAnalysis(config, writes=comm.rank == 0)
 
     def init_model(network: nn.Module) -> None:
@@ -144,6 +153,7 @@ def build_run_model(
         plain.append(_PlainModel(probe, call, output, failed, load(network)))
         init_weights(config, network, dataset, loader, comm)
         named.append(UserParameters(network))
+        owners.update(owners_in(network, "model") if config.uses_custom_code else {})
 
     def typical_inputs() -> Any:
         call = plain[0].call
@@ -163,6 +173,7 @@ def build_run_model(
         check_added_norms(config, training.model, example)
         model = _place_model(config, training, device, groups)
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
+        user = _build_user_object(config, dataset, methods, model, named[0], comm, note)
         optimizer, of_optimizer = _build_optimizer(config, training, named.pop(), comm, notify, warn)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
         # The exchange comes later, since it may be chosen by timing a step.
@@ -172,7 +183,7 @@ def build_run_model(
     trial_batch = loader.first_batch if tried or has_plain_loss(config) else None
     data = TaskData(dataset.task, dataset.outputs, deviation, trial_batch, dataset.train.has_soft_labels)
     as_forward = operator.call if training.shards is None else training.shards.call
-    task = build_task(config, data, model, call, training.regularizers, note, as_forward)
+    task = build_task(config, data, model, call, training.regularizers, note, as_forward, user)
     # A count may be drawn at random, as that of masked tokens.
     task.typical_count = comm.all_gather(task.typical_count, "try the task")[0] if tried else None
     about |= _agree_on_loss(task, model, loader, min(config.data.batch_size, len(dataset.train)), comm)
@@ -187,6 +198,7 @@ def build_run_model(
         training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe,
         of_optimizer | model_choices(config.model, dataset.input_shape, training.methods)
         | method_choices(config, training) | score_choices(config, task, metrics, comm), parameters,
+        owners | ({} if user is None else owners_in(user, "task")),
     )  # fmt: skip
 
 
@@ -247,6 +259,27 @@ def _resolve_tokens(config: Config, dataset: DataSet, ranks: int) -> tuple[Confi
     return config, model, parameters
 
 
+def _build_user_object(
+    config: Config,
+    dataset: DataSet,
+    methods: Mapping[str, Method],
+    model: nn.Module,
+    named: UserParameters,
+    comm: Communicator,
+    note: Callable[[str], None],
+) -> Any:
+    """Return the user's loss or task, or None, and give its trainable parameters to the model. Collective."""
+    if config.loss is None and config.task is None:
+        return None
+    with preserve_rng_state(model):
+        user = build_task(config, TaskData(dataset.task, dataset.outputs), model, ModelCall()).user_object
+    if trained := attach_loss_parameters(config, methods, model, user, comm):
+        named.add_on_top(trained)
+        count = format_count(sum(map(torch.numel, trained)), "parameter")
+        note(f"{'loss' if config.task is None else 'task'}: the optimizer also trains its {count}")
+    return user
+
+
 def _build_optimizer(
     config: Config,
     training: TrainingCore,
@@ -276,11 +309,13 @@ def _try_model(
     prepare_local_passes(config, model, comm.size)
     analysis.begin(model, example)
     short = analysis.shortened(example)
-    failed = analysis.result("fails", lambda: check_model(config, model, short, dataset.task, dataset.outputs))
-    call = ModelCall(**analysis.result("call", lambda: asdict(ModelCall.for_model(model, short))))
-    take_probe = partial(probe_model, config.model, model, example, shorten=short is not example)
-    name = f"probe {hash_tree(dataset.example_batch)}"  # another job may augment the example differently
-    return failed, call, analysis.result(name, take_probe) if comm.rank == 0 else None
+    # These work on copies, but a hook in a copy may refer to the model itself.
+    with trial_pass(model) if isinstance(config.model, CustomModel) else nullcontext():
+        failed = analysis.result("fails", lambda: check_model(config, model, short, dataset.task, dataset.outputs))
+        call = ModelCall(**analysis.result("call", lambda: asdict(ModelCall.for_model(model, short))))
+        take_probe = partial(probe_model, config.model, model, example, shorten=short is not example)
+        name = f"probe {hash_tree(dataset.example_batch)}"  # another job may augment the example differently
+        return failed, call, analysis.result(name, take_probe) if comm.rank == 0 else None
 
 
 def _place_model(config: Config, training: TrainingCore, device: torch.device, groups: ShardGroups | None) -> nn.Module:

@@ -1,16 +1,16 @@
 """The parameters and FLOPs of a run's model, for its record. Counting never changes a run, and never makes it fail."""
 
 import math
-import random
 import warnings
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, Final
 
-import numpy as np
 import torch
 from torch import nn
 
+from structlearn.hpc.data.reading.rng import python_rng_position
+from structlearn.hpc.methods.loss_parameters import count_model_parameters
 from structlearn.tasks.batch_tree import map_tensors
 from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.flop_count import FlopCounter, flops_by_module
@@ -44,13 +44,16 @@ class SizeCounter:
         self._counter = counter
         self._model, self._example, self._export, self._version = model, example, export, 0
         with preserve_python_rng_state():
-            before = _python_rng_position()
+            before = python_rng_position()
             self._count()
-            self._draws = _python_rng_position() != before
+            self._draws = python_rng_position() != before
 
     def size(self, version: int) -> dict[str, float]:
         """Return the model's `flops` and `parameters` after `version` cuts."""
-        return {"flops": self.flops(version), "parameters": self._exported_parameters or _count_parameters(self._model)}
+        return {
+            "flops": self.flops(version),
+            "parameters": self._exported_parameters or count_model_parameters(self._model),
+        }
 
     def flops(self, version: int) -> float:
         """Return the FLOPs of the model after `version` cuts; nan if they cannot be counted."""
@@ -62,17 +65,17 @@ class SizeCounter:
 
     def has_unreported_cut(self, version: int) -> bool:
         """Return whether the model's size has changed since the last count, though the training has made no cut."""
-        return version == self._version and _count_parameters(self._model) != self._counted_parameters
+        return version == self._version and count_model_parameters(self._model) != self._counted_parameters
 
     def _count(self) -> None:
-        self._counted_parameters = _count_parameters(self._model)
+        self._counted_parameters = count_model_parameters(self._model)
         model = self._model if self._export is None else self._export()
         self._flops = self._count_flops(model)
-        self._exported_parameters = None if self._export is None else _count_parameters(model)
+        self._exported_parameters = None if self._export is None else count_model_parameters(model)
 
     def _count_flops(self, model: nn.Module) -> float:
         with suppress(Exception):  # a custom model may raise anything
-            if _count_parameters(model) > MAX_COPIED_PARAMETERS:
+            if count_model_parameters(model) > MAX_COPIED_PARAMETERS:
                 with suppress(Exception):  # it may need the values of its tensors
                     return self._count_on_copy(model, "meta")
             return self._count_on_copy(model, None)
@@ -90,10 +93,6 @@ class SizeCounter:
                 return round(sum(self._counter(copy, example).values()))
 
 
-def _count_parameters(model: nn.Module) -> int:
-    return sum(each.numel() for each in model.parameters() if not nn.parameter.is_lazy(each))
-
-
 def _drop_custom_hooks(model: nn.Module) -> None:
     """Remove the user's forward hooks from a copy: the state that such a function keeps has not been copied."""
     for module in model.modules():
@@ -105,8 +104,3 @@ def _drop_custom_hooks(model: nn.Module) -> None:
 def _is_custom(hook: Callable[..., Any]) -> bool:
     module = getattr(getattr(hook, "func", hook), "__module__", None)
     return not str(module).startswith(("torch.", "structlearn."))
-
-
-def _python_rng_position() -> tuple[Any, ...]:
-    _, key, *rest = np.random.get_state()  # noqa: NPY002 - user code may draw from it
-    return random.getstate(), np.asarray(key).tobytes(), rest

@@ -2,6 +2,7 @@
 
 import zlib
 from collections.abc import Callable, Iterable, Mapping
+from itertools import filterfalse
 from typing import Any, Final
 
 import torch
@@ -28,10 +29,12 @@ def is_dense(value: Any) -> bool:
     return type(value) is torch.Tensor and value.layout == torch.strided and value.is_floating_point()
 
 
-def load_model_state(model: nn.Module, saved: Mapping[str, Any]) -> None:
-    """Like `load_state_dict`, but hold only one parameter of a lazy state at a time."""
+def load_model_state(
+    model: nn.Module, saved: Mapping[str, Any], skips: Callable[[str], bool] = lambda _: False
+) -> None:
+    """Like `load_state_dict`, but hold only one parameter of a lazy state at a time, and leave out what it `skips`."""
     parameters, state = split_state_dict(model)[0], {}
-    for name in saved:
+    for name in filterfalse(skips, saved):
         value, own = materialize(saved[name]), parameters.get(name)
         if own is not None and is_sharded(own) and own.shape == value.shape:
             local_shard(own).copy_(part_for(own, value))

@@ -21,6 +21,7 @@ from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.files.checkpoints.sharded_tensors import join_shards
+from structlearn.hpc.methods.loss_parameters import is_loss_parameter
 from structlearn.hpc.methods.torch_state import set_rng_states
 from structlearn.hpc.recovery.code_change import has_other_model_code
 from structlearn.hpc.recovery.merge_ranks import load_consensus
@@ -72,7 +73,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     # The teacher and the saved exchange were built for the uncut model; all that follows needs the saved shapes.
     components.training.cut_to(shared["pruning"])
     components.training.cuts.load_state_dict(shared["pruning"])
-    components.task.load_state_dict((loaded.rank_state or shared).get("task", {}))  # with other ranks: that of rank 0
+    _restore_user_objects(components, loaded)
     if changed and progress.ended_by:
         _reopen_finished_run(state, components)
     _continue_partition(state, components, shared)
@@ -129,6 +130,18 @@ def _check_tokens_left(state: RunState, before: Config, now: Config) -> None:
             f"tokens: they take {format_count(state.length.steps, 'step')}, but {state.progress.step:,} are done in "
             f"{now.run_dir}; give more"
         )
+
+
+def _restore_user_objects(components: Components, loaded: LoadedCheckpoint) -> None:
+    """Restore the changed attributes, and the state of a custom loss or task. Other ranks get those of rank 0."""
+    saved = loaded.rank_state or loaded.shared
+    if "task" not in saved and any(is_loss_parameter(name) for name, _ in components.model.named_parameters()):
+        raise ConfigError(
+            f"loss: it has trainable parameters, which {components.config.run_dir} has not trained so far; freeze "
+            f"them with requires_grad_(False) to continue, or start in a new run_dir"
+        )
+    components.attributes.load_state_dict(saved.get("attributes", {}))
+    components.task.load_state_dict(saved.get("task", {}))
 
 
 def _restore_custom_regularizers(components: Components, loaded: LoadedCheckpoint) -> None:

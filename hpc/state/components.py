@@ -19,6 +19,7 @@ from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.heartbeat import Heartbeat
 from structlearn.hpc.files.record import RecordWriter
+from structlearn.hpc.methods.changed_attributes import ChangedAttributes
 from structlearn.hpc.methods.run_inputs import RunInputs
 from structlearn.hpc.methods.used_values.attribute import UsedValues
 from structlearn.hpc.task.metrics.metric_set import MetricSet
@@ -97,6 +98,8 @@ class Components:
     """The configuration as it was given; None: it is ``config``."""
     parameters: int | None = None
     """The parameters that ``tokens.per_parameter`` counts; None without that key."""
+    attributes: ChangedAttributes = field(default_factory=lambda: ChangedAttributes({}, torch.device("cpu")))
+    """Those of the model and of a custom loss or task. A run without custom code watches none."""
 
     @property
     def given_config(self) -> Config:

@@ -8,7 +8,8 @@ In `shared.h5`:
 |---|---|
 | `answer` | the `state_dict` of the selected model; during the run, the best one so far, if there is one |
 | `answer_plan` | the units that the selected model has |
-| `sizes` | with `pruning.sizes`: `answer` and `answer_plan` of each finished size but the last |
+| `answer_objects` | `task` and `attributes` as they were when the selected model was scored |
+| `sizes` | with `pruning.sizes`: these three entries for each finished size but the last |
 | `place` | `epoch`, `step`, `seconds` and `ended_by` |
 | `costs` | the totals `samples`, `tokens`, `network_bytes` and `train_seconds`, as in the record |
 | `record` | the record's tables, so that a resume neither repeats nor loses a row |
@@ -31,6 +32,7 @@ In `shared.h5`:
 | `pruning/earlier_scores` | in the last third of ScaLP's pruning: the units' `scores` after an earlier `epoch` |
 | `pruning/sparsity` | `masks/LAYER` in the original shapes, `levels`, and a ticket's initial `values/NAME` |
 
+A loss's trainable parameters are also among the model's, under names that begin with `structlearn_loss:`.
 To resume, a run builds the full model, cuts it by `plan`, and then loads the weights.
 
 In each rank's file:
@@ -48,7 +50,8 @@ In each rank's file:
 | `random` | states of the random generators: `cpu`, `cuda` |
 | `scaler` | the loss scale of `float16` |
 | `custom_regularizers` | on several ranks, the state of each custom regularizer |
-| `task` | state of a custom task; `shared.h5` has that of rank 0 |
+| `task` | the `state_dict` of a custom task or loss; `shared.h5` has that of rank 0 |
+| `attributes` | changed attributes of the model and of that object; `shared.h5` has those of rank 0 |
 | `callbacks`, `acting`, `pruning` | state of callbacks, of step hooks, and this rank's part of the pruner's |
 | `carried` | the recurrent state that `data.carry` keeps between batches |
 """
@@ -64,12 +67,13 @@ from structlearn.arguments.selected_epoch import Selection, select_rows, trainin
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.build_training import RunSwaAverage
+from structlearn.hpc.methods.changed_attributes import SavedAttributes
 from structlearn.hpc.methods.final_model import selected_plan_of
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
 from structlearn.hpc.methods.size_counter import SizeCounter
-from structlearn.hpc.methods.torch_state import get_rng_states
+from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_costs import RunCosts
 from structlearn.hpc.state.selected_weights import copy_weights, read_weights, unchanged_weights
@@ -141,6 +145,10 @@ class RunState:
     """
     selected_plan: Plan = field(default_factory=Plan)
     """Channels of the selected model; more may have been pruned since."""
+    selected_objects: dict[str, Any] = field(default_factory=dict)
+    """The rest of the selected state: that of a custom loss or task, and the changed attributes."""
+    scored_attributes: SavedAttributes | None = None
+    """The changed attributes with which this epoch was scored. A callback may since have set those of the next."""
     earlier_sizes: tuple[dict[str, Any], ...] = ()
     """The selected model of each finished size but the last, under the checkpoint's keys for the run's own.
 
@@ -306,11 +314,20 @@ class RunState:
             self.selected_weights = None  # first, so that there are never two copies
             self.selected_weights = copy_weights(components, unchanged, keeps=self.keeps_selected)
             self.selected_plan = components.training.plan
+            self.selected_objects = self._copy_objects(components)
+        self.scored_attributes = None
         if has_size := len(sizes) > 0 and components.training.cuts.phase == "fine_tuning":
             sizes.columns["answer_epoch"][-1] = self.record.selected_epoch or self.progress.epoch * ends
         if ends_size and not self.is_last_level and self.keeps_selected:  # also if the run ends: it may be resumed
             model = {"answer": self.selected_weights, "answer_plan": self.selected_plan.as_dict()}
+            model["answer_objects"] = self.selected_objects
             self.earlier_sizes += (model if has_size else {},)
+
+    def _copy_objects(self, components: Components) -> dict[str, Any]:
+        """Return a copy of the scored state of a custom loss or task, with all changed attributes; empty if none."""
+        attributes = components.attributes.state_dict() if self.scored_attributes is None else self.scored_attributes
+        objects = {"task": components.task.state_dict(), "attributes": attributes}
+        return copy_to_host(objects) if any(objects.values()) and self.keeps_selected else {}
 
     def read_selected_weights(self, components: Components) -> None:
         """Read the selected weights that :meth:`load_shared_state` has left in a checkpoint's files."""
@@ -351,8 +368,9 @@ class RunState:
             shared["sizes"] = list(self.earlier_sizes)
         if components.example_batch is not None:
             shared["example_batch"] = components.example_batch
-        if task_state := components.task.state_dict():
-            shared["task"] = per_rank["task"] = task_state
+        objects = {"task": components.task.state_dict(), "attributes": components.attributes.state_dict()}
+        per_rank |= {key: value for key, value in objects.items() if value}
+        shared |= {key: value for key, value in (objects | {"answer_objects": self.selected_objects}).items() if value}
         if components.comm.size > 1:
             states = [regularizer.state_dict() for regularizer in custom_regularizers(components.training)]
             if any(states):
@@ -392,6 +410,7 @@ class RunState:
         self.record.load_state_dict(shared["record"])
         self.selected_weights = shared["answer"] if self.keeps_selected and self.record.selected_epoch else None
         self.selected_plan = selected_plan_of(shared)
+        self.selected_objects = shared.get("answer_objects", {})
         self.earlier_sizes = tuple(shared.get("sizes", ())) if self.keeps_selected else ()
         self.schedule.load_state_dict(shared["schedule"])
         if self.patience is not None and shared["patience"] is not None:  # early stopping may be new

@@ -15,6 +15,7 @@ from structlearn.hpc.config.user_code import (
     load_user_function,
 )
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.task.given_modules import copy_given_module
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.attribute_mover import AttributeMover
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors
@@ -108,6 +109,7 @@ def build_custom_loss(
     *,
     one_hot: bool = False,
     dtype: torch.dtype = torch.float32,
+    user: Any = None,
 ) -> CustomLoss | None:
     """Build the configured custom loss; return None if the task's default loss is used.
 
@@ -117,9 +119,10 @@ def build_custom_loss(
         task: the kind of the targets.
         one_hot: whether training has soft labels, and scores have classes.
         dtype: the type of the weights that one of torch's losses gets as lists.
+        user: the loss's object, if an earlier call has built it.
 
     Raises:
-        ConfigError: the loss cannot be loaded, or has parameters, which nothing would train.
+        ConfigError: the loss cannot be loaded.
     """
     if section is None:
         return None
@@ -129,14 +132,14 @@ def build_custom_loss(
         given = [key for key in _TENSOR_OPTIONS if options.get(key) is not None]
         options |= {key: _option_to_tensor(key, options[key], device, dtype) for key in given}
     flatten = section.align and task == "sequence" and function in CLASSES_SECOND
-    made = call_user_function("loss", section, {}, options) if isinstance(function, type) else function
+    made = function
+    if isinstance(function, type):
+        made = call_user_function("loss", section, {}, options) if user is None else user
+    elif isinstance(function, nn.Module):
+        made = copy_given_module("loss", function) if user is None else user
     if isinstance(made, nn.Module):
-        if any(each.requires_grad for each in made.parameters()):
-            raise ConfigError(
-                f"loss.name: {section.name} has parameters, but a run trains those of its network alone; put them there"
-            )
         set_train_mode(made.to(device), eval_modules(made))
-    if made is function and options:
+    if options and not isinstance(function, type):
         made = partial(function, **options)
     advice = "" if section.align else _UNTOUCHED_ADVICE
     return CustomLoss(section.name, made, flatten=flatten, one_hot=one_hot and section.align, advice=advice)

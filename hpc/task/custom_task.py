@@ -225,15 +225,6 @@ class CustomTask(Task):
         metrics = dict(zip(self.metric_keys, means, strict=True))
         return Score(loss, metrics.pop("accuracy", math.nan), metrics=metrics)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of the user's object, if it can save and load one."""
-        return dict(self.user.state_dict()) if hasattr(self.user, "state_dict") else {}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what :meth:`state_dict` returned."""
-        if state and hasattr(self.user, "load_state_dict"):
-            self.user.load_state_dict(state)
-
     def _call_user(self, method: str, model: ForwardFn, batch: Batch) -> Any:
         try:
             with self.autocast():

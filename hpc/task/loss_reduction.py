@@ -8,10 +8,10 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 from typing import Any, Final, Literal, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -22,7 +22,7 @@ from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import map_tensors
 from structlearn.tasks.objective import Criterion
 from structlearn.torch_utils.reductions import accumulation_dtype
-from structlearn.torch_utils.restore_state import preserve_attributes, preserve_rng_state, trial_pass
+from structlearn.torch_utils.restore_state import preserve_rng_state, trial_pass
 from structlearn.torch_utils.seeding import seed_for
 
 TRIAL_SAMPLES: Final = 2048
@@ -120,19 +120,7 @@ def detect_reduction(loss: Criterion, output: Tensor, targets: Tensor) -> Reduct
 def preserve_loss_state(loss: object, device: torch.device) -> Iterator[None]:
     """Compute with gradients in this context, and restore the state of a loss and of the random generators after it."""
     function = loss.function if isinstance(loss, CustomLoss) else loss
-    module = function if isinstance(function, nn.Module) else nn.Module()
-    with trial_pass(module), preserve_rng_state(device), _use_attribute_copies(function):
-        yield
-
-
-@contextmanager
-def _use_attribute_copies(function: object) -> Iterator[None]:
-    """Let an object work on copies of its tensors, arrays and lists in this context, and restore all its attributes."""
-    attributes = getattr(function, "__dict__", {})
-    before = list(attributes.items())
-    with preserve_attributes([function]):
-        attributes.update({name: each.clone() for name, each in before if isinstance(each, Tensor)})
-        attributes.update({name: each.copy() for name, each in before if isinstance(each, list | np.ndarray)})
+    with trial_pass(function.func if isinstance(function, partial) else function), preserve_rng_state(device):
         yield
 
 

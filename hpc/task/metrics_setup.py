@@ -23,6 +23,7 @@ from structlearn.hpc.task.metrics.metric_set import MetricComputeError, MetricEr
 from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.task import Task
 from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, iter_tensors
+from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
 _Part = Literal["valid", "test"]
@@ -55,7 +56,7 @@ def prepare_metrics(
         batches = loader.evaluation_batches(part, whole=task.is_joint, batch_size=config.evaluation.batch_size)
         seen.clear()
         counted = _counting(islice(batches, max_batches), seen)
-        with evaluating(model), preserve_loss_state(_user_object(task), task.device):
+        with trial_pass(model), evaluating(model), preserve_loss_state(task.user_object, task.device):
             return evaluate_model(
                 model, counted, task, comm, part, metrics, strict=True, group=group, dummy=partial(dummy_batch, loader)
             )
@@ -80,11 +81,6 @@ def _check_has_tokens(batch: Batch) -> None:
             f"metrics: perplexity needs tokens or classes, but the batch {describe_tree(batch)} has no integers; leave "
             f"it out"
         )
-
-
-def _user_object(task: Task) -> object:
-    """Return the user's task or loss, whose state the trial must not change."""
-    return getattr(task, "user", None) or getattr(task, "criterion", None)
 
 
 def _counting(batches: Iterator[Batch], counts: list[int]) -> Iterator[Batch]:

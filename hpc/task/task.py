@@ -91,6 +91,11 @@ class Task(ABC):
         """The user's loss or task, which may have state."""
         return []
 
+    @property
+    def user_object(self) -> Any:
+        """The one of these that has the state, without a `partial` around it; None if there is none."""
+        return next((each.func if isinstance(each, partial) else each for each in self.user_objects), None)
+
     @contextmanager
     def scoring(self) -> Iterator[None]:
         """Put the user's loss or task into evaluation mode, so that held-out samples do not change it."""
@@ -168,11 +173,14 @@ class Task(ABC):
         """Return the score for the sums of all ranks."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's state of the task; empty if it has none."""
-        return {}
+        """Return this rank's state of the user's loss or task; empty if that cannot save and load one."""
+        user = self.user_object
+        return dict(user.state_dict()) if hasattr(user, "state_dict") and hasattr(user, "load_state_dict") else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what :meth:`state_dict` returned."""
+        if state and hasattr(self.user_object, "load_state_dict"):
+            self.user_object.load_state_dict(state)
 
     def autocast(self) -> AbstractContextManager[None]:
         """Return the context of the forward pass."""

@@ -74,6 +74,7 @@ def build_task(
     regularizers: Regularizers | None = None,
     notify: Callable[[str], None] = lambda _: None,
     as_forward: Callable[..., Any] = operator.call,
+    user: Any = None,
 ) -> Task:
     """Return the task: the user's, else that of a model that returns its own loss, else a built-in one.
 
@@ -87,6 +88,7 @@ def build_task(
         regularizers: the model's regularizers.
         notify: called with messages for the user.
         as_forward: see :class:`CustomTask`.
+        user: the `user_object` of an earlier task for this run, which is then not built again.
 
     Raises:
         ConfigError: the model does not take the batch, or does not return what the task needs.
@@ -103,17 +105,19 @@ def build_task(
         call.without_labels() if is_mixture or data.has_soft_labels else call,  # its own loss knows neither
         mixture=model if is_mixture else None,
         deviation=None if data.deviation is None else data.deviation.to(device),
-        criterion=build_custom_loss(config.loss, device, data.kind, one_hot=data.has_soft_labels, dtype=dtype),
+        criterion=build_custom_loss(
+            config.loss, device, data.kind, one_hot=data.has_soft_labels, dtype=dtype, user=user
+        ),
     )
     if data.loss_facts is not None and (data.batch is None or built_in.criterion is None):
         return _plain_loss_task(built_in, data.loss_facts)
     if data.batch is None:
-        return built_in if config.task is None else _create_custom_task(config.task, built_in, as_forward)
+        return built_in if config.task is None else _create_custom_task(config.task, built_in, as_forward, user)
     batch = data.batch()
     try:
         with trial_pass(model):
             if config.task is not None:
-                return _try_custom_task(_create_custom_task(config.task, built_in, as_forward), model, batch)
+                return _try_custom_task(_create_custom_task(config.task, built_in, as_forward, user), model, batch)
             built_in.call = built_in.call.on_device(model, batch, device)
             with evaluating(model):
                 output = _call_model(config, built_in, model, batch)
@@ -135,20 +139,17 @@ def _plain_loss_task(like: SupervisedTask, facts: LossFacts) -> Task:
     return TreeLossTask(criterion=cast("CustomLoss", like.criterion), facts=facts, **shared)
 
 
-def _create_custom_task(section: TaskSection, like: SupervisedTask, as_forward: Callable[..., Any]) -> CustomTask:
+def _create_custom_task(
+    section: TaskSection, like: SupervisedTask, as_forward: Callable[..., Any], user: Any
+) -> CustomTask:
     """Create the user's object. The task can predict, but must be tried before it computes losses."""
-    user = call_user_function("task", section, {})
+    user = call_user_function("task", section, {}) if user is None else user
     if not callable(getattr(user, "loss", None)):
         raise ConfigError(
             f"task.name: {section.name} gives a {type(user).__name__} without a method `loss`; name a class with "
             f"loss(self, model, batch)"
         )
     if isinstance(user, nn.Module):
-        if any(each.requires_grad for each in user.parameters()):
-            raise ConfigError(
-                f"task.name: {section.name} has trainable parameters, but a run trains only those of its model; put "
-                f"them there, or freeze them with requires_grad_(False)"
-            )
         set_train_mode(user.to(like.device), eval_modules(user))
     if like.regularizers.change_targets:
         raise ConfigError(

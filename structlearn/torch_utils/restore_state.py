@@ -4,15 +4,16 @@ Three of them cover a whole model. All three restore module attributes and torch
 
 | context | for | tensors | also restores |
 |---|---|---|---|
-| :func:`trial_pass` | an extra pass during training | buffers are restored in place | all other generators |
+| :func:`trial_pass` | an extra pass during training | all are restored in place | containers, all other generators |
 | :func:`use_buffer_copies` | tracing and export | buffers are replaced by copies | |
 | :func:`preserve_weights` | evaluating other weights | parameters and buffers are restored in place | modes |
 
 The others are their building blocks.
 """
 
+import operator
 import random
-from collections import deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from itertools import chain
@@ -22,34 +23,72 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from structlearn.torch_utils.attribute_owners import attribute_owners, nested_values, own_attributes
+from structlearn.torch_utils.fsdp_modules import is_under_fsdp
+from structlearn.torch_utils.undo_writes import MAX_COPIED_BYTES, is_expanded, is_ordinary, undoing_writes
+
 MIN_OFFLOADED_ENTRIES: Final = 1 << 16
 
 
 @contextmanager
-def trial_pass(model: nn.Module) -> Iterator[None]:
+def trial_pass(model: object, *, parameters: bool = True) -> Iterator[None]:
     """Enable gradients inside the context, and afterwards undo what a forward pass may have changed.
 
-    That is the buffers, attributes and torch generators of all modules, and the global generators of torch, numpy and
-    Python. A module's lists get their entries back: a policy may append to one in each call. The contents of other
-    objects are not restored.
+    That is the parameters, buffers and attributes of all modules and their helpers (`attribute_owners`), the tensors,
+    arrays, containers and torch generators in these attributes, and the global generators of torch, numpy and Python. A
+    parameter that had no gradient has none afterwards. Lazy layers keep the weights that they have got.
+
+    Args:
+        model: A model, a loss or a task.
+        parameters: Whether to restore these. Those under FSDP never are: a pass works on gathered copies.
     """
+    owners = list(attribute_owners(model).values())
+    modules = [each for each in owners if isinstance(each, nn.Module)]
+    is_sharded = isinstance(model, nn.Module) and is_under_fsdp(model)
+    weights = {each for module in modules for each in module.parameters(recurse=False)}
+    buffers = {each for module in modules for each in module.buffers(recurse=False)}
+    seen = set(map(id, (*weights, *buffers)))
+    values = [
+        each for owner in owners for value in own_attributes(owner).values() for each in nested_values(value, seen)
+    ]
+    tensors = [] if is_sharded else [each for each in values if isinstance(each, Tensor)]
+    if parameters and not is_sharded:
+        tensors += weights
     # Through `.data` the version counters do not change, so a graph that has saved a buffer stays valid.
-    buffers = [each.data for each in model.buffers() if each.layout == torch.strided and not _is_expanded(each)]
-    with (
-        preserve_attributes(model.modules()),
-        preserve_values(buffers),
-        preserve_rng_state(model),
-        preserve_python_rng_state(),
-        torch.enable_grad(),
-        ExitStack() as stack,
-    ):
-        for value in (each for module in model.modules() for each in vars(module).values()):
-            if isinstance(value, torch.Generator):
-                stack.callback(value.set_state, value.get_state())
-            elif type(value) in {list, deque}:
-                stack.callback(value.extend, list(value))
-                stack.callback(value.clear)  # callbacks run in reverse order
+    writable = [each.data for each in buffers if each.layout == torch.strided and not is_expanded(each)]
+    with ExitStack() as stack:
+        stack.enter_context(preserve_attributes(owners))
+        stack.enter_context(preserve_values(writable))
+        for buffer, data in [(each, each.data) for each in buffers if is_ordinary(each)]:
+            stack.callback(setattr, buffer, "data", data)
+        for weight in weights:
+            if not is_sharded and not nn.parameter.is_lazy(weight) and weight.is_leaf and weight.grad is None:
+                stack.callback(setattr, weight, "grad", None)
+        for value in values:
+            _preserve_content(value, stack)
+        stack.enter_context(preserve_rng_state(model if isinstance(model, nn.Module) else current_device()))
+        stack.enter_context(preserve_python_rng_state())
+        stack.enter_context(torch.enable_grad())
+        stack.enter_context(undoing_writes(tensors))
         yield
+
+
+def _preserve_content(value: Any, stack: ExitStack) -> None:
+    """Have a stack restore a container's entries, an array's values or a generator's state."""
+    if isinstance(value, torch.Generator):
+        stack.callback(value.set_state, value.get_state())
+    elif type(value) is np.ndarray and value.flags.writeable and value.nbytes <= MAX_COPIED_BYTES:
+        stack.callback(np.copyto, value, value.copy())
+    elif type(value) in {list, deque, set, dict, OrderedDict, defaultdict, Counter}:
+        stack.callback(_restore_entries, value, value.copy())
+
+
+def _restore_entries(container: Any, before: Any) -> None:
+    """Refill a container if it has changed. Otherwise leave it alone, since a loader's thread may be reading it."""
+    now, then = (chain(each, each.values()) if isinstance(each, dict) else each for each in (container, before))
+    if len(container) != len(before) or not all(map(operator.is_, now, then, strict=True)):
+        container.clear()
+        (container.update if isinstance(container, dict | set) else container.extend)(before)
 
 
 @contextmanager
@@ -69,7 +108,7 @@ def use_buffer_copies(model: nn.Module) -> Iterator[None]:
 @contextmanager
 def preserve_weights(network: nn.Module) -> Iterator[None]:
     """Restore a model's parameters, buffers, attributes and modes on exit, and torch's global generators."""
-    tensors = [each.detach() for each in (*network.parameters(), *network.buffers()) if not _is_expanded(each)]
+    tensors = [each.detach() for each in (*network.parameters(), *network.buffers()) if not is_expanded(each)]
     # Modes are restored before the weights: `train()` may change these, to unmerge an adapter that `eval()` has merged.
     with (
         preserve_attributes(network.modules()),
@@ -196,10 +235,3 @@ def _attribute_stores(owners: Iterable[object]) -> Iterator[Any]:
         yield getattr(owner, "__dict__", {})
         if isinstance(owner, nn.Module):
             yield owner._buffers  # noqa: SLF001
-
-
-def _is_expanded(tensor: Tensor) -> bool:
-    """Return whether several entries of a dense tensor share memory, so that it cannot be written to."""
-    return tensor.layout == torch.strided and any(
-        not stride and size > 1 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
-    )

@@ -106,7 +106,7 @@ class TaskSection(CustomSection):
     | `loss(model, batch)` | the batch's mean, or `(sum, count)` if batches differ in their number of tokens |
     | `metrics(model, batch)` | optional: a dict of such values, recorded as `valid_NAME` and `test_NAME` |
     | `predict(model, batch)` | optional: outputs or `(outputs, targets)`, for metrics and `structlearn predict` |
-    | `state_dict()`, `load_state_dict(state)` | optional: state for checkpoints, such as a counter |
+    | `state_dict()`, `load_state_dict(state)` | optional: state beyond the numbers and tensors in its attributes |
 
     - The batch is on the model's device, and the methods run under the autocast of `compute.precision`.
       `model.training` tells training from evaluation. `swa` calls `loss` to recompute BatchNorm statistics. The task is
@@ -120,8 +120,8 @@ class TaskSection(CustomSection):
     - A loss that compares samples, such as a contrastive one, sees one batch of one rank at a time. Set
       `evaluation.batch_size` to fix that size in evaluation.
     - After a change of the number of ranks, all get the state of rank 0.
-    - Trainable parameters belong in the model. A task excludes the key `loss`, Alrao, regularizers that change the
-      targets, and sparsity scores that need data.
+    - The parameters of a task that is an `nn.Module` are trained with the model's, as those of a loss are.
+    - A task excludes the key `loss`, Alrao, regularizers that change the targets, and sparsity scores that need data.
     """
 
 

@@ -20,6 +20,11 @@ class UserParameters:
     def __init__(self, model: nn.Module) -> None:
         self._names, self._above = names_by_parameter(model), layers_above(model)
 
+    def add_on_top(self, names: dict[nn.Parameter, str]) -> None:
+        """Note parameters that come after the model's last layer: those of a loss."""
+        self._names |= {parameter: [name] for parameter, name in names.items()}
+        self._above |= dict.fromkeys(names, 0)
+
     def names(self, model: nn.Module) -> dict[nn.Parameter, list[str]]:
         """Return the names of the model's current parameters: the user's, or those that a method has given."""
         return {each: self._names.get(each, names) for each, names in names_by_parameter(model).items()}

@@ -43,10 +43,6 @@ def wrong(answers, targets):
 
 def failing(answers, targets):
     return (answers - targets).mean()
-
-class Trained(nn.Linear):
-    def __init__(self):
-        super().__init__(2, 2)
 """
 
 
@@ -165,11 +161,6 @@ def test_a_full_device_is_not_the_functions_fault(monkeypatch):
     monkeypatch.setattr("my_losses.each", full, raising=False)
     with pytest.raises(torch.cuda.OutOfMemoryError):
         made(name="my_losses:each")(*batch())
-
-
-def test_a_loss_that_would_have_to_be_trained_is_refused():
-    with pytest.raises(ConfigError, match="my_losses:Trained has parameters"):
-        made(name="my_losses:Trained")
 
 
 @pytest.mark.parametrize(
