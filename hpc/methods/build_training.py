@@ -21,7 +21,8 @@ from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig, TokenModel
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.config.sections.regularization import CustomMethod
-from structlearn.hpc.config.user_code import call_user_function
+from structlearn.hpc.config.user_code import call_user_function, describe_user_error
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.methods import build_model
 from structlearn.hpc.methods.build_model import DataSizes, enter_training_mode
 from structlearn.hpc.methods.build_optimizer import load_optimizer_method
@@ -33,8 +34,11 @@ from structlearn.methods.method import Method, Setting, Task
 from structlearn.methods.swa import UniformAverage
 from structlearn.models.lstm import Recurrent
 from structlearn.sharding.blocks import CannotShardError
-from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
+from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, map_tensors, split_batch
 from structlearn.tasks.model_call import ModelCall
+from structlearn.torch_utils.restore_state import trial_pass
+from structlearn.torch_utils.seeding import seed_for
+from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.training import IncompatibleMethodError
 from structlearn.training.core import TrainingCore
 
@@ -137,7 +141,34 @@ def _check_model_fits_data(model: ModelConfig, example: Batch, data: DataSizes, 
 def build_plain_model(config: Config, data: DataSizes, example: Batch, task: Task) -> nn.Module:
     """Build a run's model without its methods and its saved weights. Raises ConfigError if it does not fit the data."""
     _check_model_fits_data(config.model, example, data, task)
-    return build_model.build_model(config.model, data, config.seed)
+    model = build_model.build_model(config.model, data, config.seed)
+    if _lazy_tensors(model):
+        _initialize_lazy_layers(config, model, example)
+    return model
+
+
+def _lazy_tensors(model: nn.Module) -> list[str]:
+    return [name for name, each in (*model.named_parameters(), *model.named_buffers()) if nn.parameter.is_lazy(each)]
+
+
+def _initialize_lazy_layers(config: Config, model: nn.Module, example: Batch) -> None:
+    """Give lazy layers their weights by a pass on the example, since methods and the optimizer need their shapes."""
+    cause = "the model does not call it in evaluation mode"
+    try:
+        with (
+            seeded_global_rngs(seed_for(config.seed, "init", 3)),
+            trial_pass(model),
+            evaluating(model),
+            torch.no_grad(),
+        ):
+            ModelCall.from_signature(model, example)(model, map_tensors(torch.clone, example))
+    except Exception as error:  # noqa: BLE001 - it is the user's code, and may fail only after its lazy layers
+        cause = describe_user_error(error)
+    if left := _lazy_tensors(model):
+        raise ConfigError(
+            f"model.name: {left[0]} of {config.model.name} is lazy, and has no weights after a pass ({cause}); give "
+            f"that layer its sizes, or call the model on a batch in the function that builds it"
+        )
 
 
 def build_training(

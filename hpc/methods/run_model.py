@@ -52,7 +52,6 @@ from structlearn.hpc.methods.used_values.of_optimizer import optimizer_choices
 from structlearn.hpc.methods.used_values.of_scores import score_choices
 from structlearn.hpc.run_warnings import show_and_save
 from structlearn.hpc.runtime.console import format_count
-from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.plain_loss import LOSS_FACTS_KEY, LossFacts, RowLossTask, TreeLossTask
@@ -243,16 +242,11 @@ def _resolve_tokens(config: Config, dataset: DataSet, ranks: int) -> tuple[Confi
     """Return the configuration with the steps of its `tokens`, and for `per_parameter` the model and its parameters.
 
     Raises:
-        ConfigError: the parameters cannot be counted, or other keys do not fit the steps.
+        ConfigError: other keys do not fit the steps.
     """
     if not isinstance(config.tokens, TokensPerParameter):
         return with_known_steps(config, ranks), None, None
     model = build_plain_model(config, dataset, dataset.example, dataset.task)
-    if any(map(nn.parameter.is_lazy, model.parameters())):
-        raise ConfigError(
-            "tokens.per_parameter: the model has lazy layers, whose parameters cannot be counted when it is built; "
-            "give these layers their sizes, or give tokens as a number"
-        )
     parameters = sum(parameter.numel() for parameter in model.parameters())
     config = with_known_steps(config, ranks, parameters)
     check_length(config, ranks)

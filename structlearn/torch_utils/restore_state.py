@@ -16,12 +16,13 @@ import random
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from itertools import chain
+from itertools import chain, filterfalse
 from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.lazy import LazyModuleMixin
 
 from structlearn.torch_utils.attribute_owners import attribute_owners, nested_values, own_attributes
 from structlearn.torch_utils.fsdp_modules import is_under_fsdp
@@ -42,7 +43,7 @@ def trial_pass(model: object, *, parameters: bool = True) -> Iterator[None]:
         model: A model, a loss or a task.
         parameters: Whether to restore these. Those under FSDP never are: a pass works on gathered copies.
     """
-    owners = list(attribute_owners(model).values())
+    owners = list(filterfalse(_is_lazy, attribute_owners(model).values()))
     modules = [each for each in owners if isinstance(each, nn.Module)]
     is_sharded = isinstance(model, nn.Module) and is_under_fsdp(model)
     weights = {each for module in modules for each in module.parameters(recurse=False)}
@@ -71,6 +72,10 @@ def trial_pass(model: object, *, parameters: bool = True) -> Iterator[None]:
         stack.enter_context(torch.enable_grad())
         stack.enter_context(undoing_writes(tensors))
         yield
+
+
+def _is_lazy(owner: object) -> bool:
+    return isinstance(owner, LazyModuleMixin) and owner.has_uninitialized_params()
 
 
 def _preserve_content(value: Any, stack: ExitStack) -> None:

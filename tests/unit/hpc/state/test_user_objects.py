@@ -196,3 +196,14 @@ def test_a_trial_pass_leaves_no_trace(monkeypatch, copied_bytes):
         0.5,
     )
     assert all(each.grad is None for each in model.parameters())
+
+
+def lazy_model():
+    return nn.Sequential(nn.LazyLinear(8), nn.LazyBatchNorm1d(), nn.ReLU(), nn.LazyLinear(3))
+
+
+def test_a_function_may_build_lazy_layers(tmp_path):
+    summary = train(tmp_path, lazy_model, answer="last")
+    loaded = structlearn.load(tmp_path)
+    assert loaded[0].in_features == 4
+    assert F.cross_entropy(loaded(X[40:]), Y[40:]).item() == pytest.approx(summary["test_loss"], rel=1e-4)
