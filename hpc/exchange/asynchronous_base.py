@@ -25,6 +25,8 @@ MIN_JUDGED_STEPS: Final = 100
 """The steps that an average rank's rounds must add up to before a warning. The first messages are often slow."""
 MAX_STEPS_PER_ROUND: Final = 4.0
 """The lowest limit for strategies whose loss of accuracy was not measured. A fast link needs one or two steps."""
+MATCH_BUFFERS_EVERY: Final = 32
+"""Steps per rank after which the ranks pause at the latest, if training changes buffers that are never averaged."""
 
 
 class AsynchronousExchange(Exchange):
@@ -111,13 +113,20 @@ class AsynchronousExchange(Exchange):
         if self._inline:
             transport.progress()
 
+    def _shares_buffers_after(self, step: int) -> bool:
+        return False  # only at pauses
+
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""
         if self.comm.size == 1:
             self.pause_schedule.resume(epoch, step)
             return
         self._count_steps(step)
+        self._start_buffers()
         self.pause_schedule.resume(epoch, self._total_steps)
+        if self.buffers.changing or self.buffers.is_unsettled:
+            steps = 1 if self.buffers.is_unsettled else MATCH_BUFFERS_EVERY  # the first may set them from its batch
+            self.pause_schedule.pause_by(self._total_steps + steps * self.num_workers)
         self._update_total_steps(self._total_steps, step)
         if self._transport is None:
             assert self._channel is not None
@@ -170,6 +179,7 @@ class AsynchronousExchange(Exchange):
                 self._transport.drain(self._apply_received)
             self._collect_consensus_errors(self._transport)  # so that all ranks have recorded the same sums
             self._count_steps(int(self._transport.agreement.report[0]))
+            super().quiesce()
 
     def slow_rounds_warning(self) -> str | None:
         """Return a warning if the rounds take too many steps on average. Collective, at a pause.

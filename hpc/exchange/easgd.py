@@ -47,6 +47,7 @@ class SyncEasgdStrategy(SynchronousExchange):
     """
 
     has_center = True
+    has_fixed_layout = True
 
     def __init__(
         self, comm: Communicator, model: nn.Module, config: EasgdConfig, pause_schedule: PauseSchedule, *, seed: int
@@ -93,6 +94,9 @@ class SyncEasgdStrategy(SynchronousExchange):
     def reset_to_model(self) -> None:
         """Reinitialize the center from the new weights at the next :meth:`resume`."""
         self._center, self._buffer = [], None
+
+    def _exchanges_after(self, step: int) -> bool:
+        return step % self._tau == 0
 
     def synchronize(self, step: int) -> None:
         """Move the weights and the center towards each other, every ``tau`` steps."""

@@ -83,6 +83,7 @@ class GossipStrategy(AsynchronousExchange):
     """
 
     slow_rounds_advice = "lower the exchange's rho, or set its compress to sign"
+    has_fixed_layout = True
 
     def __init__(
         self,

@@ -17,7 +17,6 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
     running_averages,
     same_on_all_ranks,
-    weights_and_buffers,
     zero_optimizer_state,
 )
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
@@ -89,7 +88,7 @@ class OuterOptimizer:
 
 
 class LocalSgdStrategy(SynchronousExchange):
-    """Ranks train independently for some steps, then average their weights and float buffers.
+    """Ranks train independently for some steps, then average their weights and running statistics.
 
     In the terms of Blot 2018, section 2.3.3.1, the frequency is ``rate``, or 1/tau, and the matrix K is the identity or
     the mean. Ranks average after each step t at which floor(t rate) increases. This depends only on t, so all ranks
@@ -177,6 +176,9 @@ class LocalSgdStrategy(SynchronousExchange):
     def _is_due(self, step: int) -> bool:
         return int(step * self._rate) > int((step - 1) * self._rate)
 
+    def _exchanges_after(self, step: int) -> bool:
+        return self._is_due(step)
+
     def synchronize(self, step: int) -> None:
         """Average the weights and take the outer step, if that is due."""
         if not self._is_due(step):
@@ -189,7 +191,7 @@ class LocalSgdStrategy(SynchronousExchange):
             self._update_spectral_norms()
 
     def _average_weights(self) -> None:
-        values = weights_and_buffers(self.model)
+        values = self.rank_local_tensors()
         same = self._find_constants(values)
         constants = [each.clone() for each in same]
         if self._buffer is None:

@@ -23,6 +23,12 @@ class NoExchangeStrategy(SynchronousExchange):
     def synchronize(self, step: int) -> None:
         """Exchange nothing."""
 
+    def _shares_buffers_after(self, step: int) -> bool:
+        return False
+
+    def _start_buffers(self) -> None:
+        self.buffers.look()
+
     def restart_from_workers(self) -> None:
         """Leave each rank its own weights."""
 

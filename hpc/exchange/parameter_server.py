@@ -53,6 +53,7 @@ class ParameterServerExchange(AsynchronousExchange):
     """
 
     has_center = True
+    has_fixed_layout = True
     slow_rounds_advice = "raise the exchange's tau"
 
     def __init__(

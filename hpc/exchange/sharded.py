@@ -16,10 +16,11 @@ from torch import Tensor, nn
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.comm.shard_groups import ShardGroups
-from structlearn.hpc.exchange.messages.exchanged_tensors import float_buffers
+from structlearn.hpc.exchange.messages.exchanged_tensors import mixed_buffers
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.gradient_buckets import any_over_ranks
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.shared_buffers import SharedBuffers
 from structlearn.hpc.exchange.strategy import Exchange
 from structlearn.torch_utils.shards import from_rows, local_shard, take_usage
 
@@ -59,7 +60,7 @@ class ShardedExchange(Exchange):
 
     def rank_local_tensors(self) -> list[Tensor]:
         """Return the buffers, which are not sharded."""
-        return float_buffers(self.model)
+        return mixed_buffers(self.model)
 
     def reset_to_model(self) -> None:
         """Restart the inner strategy."""
@@ -71,6 +72,7 @@ class ShardedExchange(Exchange):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state that :meth:`state_dict` returned."""
+        super().load_state_dict(state)
         self._inner.load_state_dict(state["of_shard"])
         self.counters = self._inner.counters
 
@@ -131,7 +133,16 @@ class ShardedLocalSgd(ShardedExchange):
 
     def _build_inner(self) -> Exchange:
         self._remember_shapes()
+        self.buffers = SharedBuffers(self.shard_comm, self.model)  # between the groups, the inner strategy shares them
         return self._build(self.model)
+
+    def share_buffers(self, step: int, *, has_trained: bool = True) -> None:
+        """Match the buffers within the group after every step, and between the groups when they exchange."""
+        super().share_buffers(step, has_trained=has_trained)
+        self._inner.share_buffers(step, has_trained=has_trained)
+
+    def _exchanges_after(self, step: int) -> bool:
+        return True
 
     def _remember_shapes(self) -> None:
         self._shapes = {name: parameter.shape for name, parameter in self.model.named_parameters()}
@@ -147,6 +158,8 @@ class ShardedLocalSgd(ShardedExchange):
 
     def quiesce(self) -> None:
         """Complete all transfers, and add up the consensus errors of the shards. Collective."""
+        super().quiesce()
+        self.buffers.take_from_source()
         self._inner.quiesce()
         by_shard = self.shard_comm.all_gather(self._inner.consensus_errors, "add up the consensus errors")
         for parts in zip(*by_shard, strict=True):

@@ -34,7 +34,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -48,15 +48,18 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     BufferBindings,
     UntrainedTensors,
-    float_buffers,
     message_dtype,
+    mixed_buffers,
+    named_weights,
     same_on_all_ranks,
     weights_and_buffers,
 )
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
+from structlearn.hpc.exchange.shared_buffers import SharedBuffers
 from structlearn.hpc.exchange.sync_batch_norm import SyncBatchNorms
-from structlearn.torch_utils.averaging_rules import real_view
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.torch_utils.averaging_rules import averaged_buffers, real_view
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.restore_state import preserve_values
 from structlearn.torch_utils.spectral_norm import spectral_norms
@@ -68,6 +71,9 @@ if TYPE_CHECKING:
 # that is less than 4 steps ahead does not block, as it would with a collective in every step.
 # A stop takes effect within 8 steps.
 STOP_VOTE_EVERY: Final = 4
+# That vote also tells all ranks that one has written a supposedly constant buffer. The higher value wins.
+_HAS_WRITTEN: Final = 1
+_STOP: Final = 2
 
 
 @dataclass
@@ -113,9 +119,10 @@ class ExchangeCounters:
 class Exchange(ABC):
     """A strategy by which ranks exchange gradients or weights.
 
-    The training loop calls :meth:`after_backward`, :meth:`after_step` and :meth:`check_pause` in every step, and does
-    not know which strategy it has. At a pause it calls :meth:`quiesce`, evaluates inside :meth:`consensus`, and
-    continues with :meth:`resume`. :meth:`state_dict` holds everything that a strategy keeps between steps.
+    The training loop calls :meth:`after_backward`, :meth:`after_step`, :meth:`share_buffers` and :meth:`check_pause` in
+    every step, and does not know which strategy it has. At a pause it calls :meth:`quiesce`, evaluates inside
+    :meth:`consensus`, and continues with :meth:`resume`. :meth:`state_dict` holds everything that a strategy keeps
+    between steps.
 
     Args:
         comm: the communicator of all ranks.
@@ -133,6 +140,8 @@ class Exchange(ABC):
     """Whether each step all-reduces the gradients. Beside that, an occasional message of their size costs little."""
     has_center: ClassVar[bool] = False
     """Whether the consensus model is a center variable, which takes no steps and so has no weight average."""
+    has_fixed_layout: ClassVar[bool] = False
+    """Whether its messages have a place for each of the :func:`weights_and_buffers` that it was built with."""
 
     def __init__(self, comm: Communicator, model: nn.Module, pause_schedule: PauseSchedule) -> None:
         self.comm = comm
@@ -167,6 +176,9 @@ class Exchange(ABC):
         """A subclass's hooks on the model. :meth:`close` removes them."""
         self._spectral_norms = spectral_norms(model)
         self._bindings = BufferBindings(model)
+        self._buffer_shapes = _buffer_shapes(model)
+        self.buffers = SharedBuffers(comm, model, self._average_statistics if self.replicated else None)
+        """The buffers that follow one rank, and are never averaged."""
 
     @property
     def has_other_weights(self) -> bool:
@@ -191,6 +203,35 @@ class Exchange(ABC):
     def after_step(self, step: int) -> None:
         """Communicate after optimizer step number ``step`` (from 1)."""
 
+    def share_buffers(self, step: int, *, has_trained: bool = True) -> None:
+        """Match the ranks' changing buffers after :meth:`after_step`, if that is due.
+
+        Args:
+            step: this rank's step count.
+            has_trained: False on a rank that only takes part in the step's exchange.
+        """
+        if not self.buffers.is_needed:
+            return
+        if has_trained:
+            self.buffers.note_step()
+        if self._shares_buffers_after(step):
+            with self._count_blocked_time():
+                self.buffers.share()
+
+    def _shares_buffers_after(self, step: int) -> bool:
+        """Return whether buffers are sent after a step. The first is one: it may have set them from its batch."""
+        return step == 1 or self._exchanges_after(step)
+
+    def _exchanges_after(self, step: int) -> bool:
+        """Return whether all ranks communicate after this step."""
+        if self.replicated or math.isinf(self.mixing_steps):
+            return True
+        return step % max(1, round(self.mixing_steps)) == 0
+
+    def _average_statistics(self, values: list[torch.Tensor]) -> None:
+        for flat in self._coalesce(values).flats(values):
+            self.comm.start_mean(flat, "average running statistics").wait()
+
     def serve(self) -> None:
         """Serve the workers briefly. Called on a rank that does not train."""
         raise AssertionError("this rank trains")
@@ -203,6 +244,11 @@ class Exchange(ABC):
             step: this rank's step count.
         """
         self.pause_schedule.resume(epoch, step * self.comm.size)
+        self._start_buffers()
+
+    def _start_buffers(self) -> None:
+        # Synchronous ranks with their own weights keep their own buffers, or a checkpoint would change the result.
+        self.buffers.start(shares_changing=self.replicated or self.is_asynchronous)
 
     def check_pause(self, step: int, *, requested: bool) -> Pause | None:
         """Return why the ranks pause after this step, or None if they continue. The result is the same on all ranks.
@@ -227,14 +273,35 @@ class Exchange(ABC):
             return requested
         if step % STOP_VOTE_EVERY:
             return False
-        if self._stop_vote is not None and self._stop_vote.wait():
-            self._stop_vote = None
+        vote = 0 if self._stop_vote is None else self._stop_vote.wait()
+        self._stop_vote = None
+        if vote == _STOP:
             return True
-        self._stop_vote = self.comm.start_max(int(requested), "agree on whether to stop")
+        if vote == _HAS_WRITTEN:
+            self.buffers.find_changes()
+        own = _STOP if requested else _HAS_WRITTEN * self.buffers.has_unseen_writes()
+        self._stop_vote = self.comm.start_max(own, "agree on whether to stop")
         return False
 
     def quiesce(self) -> None:
         """Complete all communication in flight, so that the state can be saved. Collective."""
+        self.buffers.find_changes()
+        self._check_layout()
+        if self.replicated or self.is_asynchronous:
+            self.buffers.take_from_source()
+
+    def _check_layout(self) -> None:
+        """Raise RunError if training has added or resized a buffer for which the messages have no place."""
+        if not self.has_fixed_layout or not self.buffers.changing:
+            return
+        shapes = _buffer_shapes(self.model)
+        for name in sorted(self.buffers.changing):
+            if shapes.get(name) != self._buffer_shapes.get(name):
+                raise RunError(
+                    f"training has created or resized the buffer {name}, but the messages of this exchange have a "
+                    f"fixed layout; register it with its final shape in __init__ or with persistent=False, or set "
+                    f"exchange.name to sync, local_sgd, gossip or async_mean"
+                )
 
     def slow_rounds_warning(self) -> str | None:
         """Return a warning, the same on all ranks, if messages take too many steps. Collective, at a pause."""
@@ -244,15 +311,18 @@ class Exchange(ABC):
     def consensus(self) -> Iterator[None]:
         """Temporarily load the consensus model into the local one. Collective.
 
-        The consensus model represents all ranks. By default it is the mean of their weights and float buffers. On exit
-        each rank gets its own values back, bit for bit.
+        The consensus model represents all ranks. By default it is the mean of their weights and running statistics,
+        with one rank's other buffers. On exit each rank gets its own values back, bit for bit.
         """
         if self.comm.size == 1:
             yield
             return
         values = self.rank_local_tensors()
         # The merge is inside too: if a rank fails halfway, the survivors continue with their own models.
-        with preserve_values(values + self._spectral_vectors(), offload=True):
+        with (
+            preserve_values(values + self._spectral_vectors(), offload=True),
+            nullcontext() if self.replicated else self.buffers.following_source(),
+        ):
             self._merge(values, self._to_consensus)
             yield
 
@@ -264,10 +334,14 @@ class Exchange(ABC):
                 Strategies do not exchange these averages during training.
         """
         self._merge(values, self._average_over_workers if self.has_center else self._to_consensus)
+        self.buffers.take_from_source()
 
     def rank_local_tensors(self) -> list[torch.Tensor]:
         """Return the model's tensors that may differ between ranks."""
-        return float_buffers(self.model) if self.replicated else weights_and_buffers(self.model)
+        if self.has_fixed_layout:
+            return weights_and_buffers(self.model)
+        weights = [] if self.replicated else list(named_weights(self.model).values())
+        return weights + mixed_buffers(self.model)
 
     def _spectral_vectors(self) -> list[torch.Tensor]:
         return [real_view(vector) for norm in self._spectral_norms for vector in norm.vectors]
@@ -315,6 +389,7 @@ class Exchange(ABC):
         """
         self.structure_version += 1
         self._bindings = BufferBindings(self.model)
+        self._buffer_shapes = _buffer_shapes(self.model)
 
     def reset_to_model(self) -> None:
         """Restart from the weights that all ranks have just been given. Called on all ranks at a pause."""
@@ -335,11 +410,13 @@ class Exchange(ABC):
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state: its counters, and whatever a subclass adds."""
-        return {"counters": dict(vars(self.counters))}
+        changing = {"changing_buffers": sorted(self.buffers.changing)} if self.buffers.changing else {}
+        return {"counters": dict(vars(self.counters)), **changing}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state that :meth:`state_dict` returned."""
         self.counters = ExchangeCounters(**state["counters"])
+        self.buffers.changing = set(state.get("changing_buffers", ())) if self.buffers.is_needed else set()
 
     def inherit_states(self, states: Iterator[Mapping[str, Any]], ranks: int) -> None:
         """Take over what must not be lost when a run resumes with other ranks or another strategy. Not collective.
@@ -446,3 +523,7 @@ class Exchange(ABC):
             yield
         finally:
             self.counters.seconds_blocked += time.perf_counter() - start
+
+
+def _buffer_shapes(model: nn.Module) -> dict[str, torch.Size]:
+    return {name: buffer.shape for name, buffer in averaged_buffers(model).items()}

@@ -89,7 +89,10 @@ class SyncStrategy(GradientAveraging):
         if self._buckets is None:
             return
         start = time.perf_counter()
+        self._buckets.notice = self.buffers.has_unseen_writes() if self.buffers.is_needed else None
         rounds = self._buckets.finish()
+        if self._buckets.notice:
+            self.buffers.find_changes()
         self._buckets.observer, self.single_round = None, rounds == 1
         for values in self._extra_sums():
             sum_over_ranks_(self.comm, values, "sum the likelihoods of Alrao's heads")
@@ -97,7 +100,7 @@ class SyncStrategy(GradientAveraging):
         self.counters.count_all_reduce(rounds * self._buckets.nbytes)
 
     def after_step(self, step: int) -> None:
-        """Do nothing: the models are already identical."""
+        """Do nothing: the weights are already identical."""
 
     def restructure(self, carry: CutTransform) -> None:
         """Rebuild the buckets and hooks for the pruned model."""

@@ -69,6 +69,7 @@ class SynchronousExchange(Exchange):
         """Wait for the last measurement. Collective."""
         if self._monitor is not None:
             self._finish_measurement(self._monitor)
+        super().quiesce()
 
     def _measure_consensus(self, monitor: ConsensusMonitor, step: int) -> None:
         if step % monitor.every == 0:

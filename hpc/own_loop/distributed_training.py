@@ -302,7 +302,7 @@ class DistributedTraining(Training):
 
     @torch.no_grad()
     def _keep_consensus(self, group: RankGroup) -> None:
-        tensors = list(averaged_tensors(self.model).values())
+        tensors = [*averaged_tensors(self.model).values(), *group.exchange.buffers.tensors()]
         with self.evaluation_weights():
             merged = [tensor.clone() for tensor in tensors]
         group.close()

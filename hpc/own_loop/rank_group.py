@@ -299,6 +299,7 @@ class RankGroup:
             self.steps += 1
             with self._participant.exchanging():
                 self.exchange.after_step(self.steps + self._idle_steps)
+                self.exchange.share_buffers(self.steps + self._idle_steps)
             if self._is_pause_due():
                 self._pause()
                 self.resume()
@@ -403,6 +404,7 @@ class RankGroup:
                 continue
             self.steps += 1
             self.exchange.after_step(self.steps)
+            self.exchange.share_buffers(self.steps, has_trained=False)
             if self._is_pause_due():
                 return
         rounds_of_training = self.counters.rounds, self.counters.round_steps

@@ -9,6 +9,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.exchange import Exchange, running_averages, weights_and_buffers
+from structlearn.hpc.exchange.messages.buffer_kinds import unmixed_names
 from structlearn.hpc.exchange.messages.flat_layout import tensors_by_key
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.methods.optim.run_optimizer import RunOptimizer
@@ -90,7 +91,8 @@ def load_consensus(
 ) -> int:
     """Load the consensus of a checkpoint's ranks into a model, its optimizer and its weight average.
 
-    Weights and float buffers are a mean weighted by the strategy (gossip: push-sum weights), or the strategy's center
+    Custom buffers are the last rank's, as they are never averaged.
+    Weights and statistics are a mean weighted by the strategy (gossip: push-sum weights), or the strategy's center
     variable. The average is weighted alike, over the ranks that have one. The optimizer's running averages are the
     plain mean over the ranks with a nonzero weight. Step counts and the learning rate are those of the last worker.
 
@@ -128,9 +130,9 @@ def load_consensus(
         optimizer_traits(optimizer).load_rank_state(own_state)
     if average is not None and of_average:
         average.load_state_dict(materialize(ranks[max(of_average)].average))
-        mean = WeightedMean(model, of_average, exchange)
+        mean, unmixed = WeightedMean(model, of_average, exchange), unmixed_names(model)
         for name, _ in tensors_by_key(model):
-            if name in average.values and name not in common:
+            if name in average.values and name not in common and name not in unmixed:
                 saved = (ranks[rank].average["values"].get(name, average.values[name]) for rank in of_average)
                 mean.load_into(average.values[name], name, saved)
 

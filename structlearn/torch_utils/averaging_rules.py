@@ -4,6 +4,7 @@
 - A tensor that is equal in all averaged models is a constant (a mask, a table, a frozen weight) and stays
   bit-identical. Arithmetic would change it: it rounds, ``-inf - -inf`` is NaN, and ``finfo.min + finfo.min`` overflows.
 - Spectral norm's vectors are refitted to the averaged weights (:mod:`structlearn.torch_utils.spectral_norm`).
+- Over ranks, a custom module's buffers other than running statistics follow one rank instead.
 - All other buffers (integer, bool, 8-bit, sparse, non-persistent) keep the model's values.
 """
 

@@ -479,7 +479,10 @@ class TrainingCore:
 
     @contextmanager
     def _merged_average(self, average: WeightAverage, replicas: Replicas) -> Iterator[None]:
-        with preserve_values(map(real_view, averaged_tensors(self.model).values()), offload=True):
+        tensors = set(averaged_tensors(self.model).values())
+        if replicas.has_other_weights:  # the merge also gives it another rank's counters
+            tensors.update(each for each in self.model.buffers() if each.layout == torch.strided and all(each.stride()))
+        with preserve_values(map(real_view, tensors), offload=True):
             average.finalize(self.model)
             replicas.merge_averages()
             yield

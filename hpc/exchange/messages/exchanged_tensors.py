@@ -2,7 +2,7 @@
 
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Final
 
@@ -12,12 +12,12 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import storage_address, transfer_dtype
+from structlearn.hpc.exchange.messages.buffer_kinds import unmixed_buffers, unmixed_names
 from structlearn.torch_utils.averaging_rules import averaged_buffers, is_averaged, keeping_constants, real_view
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.model_traits import ModelTraits
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits, optimizer_traits
 from structlearn.torch_utils.shards import local_shard
-from structlearn.torch_utils.spectral_norm import spectral_norms
 
 _LEFT_OUT: Final = "structlearn_left_out"
 
@@ -52,18 +52,25 @@ def float_buffers(model: nn.Module) -> list[torch.Tensor]:
     return list(named_float_buffers(model).values())
 
 
-def named_float_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
+def named_float_buffers(model: nn.Module, left_out: Container[str] = ()) -> dict[str, torch.Tensor]:
     """Return real views of the buffers that are sent, by name.
 
-    Spectral norm's vectors must not be mixed, and a tied buffer must not be mixed twice. They are replaced by copies
-    instead of being left out, because the center variable in existing checkpoints has a slot for each.
+    The :func:`unmixed_buffers` must not be mixed, and a tied buffer must not be mixed twice. They are replaced by
+    copies instead of being left out, because the center variable in existing checkpoints has a slot for each.
     """
-    unmixed = {vector for norm in spectral_norms(model) for vector in norm.vectors}
+    unmixed = unmixed_buffers(model)
     found = {}
     for name, buffer in averaged_buffers(model).items():
+        if name in left_out:
+            continue
         found[name] = real_view(buffer).clone() if buffer in unmixed else real_view(buffer)
         unmixed.add(buffer)
     return found
+
+
+def mixed_buffers(model: nn.Module) -> list[torch.Tensor]:
+    """Return the :func:`float_buffers` without copies of custom ones, for a message that needs no fixed layout."""
+    return list(named_float_buffers(model, left_out=unmixed_names(model)).values())
 
 
 def summed_tensors_of(model: nn.Module) -> Callable[[], list[torch.Tensor]]:
@@ -180,10 +187,16 @@ class UntrainedTensors:
         return keeping_constants([tensors[index] for index in chosen], [others[index] for index in chosen])
 
 
+def checksum(tensor: torch.Tensor) -> int:
+    """Return the CRC-32 of a dense tensor's bytes. Waits for the device."""
+    values = tensor.detach().cpu().resolve_conj().contiguous().view(-1)
+    return zlib.crc32(values.as_strided(values.shape, (1,)).view(torch.uint8).numpy().data)
+
+
 def same_on_all_ranks(tensors: Sequence[torch.Tensor], comm: Communicator) -> list[torch.Tensor]:
     """Return the tensors that are bit-identical on all ranks, by checksum. Collective, unless the list is empty."""
     if not tensors:
         return []
-    own = [zlib.crc32(each.cpu().contiguous().view(-1).view(torch.uint8).numpy().data) for each in tensors]
+    own = [checksum(each) for each in tensors]
     by_tensor = zip(*comm.all_gather(own, "compare buffers"), strict=True)
     return [tensor for tensor, checksums in zip(tensors, by_tensor, strict=True) if len(set(checksums)) == 1]

@@ -96,7 +96,7 @@ def frozen_names(model: nn.Module) -> frozenset[str]:
 class FlatWeights:
     """The trained weights of a model in its current shape, and tensors of the shape (blocks, CODEC_BLOCK) like them.
 
-    Buffers and frozen weights are left out, as under ``sync``: they are averaged for evaluation only.
+    Buffers and frozen weights are left out, as under ``sync``: they are merged for evaluation, or follow one rank.
 
     Args:
         model: the model.

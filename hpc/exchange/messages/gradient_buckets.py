@@ -161,6 +161,8 @@ class GradientReducer:
         """Whether this backward pass completes the gradients. If not, they are kept for accumulation."""
         self.observer: GradientObserver | None = None
         """Called with this rank's gradients of each bucket, before they are sent."""
+        self.notice: bool | None = None
+        """A flag that travels with the gradients: after :meth:`finish`, whether any rank had set it. None: no flag."""
         self._waiting: deque[tuple[Bucket, torch.Tensor]] = deque()
         self._in_flight: deque[PendingMean] = deque()
         self._reset()
@@ -277,10 +279,12 @@ class GradientReducer:
         """
         late = any(self._parameters[index].grad is not None for index in self._taken_indices())
         used = [ready or each.grad is not None for ready, each in zip(self._is_ready, self._parameters, strict=True)]
-        flag = late or not all(used)
+        flag = late or not all(used) or bool(self.notice)
         means, rounds = self._finish_round(flag=flag), 1
         if self._has_any_rank_flagged(flag=flag):
-            late, *used = any_over_ranks(self._comm, [late, *used], "agree on late and unused gradients")
+            notices = [] if self.notice is None else [self.notice]
+            late, *used = any_over_ranks(self._comm, [late, *used, *notices], "agree on late and unused gradients")
+            self.notice = used.pop() if notices else None
         if late:
             means, rounds = [mean.clone(memory_format=torch.preserve_format) for mean in means], 2
             self._reset()

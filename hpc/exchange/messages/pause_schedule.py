@@ -50,6 +50,10 @@ class PauseSchedule:
             self._next_save = min(self._next_save or self._epoch_end, self.extra_save * self._size)
         self._cut_at = None if self.next_cut is None else max(self.next_cut * self._size, total + 1)
 
+    def pause_by(self, total: int) -> None:
+        """Pause after ``total`` steps at the latest, as for a cut. Call it after :meth:`resume`."""
+        self._cut_at = min(self._cut_at or total, total)
+
     def steps_left(self, total: int) -> int:
         """Return the total steps left until the next pause; 0 or less if it is due."""
         return min(self._epoch_end, self._next_save or self._epoch_end, self._cut_at or self._epoch_end) - total

@@ -17,7 +17,7 @@ def inner():
 
 @pytest.fixture
 def exchange(inner):
-    within = Mock(all_gather=lambda own, _: [list(own), [(4, 10.0), (8, 20.0)]])
+    within = Mock(size=2, all_gather=lambda own, _: [list(own), [(4, 10.0), (8, 20.0)]])
     groups = ShardGroups(within, SingleProcess(), mesh=None)
     return ShardedLocalSgd(SingleProcess(), nn.Linear(2, 2), Mock(), groups, lambda _: inner)
 
