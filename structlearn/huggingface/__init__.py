@@ -24,8 +24,6 @@ from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.migrations.trainer_checkpoint import upgrade_trainer_state
-from structlearn.regularizers import Shade, Variational
-from structlearn.regularizers.shadow import Shadowed
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import override_attribute, preserve_modes
@@ -78,7 +76,6 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     - `compute_loss_func` (give `prepare` a `criterion`), `label_smoothing_factor`, DeepSpeed, FSDP and DataParallel.
       Trainer chooses DataParallel if one process sees several GPUs: set ``CUDA_VISIBLE_DEVICES=0``.
     - A rate, schedule or optimizer in `args` beside `auto` or `schedule_free`.
-    - Activation checkpointing with `shade`, `variational` or a regularizer of weights.
     - Several processes with `alrao`, `ticket` or structured pruning; `local_sgd`, `gossip` and `async_mean`.
     - Structured pruning with `load_best_model_at_end`, or with neither a size nor evaluations.
 
@@ -302,10 +299,6 @@ def _check_arguments(trainer: Trainer) -> None:
     _check_devices(trainer)
     _check_optimizer_arguments(trainer)
     pruning = next((each for each in run.methods if isinstance(each, UnitRemoval)), None)
-    feature = "activation_checkpointing" if hasattr(args, "activation_checkpointing") else "gradient_checkpointing"
-    hooked = [type(each).__name__ for each in run.regularizers.each if isinstance(each, Shadowed | Variational | Shade)]
-    if hooked and (getattr(args, feature) or getattr(trainer.model, f"is_{feature}", False)):
-        raise ValueError(f"{feature} computes layers again without {', '.join(hooked)}; leave one of them out")
     if pruning is not None:
         _check_pruning_arguments(trainer, pruning)
 

@@ -26,8 +26,9 @@ from structlearn.torch_utils.example_inputs import (
     place_arguments,
 )
 from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.model_outputs import find_logits
+from structlearn.torch_utils.model_outputs import find_logits, with_logits
 from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.recomputation import is_recomputing, retap_input, tap_input
 from structlearn.torch_utils.restore_state import preserve_rng_state
 
 _NO_LOGITS: Final = "distillation needs a model that returns a tensor, or an object or dict with `logits`"
@@ -257,14 +258,18 @@ class _LastCall:
 
     def before(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Keep copies of the arguments: the student may change them in place."""
-        if model.training:
+        if model.training and not is_recomputing():
             args, kwargs = _cloned(with_uncut_states(model, args, kwargs))
             self._call, self._prediction = _Call(args, kwargs, None), None
 
     def after(self, model: nn.Module, _args: Any, output: Any) -> None:
         """Keep the prediction, and the state of autocast on its device."""
-        if model.training and self._call is not None and (logits := find_logits(output)) is not None:
-            self._prediction = Prediction(logits, output)
+        logits = find_logits(output) if model.training else None
+        if logits is not None and is_recomputing():
+            retap_input(self, logits)
+        elif logits is not None and self._call is not None:
+            tapped = tap_input(self, logits)
+            self._prediction = Prediction(tapped, output if tapped is logits else with_logits(output, tapped))
             if not logits.is_meta and torch.is_autocast_enabled(logits.device.type):
                 self._call = _Call(self._call.args, self._call.kwargs, torch.get_autocast_dtype(logits.device.type))
 

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from structlearn.regularizers.regularizer import has_hook_of, remove_hooks
 from structlearn.structure import Structure
 from structlearn.structure.bias_absorption import CONVOLUTIONS
+from structlearn.torch_utils.recomputation import is_recomputing, retap_input, tap_input
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.transposed_linear import TransposedLinear, input_axis
 
@@ -111,13 +112,15 @@ class _LayerInputs:
         return _LayerInputs, ()
 
     def start(self, model: nn.Module, _args: Any) -> None:
-        self._recording = model.training
+        self._recording = model.training and not is_recomputing()
         if self._recording:
             self._seen = []
 
     def keep(self, layer: nn.Module, args: tuple[Any, ...]) -> None:
-        if self._recording and args:
-            self._seen.append((layer, args[0]))
+        if args and is_recomputing():
+            retap_input(self, args[0])
+        elif self._recording and args:
+            self._seen.append((layer, tap_input(self, args[0])))
 
     def stop(self, *_: Any) -> None:
         """End the call. Activation checkpointing calls the layers again in the backward pass."""

@@ -20,6 +20,7 @@ from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remov
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
 from structlearn.sparse.prunable_layers import copy_axes
 from structlearn.torch_utils.example_inputs import LABEL_KEYS
+from structlearn.torch_utils.recomputation import will_be_differentiated
 
 
 class InputNoise(Regularizer):
@@ -303,7 +304,7 @@ class _NormNoiseHook:
 
     def after(self, norm: nn.Module, _: Any, output: Tensor) -> Tensor | None:
         """Scale and shift a BatchNorm's output, (samples, units, ...); all positions of a map alike."""
-        if not (norm.training and torch.is_grad_enabled()):
+        if not (norm.training and will_be_differentiated()):
             return None
         samples = (*output.shape[:2], *[1] * (output.dim() - 2))
         units = samples[1:]

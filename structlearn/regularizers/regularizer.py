@@ -14,7 +14,7 @@ class Regularizer:
     """A regularizer that acts inside a model during training, and never in evaluation.
 
     It registers hooks on the model's modules. Its state lives in these modules, so that checkpoints hold it; buffers
-    are also averaged between ranks and pruned with the model. In a training loop::
+    are also kept alike between ranks, and pruned with the model. In a training loop::
 
         shade = Shade(model, images[:2], strength=1e-4)
         for x, y in batches:
@@ -95,10 +95,10 @@ def has_hook_of(module: nn.Module, owner: type) -> bool:
 
 
 def remove_hooks(module: nn.Module, hook: Any) -> None:
-    """Remove a module's hooks that are the function `hook`, or methods of an object of the class `hook`."""
+    """Remove a module's hooks that are the function or method `hook`, or methods of an object of the class `hook`."""
     for hooks in (module._forward_pre_hooks, module._forward_hooks):  # noqa: SLF001  torch has no other list of them
         for number, each in list(hooks.items()):
-            if each is hook or (isinstance(hook, type) and isinstance(getattr(each, "__self__", None), hook)):
+            if each == hook or (isinstance(hook, type) and isinstance(getattr(each, "__self__", None), hook)):
                 del hooks[number]
                 module._forward_hooks_always_called.pop(number, None)  # noqa: SLF001
 

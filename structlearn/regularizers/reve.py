@@ -18,6 +18,7 @@ from structlearn.arguments.checks import check_choice, check_count, check_positi
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 from structlearn.regularizers.reve_density import negative_log_density
+from structlearn.torch_utils.recomputation import is_recomputing, retap_input, tap_input, will_be_differentiated
 
 SUBMODULE_NAME: Final = "reve"
 """Name of REVE's part of the model."""
@@ -254,8 +255,10 @@ class InputRecorder:
 
     def see(self, layer: nn.Module, inputs: tuple[Any, ...]) -> None:
         """Store the layer's input when it is called."""
-        if layer.training and torch.is_grad_enabled() and not inputs[0].is_meta:
-            self._y = inputs[0]
+        if is_recomputing():
+            retap_input(self, inputs[0])
+        elif layer.training and will_be_differentiated() and not inputs[0].is_meta:
+            self._y = tap_input(self, inputs[0])
 
     def take(self) -> Tensor | None:
         """Return the stored input, and forget it."""

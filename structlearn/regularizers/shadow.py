@@ -4,13 +4,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import Any, ClassVar
 
-import torch
 from torch import Tensor, nn
 
 from structlearn.alrao import Heads
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
+from structlearn.regularizers.weight_replay import WeightReplay
 from structlearn.sparse.prunable_layers import apply_layer_mask
 from structlearn.torch_utils.model_traits import user_layer_name
+from structlearn.torch_utils.recomputation import will_be_differentiated
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 FULLY_CONNECTED_LAYERS = (nn.Linear, Heads, TransposedLinear)
@@ -40,12 +41,14 @@ class Shadowed(Regularizer):
         for name in self.layers:
             shadow.layers.append(model.get_submodule(name))
         self._shadow = shadow
+        self._replay = WeightReplay(model, shadow.layers)
         model.register_forward_pre_hook(shadow.cast)
         model.register_forward_hook(shadow.lift, always_call=True)
 
     def remove(self) -> None:
         """Remove the hooks."""
         remove_hooks(self.model, type(self._shadow))
+        self._replay.remove(self.model)
 
 
 class Shadow(ABC):
@@ -65,7 +68,7 @@ class Shadow(ABC):
         If several regularizers change one weight, each changes the result of the one before. Without gradients weights
         are not replaced: then statistics are gathered or the structure is traced, and nothing is learned.
         """
-        if not (model.training and torch.is_grad_enabled()):
+        if not (model.training and will_be_differentiated()):
             return
         changed: dict[int, Tensor] = {}
         for layer in self.layers:

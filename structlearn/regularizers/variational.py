@@ -21,10 +21,12 @@ from structlearn.priors import Answer, Prior
 from structlearn.priors.quadrature import panel_nodes
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import chosen
+from structlearn.regularizers.weight_replay import WeightReplay
 from structlearn.scala import Scaled
 from structlearn.sparse.prunable_layers import apply_layer_mask
 from structlearn.torch_utils.model_outputs import find_logits, output_field, with_logits
 from structlearn.torch_utils.model_traits import user_layer_name
+from structlearn.torch_utils.recomputation import is_recomputing, will_be_differentiated
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
@@ -112,6 +114,7 @@ class Variational(Regularizer):
             layer.register_parameter(PARAMETER_NAME, nn.Parameter(start))
             layer.beside = {**getattr(layer, "beside", {}), "weight": (PARAMETER_NAME,)}  # type: ignore[assignment]
             self._draws.layers.append((layer, scale))
+        self._replay = WeightReplay(model, (layer for layer, _ in self._draws.layers))
         model.register_forward_pre_hook(self._draws.sample_before_forward)
         model.register_forward_hook(self._draws.average_after_forward, with_kwargs=True, always_call=True)
 
@@ -140,6 +143,7 @@ class Variational(Regularizer):
                 delattr(layer, PARAMETER_NAME)
                 del layer.beside
         remove_hooks(self.model, _WeightSampler)
+        self._replay.remove(self.model)
 
     def _kl_divergence(self, drawn: list[Tensor]) -> Tensor:
         parts = []
@@ -211,8 +215,10 @@ class _WeightSampler:
         """Draw weights when the model is called."""
         device = self.layers[0][0].weight.device
         self._generator = None if model.training else torch.Generator(device).manual_seed(0)
-        drawn = self.sample_weights()
-        if model.training and torch.is_grad_enabled():
+        learns = will_be_differentiated()
+        with torch.set_grad_enabled(learns):
+            drawn = self.sample_weights()
+        if model.training and learns and not is_recomputing():
             self.drawn = drawn
 
     def average_after_forward(

@@ -21,6 +21,7 @@ from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.attention import resize_attention
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.recomputation import without_reentrant_checkpoints
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.torch_utils.transposed_linear import TransposedLinear, output_axis
@@ -215,6 +216,7 @@ def _points_reaching_consumers(
             stack.callback(modules[name].register_forward_pre_hook(arrive, with_kwargs=True).remove)
         stack.enter_context(evaluating(model))
         stack.enter_context(torch.enable_grad())
+        stack.enter_context(without_reentrant_checkpoints())
         model_output = call_with_arguments(model, place_example(model, example))
     ends = [*arrived, *(each for each in find_tensors(model_output) if each.requires_grad)]
     gradients = torch.autograd.grad([each.sum() for each in ends], [leaf for _, leaf in begun], allow_unused=True)

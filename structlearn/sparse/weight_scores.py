@@ -23,6 +23,7 @@ from structlearn.torch_utils.example_inputs import (
 )
 from structlearn.torch_utils.model_outputs import find_logits, output_field, with_logits
 from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.recomputation import without_reentrant_checkpoints
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.seeding import make_generator
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
@@ -187,7 +188,7 @@ def _sum_over_batches(
     """Sum the per-batch means of `of_batch` over all samples of all processes. Return the sums and the sample count."""
     weights = [layer.weight for layer in layers.values()]
     sums, samples = [torch.zeros_like(each, dtype=torch.float32) for each in weights], 0
-    with _scoring_mode(model):
+    with _scoring_mode(model), without_reentrant_checkpoints():
         for inputs, given in batches:
             (targets,) = arguments_to_device((given,), weights[0].device)
             count = len(targets) if isinstance(targets, Tensor) and targets.dim() else 1

@@ -21,6 +21,13 @@ from structlearn.regularizers.shade.variance import is_traced, latent_variance
 from structlearn.torch_utils.buffer_pool import BufferPool
 from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.recomputation import (
+    Context,
+    is_recomputing,
+    retap_input,
+    saving_outside_checkpoint,
+    tap_input,
+)
 from structlearn.torch_utils.reductions import upcast
 
 NAME: Final = "shade"
@@ -93,19 +100,32 @@ class Sites(nn.ModuleList):
         self._call = 0
         self._terms: dict[int, Tensor] = {}
 
-    def see(self, y: Tensor, *, overwritten: bool) -> Tensor:
+    def see(self, y: Tensor, *, overwritten: bool, watching: Context | None = None) -> Tensor:
         """Compute the term for the rectifier's input y, and return the input to use instead.
 
-        With `overwritten` the rectifier may change its input in place.
+        Under activation checkpointing y stays in memory, because a recomputed call does not know its place in the pass.
+
+        Args:
+            y: The input.
+            overwritten: Whether the rectifier may change it in place.
+            watching: Returns the context in which this is called for a rectifying function.
         """
+        if is_recomputing():
+            retap_input(self, y)
+            return y
         if self._call == len(self):
             raise ValueError(
                 f"a rectifier is called more often than the {len(self)} time(s) of SHADE's example in one forward "
                 f"pass of the model: give an example of the same length, or a rectifier of its own to each call"
             )
         factor = 1.0 if self.factors is None else self.factors[self._call]
-        if factor:
-            y, term = self[self._call](y, self.strength * factor, overwritten=overwritten)
+        tapped = tap_input(self, y, watching)
+        if factor and tapped is not y:
+            with torch.enable_grad():
+                _, self._terms[self._call] = self[self._call](tapped, self.strength * factor, overwritten=False)
+        elif factor:
+            with saving_outside_checkpoint():
+                y, term = self[self._call](y, self.strength * factor, overwritten=overwritten)
             if torch.is_grad_enabled():
                 self._terms[self._call] = term
         self._call += 1
@@ -334,14 +354,22 @@ class _ForwardHooks:
 
     def begin(self, model: nn.Module, _: Any) -> None:
         """Start a forward pass when the model is called."""
+        if is_recomputing():
+            return
         self._inside = 0
         for sites in self.sites:
             sites.begin()
         if model.training and isinstance(model_sites := getattr(model, NAME, None), Sites):
-            self._mode = RectifierFunctionMode(
-                lambda y, over: y if self._inside else model_sites.see(y, overwritten=over)
-            )
+            self._mode = self._function_mode(model_sites)
             self._mode.__enter__()  # type: ignore[no-untyped-call]
+
+    def _function_mode(self, sites: Sites) -> RectifierFunctionMode:
+        def see(y: Tensor, overwritten: bool) -> Tensor:
+            if self._inside:
+                return y
+            return sites.see(y, overwritten=overwritten, watching=lambda: self._function_mode(sites))
+
+        return RectifierFunctionMode(see)
 
     def end(self, *_: Any) -> None:
         """Stop watching functions after the forward pass, even if it failed."""

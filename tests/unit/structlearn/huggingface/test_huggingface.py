@@ -107,6 +107,18 @@ def prepared(kind, *methods, model=None, **options):
     return structlearn.prepare(build(kind) if model is None else model, *methods, **options)
 
 
+@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize("name", ["dropconnect", "shade", "variational"])
+def test_activation_checkpointing_changes_no_weight(name, reentrant, tmp_path):
+    weights = []
+    for options in ({}, {CHECKPOINTING: True, f"{CHECKPOINTING}_kwargs": {"use_reentrant": reentrant}}):
+        run = prepared("bert", METHODS[name], model=copy.deepcopy(build("bert")))
+        trainer = trainer_of(run, "bert", tmp_path, num_train_epochs=1, eval_strategy="no", **options)
+        trainer.train()
+        weights.append(run.model.state_dict())
+    torch.testing.assert_close(*weights)
+
+
 def is_schedule_free(run):
     return any(isinstance(each, m.auto | m.schedule_free) for each in run.methods)
 
@@ -280,7 +292,6 @@ def test_the_best_average_is_evaluated_and_saved_with_its_zeros(kind, names, tmp
             "learning_rate, lr_scheduler_type would have no",
         ),
         ("schedule_free", {"weight_decay": 0.1}, r"weight_decay to methods\.schedule_free"),
-        ("dropconnect", {CHECKPOINTING: True}, "again without DropConnect"),
     ],
 )
 def test_arguments_that_would_bypass_a_method_are_refused(name, options, problem, tmp_path):
