@@ -164,7 +164,8 @@ def test_a_loss_for_soft_labels_gets_one_hot_rows_in_evaluation():
     def soft_cross_entropy(logits, labels):
         return -(labels * logits.log_softmax(1)).sum(1).mean()
 
-    summary = train({"name": PARTS, "collate": mixup, "valid_collate": "stack"}, loss=soft_cross_entropy)
+    loss = {"name": soft_cross_entropy, "align": True}
+    summary = train({"name": PARTS, "collate": mixup, "valid_collate": "stack"}, loss=loss)
     assert summary["test_loss"] == loss_on(PARTS["test"])
     assert structlearn.evaluate("run")["test_loss"] == loss_on(PARTS["test"])
 
