@@ -78,7 +78,7 @@ def adapt_to_data(
         )
     soft = None
     if found.kind == "weighted" and not targets.is_floating_point() and output.dim() == targets.dim():
-        some = targets[targets.reshape(len(targets), -1).amax(1) >= 0].clamp(min=0)
+        some = targets[targets.reshape(len(targets), -1).amax(1) >= 0].clamp(0, output.shape[-1] - 1)
         some = some[:: 1 + len(some) * output.numel() // 2**22]
         with task.scoring():
             soft = detect_reduction(task.criterion, output, one_hot(some, output.shape[-1]).float())

@@ -125,7 +125,8 @@ def test_a_declaration_overrules_the_shape(load_custom):
     [
         ("cnn", None, "auto"),
         ("vit", None, "auto"),
-        ("timm:create_model", None, "auto"),
+        ("timm:create_model", None, None),
+        ("timm:create_model", 15, "auto"),
         ("mlp", None, None),
         ("mine:net", None, None),
         ("cnn", 11, None),
