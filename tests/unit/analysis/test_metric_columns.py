@@ -61,3 +61,13 @@ def test_the_report_goes_by_the_monitor_or_the_metric_that_is_asked_for(runs, tm
 def test_a_record_with_a_bad_list_of_metrics_is_an_error(tmp_path, write_run, modes):
     with pytest.raises(RecordError, match=r"metrics|valid_f1"):
         load(write_run(tmp_path / "run", metrics=modes))
+
+
+def test_runs_that_each_follow_their_own_loss_are_ranked_by_a_common_score(tmp_path, write_run, config_of, columns_of):
+    for smoothing, loss, accuracy in ((0.0, 0.2, 0.7), (0.1, 0.9, 0.8)):
+        columns = columns_of(3, 0, 0.4, 2)
+        columns["epochs"] |= {"valid_loss": np.full(3, loss), "valid_accuracy": np.full(3, accuracy)}
+        config = config_of() | {"loss": {"name": "a:b", "options": {"smoothing": smoothing}}}
+        write_run(tmp_path / str(smoothing), config=config, columns=columns, monitor="valid_loss", answer_epoch=2)
+    assert tables.best_setting(tables.group_table(load(tmp_path).runs))[1] == "valid_accuracy"
+    assert tables.best_setting(tables.group_table(load(tmp_path / "0.1").runs))[1] == "valid_loss"

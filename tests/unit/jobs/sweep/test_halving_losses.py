@@ -62,8 +62,8 @@ def test_the_better_model_wins_and_not_the_smaller_loss(sweep_file, capsys):
 
 
 def test_without_a_common_measure_no_run_is_stopped_and_none_is_the_best(sweep_file):
-    loss = {"name": "torch.nn:BCEWithLogitsLoss"}
-    done, status, records = searched(sweep_file(loss, {"loss.pos_weight": [[0.1], [5]]}))
+    loss = {"name": "torch.nn:PoissonNLLLoss"}  # its outputs are logarithms
+    done, status, records = searched(sweep_file(loss, {"loss.full": [False, True]}))
     assert (len(done), status["best"]) == (2, None)
     assert "cannot be compared" in json.dumps(status)
     assert "cannot be compared" in summary_line(records, SettingLabels())
@@ -78,7 +78,7 @@ def test_standardized_targets_change_the_measure_of_a_custom_loss_only(loss, dif
 
 def test_a_sweep_that_began_with_standardized_targets_keeps_its_runs(sweep_file):
     sweep = {"name": "torch.nn:HuberLoss"}, {"seed": [0, 1]}
-    before = expansion.load_sweep(sweep_file(*sweep, standardize_targets=True))  # as it was then
+    before = expansion.load_sweep(sweep_file(*sweep, standardize_targets=True), ["--defaults_version", "15"])
     assert expansion.load_sweep(sweep_file(*sweep)).runs != before.runs
     for run in before.runs:
         (before.folder / run.id).mkdir(parents=True)

@@ -1,0 +1,132 @@
+"""Beside a custom loss, a run reports only what it is certain of, and every command reads the outputs alike."""
+
+import shutil
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+import structlearn
+from structlearn import ConfigError
+
+pytestmark = pytest.mark.cpu
+
+X = torch.randn(96, 4, generator=torch.Generator().manual_seed(0))
+CLASSES = X[:, :3].argmax(1)
+LABELS = (X[:, 0] > 0).float()
+TEST = slice(64, None)
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def focal(outputs, targets):
+    right = outputs.log_softmax(1).gather(1, targets[:, None])
+    return (-right * (1 - right.exp()) ** 2).mean()
+
+
+def squared(outputs, targets):
+    return (outputs - targets).square().mean()
+
+
+def with_auxiliary(outputs, targets):
+    return functional.cross_entropy(outputs[0], targets) + outputs[1].square().mean()
+
+
+class TwoOutputs(nn.Linear):
+    def forward(self, x):
+        return super().forward(x), self.weight @ x.T
+
+
+def train(model, loss, targets, *, run_dir="r", data=None, **keys):
+    cuts = {"train": slice(48), "valid": slice(48, 64), "test": TEST}
+    parts = {name: TensorDataset(X[rows], targets[rows]) for name, rows in cuts.items()}
+    keys = {"optimizer": {"name": "sgd", "lr": 0.3}, "epochs": 3, "batch_size": 16, "progress": "none"} | keys
+    return structlearn.train(model=model, loss=loss, data={"name": parts, **(data or {})}, run_dir=run_dir, **keys)
+
+
+def outputs_of(run_dir="r"):
+    with torch.no_grad():
+        return structlearn.load(run_dir)(X[TEST])
+
+
+def accuracy(right):
+    return pytest.approx(right.float().mean().item())
+
+
+def test_outputs_under_an_unknown_loss_get_no_accuracy_and_are_predicted_as_they_are():
+    summary = train(nn.Linear(4, 3), focal, CLASSES)
+    assert summary.get("test_accuracy") is None
+    assert summary["test_loss"] == pytest.approx(focal(outputs_of(), CLASSES[TEST]).item(), 1e-5)
+    torch.testing.assert_close(torch.from_numpy(structlearn.predict("r")["prediction"]), outputs_of())
+    with pytest.raises(ConfigError, match=r"data\.task"):
+        structlearn.predict(["r", shutil.copytree("r", "copy")])
+
+
+@pytest.mark.parametrize("keys", [{"data": {"task": "classification"}}, {"monitor": "valid_accuracy"}])
+def test_an_accuracy_appears_where_it_is_asked_for(keys):
+    summary = train(nn.Linear(4, 3), focal, CLASSES, **keys)
+    assert summary["test_accuracy"] == accuracy(outputs_of().argmax(1) == CLASSES[TEST])
+    assert structlearn.predict("r")["class"].tolist() == list(map(str, outputs_of().argmax(1).tolist()))
+
+
+def test_probabilities_are_not_taken_for_logits():
+    found = []
+    for seed in range(2):
+        model = nn.Sequential(nn.Linear(4, 1), nn.Sigmoid(), nn.Flatten(0))
+        summary = train(model, nn.BCELoss(), LABELS, run_dir=f"r{seed}", seed=seed)
+        found.append(outputs_of(f"r{seed}"))
+        assert summary["test_accuracy"] == accuracy((found[-1] > 0.5) == LABELS[TEST])
+        predicted = structlearn.predict(f"r{seed}")
+        assert predicted["prediction"].ravel().tolist() == (found[-1] > 0.5).tolist()
+        assert predicted["probability"].ravel() == pytest.approx(found[-1].numpy())
+    mean = structlearn.predict(["r0", "r1"])["probability"]
+    assert mean.ravel() == pytest.approx(torch.stack(found).mean(0).numpy(), abs=1e-6)
+
+
+def test_the_ignored_class_reaches_the_loss_and_stays_out_of_the_accuracy():
+    targets, loss = CLASSES.masked_fill(X[:, 3] > 0.5, 255), nn.CrossEntropyLoss(ignore_index=255)
+    summary, labelled = train(nn.Linear(4, 3), loss, targets), targets[TEST] != 255
+    assert summary["test_loss"] == pytest.approx(loss(outputs_of(), targets[TEST]).item(), 1e-5)
+    assert summary["test_accuracy"] == accuracy((outputs_of().argmax(1) == targets[TEST])[labelled])
+    assert (structlearn.predict("r")["target"] != "").tolist() == labelled.tolist()
+
+
+def test_several_outputs_reach_the_loss_also_in_evaluate():
+    summary = train(TwoOutputs(4, 3), with_auxiliary, CLASSES)
+    expected = pytest.approx(with_auxiliary(outputs_of(), CLASSES[TEST]).item(), 1e-5)
+    assert summary["test_loss"] == expected
+    assert structlearn.evaluate("r")["test_loss"] == expected
+
+
+def test_broadcasting_is_refused_or_warned_of_and_the_key_aligns(capsys):
+    with pytest.raises(ConfigError, match=r"loss\.align"):
+        train(nn.Linear(4, 1), nn.MSELoss(), X[:, 0])
+    train(nn.Linear(4, 1), squared, X[:, 0], run_dir="warned")
+    assert "loss.align" in capsys.readouterr().err
+    summary = train(nn.Linear(4, 1), {"name": squared, "align": True}, X[:, 0], run_dir="aligned")
+    assert "loss.align" not in capsys.readouterr().err
+    assert summary["test_loss"] == pytest.approx(squared(outputs_of("aligned"), X[TEST, :1]).item(), 1e-3, 1e-6)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"optimizer": "auto"},
+        {"pruning": "scalp"},
+        {"pruning": {"name": "budget", "flops": 0.5}, "optimizer": "auto"},
+        {"sparsity": {"name": "snip", "share": 0.5}},
+        {"regularizers": "shade"},
+        {"ema": {}},
+    ],
+    ids=lambda keys: str(next(iter(keys.values()))),
+)
+@pytest.mark.parametrize("has_two_outputs", [False, True])
+def test_methods_work_with_a_custom_loss(keys, has_two_outputs):
+    head, loss = (TwoOutputs(16, 3), with_auxiliary) if has_two_outputs else (nn.Linear(16, 3), focal)
+    summary = train(nn.Sequential(nn.Linear(4, 16), nn.ReLU(), head), loss, CLASSES, **keys)
+    assert summary["test_loss"] == pytest.approx(loss(outputs_of(), CLASSES[TEST]).item(), 1e-3)
