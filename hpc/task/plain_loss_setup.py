@@ -77,6 +77,12 @@ def inspect_loss(
     facts = _facts_of_torch_loss(loss, output, targets) if are_tensors else None
     if facts is None:
         facts = _declared_facts(config, task, output, targets)
+        if facts.scored_as == "custom" and _is_task_guessed(config, task) and _fitting_width(task, output, targets):
+            meaning = "predictions" if task.kind == "regression" else "logits"
+            notify(
+                f"loss.name: what the outputs mean under {loss.name} is not known, so the run reports only this loss; "
+                f"if they are {meaning}, set data.task: {task.kind} for their scores"
+            )
         if facts.scored_as == "multilabel" and _look_like_probabilities(output):
             notify(
                 "warning: loss: the model's outputs look like probabilities, but the scores of data.task: multilabel "
@@ -121,21 +127,30 @@ def _facts_of_torch_loss(loss: CustomLoss, outputs: Tensor, targets: Tensor) -> 
 
 def _declared_facts(config: Config, task: SupervisedTask, output: Any, targets: Any) -> LossFacts:
     """Return the task of the data, if it is a fact or is asked for, and the outputs have its shape."""
-    logits, kind = find_logits(output), TARGET_KINDS.get(task.kind)
-    is_guess = isinstance(config.data, CustomData) and config.data.task == "auto" and task.deviation is None
     is_asked = config.monitor is not None and config.monitor.score != "loss"
-    if kind is None or logits is None or not isinstance(targets, Tensor) or (is_guess and not is_asked):
+    width = _fitting_width(task, output, targets)
+    if not width or (_is_task_guessed(config, task) and not is_asked):
         return LossFacts()
-    logits, targets = kind.align(task.call.shift_logits(logits), task.call.shift_targets(targets))
-    has_soft_labels = kind.has_classes and targets.shape == logits.shape and targets.is_floating_point()
-    if logits.dim() < 2 or not (kind.fits(logits, targets) or has_soft_labels):
-        return LossFacts()
-    width = logits.shape[kind.class_axis]
     # More outputs than the classes of a file are an embedding, unless they round up a vocabulary.
     may_have_more = isinstance(config.data, CustomData) or task.kind == "sequence" or is_asked
-    if kind.has_classes and (width < max(2, task.outputs) or (width > task.outputs and not may_have_more)):
+    if task.target_kind.has_classes and (width < max(2, task.outputs) or (width > task.outputs and not may_have_more)):
         return LossFacts()
     return LossFacts(task.kind, width)
+
+
+def _is_task_guessed(config: Config, task: SupervisedTask) -> bool:
+    return isinstance(config.data, CustomData) and config.data.task == "auto" and task.deviation is None
+
+
+def _fitting_width(task: SupervisedTask, output: Any, targets: Any) -> int:
+    """Return the number of classes or targets, if the outputs have the shape that the task's kind needs; else 0."""
+    logits, kind = find_logits(output), TARGET_KINDS.get(task.kind)
+    if kind is None or logits is None or not isinstance(targets, Tensor):
+        return 0
+    logits, targets = kind.align(task.call.shift_logits(logits), task.call.shift_targets(targets))
+    has_soft_labels = kind.has_classes and targets.shape == logits.shape and targets.is_floating_point()
+    fits = logits.dim() >= 2 and (kind.fits(logits, targets) or has_soft_labels)
+    return logits.shape[kind.class_axis] if fits else 0
 
 
 def _look_like_probabilities(output: Any) -> bool:

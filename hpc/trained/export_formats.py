@@ -25,8 +25,11 @@ replaces them only if none has changed.
 |---|---|
 | `name`, `task`, `input_shape`, `outputs` | the data set, the task, the shape of a sample, and the number of outputs |
 | `input_type` | the dtype of the inputs |
+| `conversions` | present unless all was converted: `inputs`, `targets` and `keeps_float64` |
+| `classes_kept` | present if the classes of pairs were not renumbered |
+| `loss` | beside a custom loss without `align`: `scored_as`, the task that the outputs are known to serve, and more |
 | `channels_moved` | present if the training images were not stored as `input_shape`, with the channels first |
-| `mean`, `std` | the model takes float32 `(x - mean) / std`; a text's characters are int64 |
+| `mean`, `std` | the model takes `(x - mean) / std`; tokens and unconverted inputs have 0 and 1 |
 | `preprocessing`, `image_shape` | if set: `contrast_norm`, `zca` and `crop`; the shape before them |
 | `labels` | the names of the outputs |
 | `columns` | of a table: the names of the inputs, in order |

@@ -43,6 +43,27 @@ def _has_custom_loss(run: BegunRun) -> bool:
     return run.config["loss"] is not None
 
 
+def _has_custom_model(run: BegunRun) -> bool:
+    return ":" in run.config["model"]["name"]
+
+
+def _has_custom_modules(run: BegunRun) -> bool:
+    return _has_custom_model(run) or _has_custom_loss(run) or run.config["task"] is not None
+
+
+def _has_data_code(run: BegunRun) -> bool:
+    return _has_custom_data(run) or _augments_with(run, "transform")
+
+
+def _may_share_buffers(run: BegunRun) -> bool:
+    has_custom_regularizer = any(":" in section["name"] for section in run.config["regularizers"])
+    return run.ranks > 1 and (_has_custom_model(run) or has_custom_regularizer)
+
+
+def _may_recompute(run: BegunRun) -> bool:
+    return _has_custom_model(run) and bool(run.config["regularizers"])
+
+
 def _augments_with(run: BegunRun, key: str) -> bool:
     return bool(run.config["data"].get("augment", {}).get(key))
 
@@ -68,7 +89,7 @@ def _scales_for_many_outputs(run: BegunRun) -> bool:
 
 
 def _may_synchronize_batch_norm(run: BegunRun) -> bool:
-    return run.ranks > 1 and ":" in run.config["model"]["name"] and run.config["exchange"]["name"] in {"sync", "auto"}
+    return run.ranks > 1 and _has_custom_model(run) and run.config["exchange"]["name"] in {"sync", "auto"}
 
 
 def _has_teacher(run: BegunRun) -> bool:
@@ -94,6 +115,14 @@ CORRECTIONS: Final = (
     Correction(15, "now lets a teacher with variational predict as it was scored", _has_teacher),
     Correction(15, "now draws the boxes of CutMix as published", _has_cutmix),
     Correction(15, "now seeds any generators that the data set owns, for each sample", _has_custom_data),
+    Correction(16, "now seeds every draw from torch in data code, and calls any set_epoch", _has_data_code),
+    Correction(
+        16,
+        "now keeps the parameter hooks and the changed attributes of a model, and the mode and the state of a loss",
+        _has_custom_modules,
+    ),
+    Correction(16, "now lets any buffers that training changes follow rank 0", _may_share_buffers),
+    Correction(16, "now gives regularizers the right gradients under any activation checkpointing", _may_recompute),
 )
 
 

@@ -343,11 +343,12 @@ class CustomModel(CustomSection):
     | `{"image": x, "label": y}` | `model(x)`, unless `forward` has a parameter `image` | `y` |
     | a dict, or `((a, b), y)` | `model(batch)` or `model((a, b))`, if only that works on the CPU | as above |
 
-    In map-style samples `((a, b), y)`, inputs of one shape are stacked into one tensor, unless `data.collate` is set.
+    With `data.convert_inputs`, the inputs of map-style samples `((a, b), y)` become one tensor if they have one shape.
 
     **Outputs.** The model returns a tensor, or an object or dict with `logits` (or `out`), `loss`, or both. Its `loss`
     is used if the model gets the labels, or the batch has none. It must be the mean over the labeled targets, or else
-    over the samples. The keys `task` and `loss`, Alrao, and regularizers that change the targets replace it.
+    over the samples. The keys `task` and `loss`, Alrao, soft labels, and regularizers that change the targets replace
+    it. Beside `task` or `loss`, the model may return anything.
 
     **Hugging Face models** for classification or segmentation get `num_labels` from the data. Give a causal language
     model `labels` equal to `input_ids`; the run detects the shift. A segmentation model gets its
@@ -365,6 +366,9 @@ class CustomModel(CustomSection):
 
     **State.** Checkpoints hold dense and sparse tensors of torch's usual types down to float8, and extra state made of
     tensors, numbers, text, lists and dicts. Other state, such as quantized tensors, is refused before the first step.
+    They also hold the attributes of modules that training has changed, if these are numbers, flags, texts, tensors,
+    arrays or containers of up to 10,000 such values. `evaluate`, `predict` and `load` restore those, and `weights`
+    does not.
     """
 
 

@@ -23,6 +23,7 @@ from structlearn.hpc.data.custom.target_encoding import (
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.integer_targets import quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.reading.subsets import is_subset
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
@@ -148,11 +149,6 @@ def _untrained_class(name: str, part: PartName, label: str) -> ConfigError:
         f"{name}: the targets of {part!r} have the class {label!r}, which does not occur in 'train'; leave its "
         f"samples out, or give some of them to training. {RANK_SHARE_ADVICE}"
     )
-
-
-def is_subset(dataset: Any) -> bool:
-    """Return whether a dataset is torch's Subset, or like one."""
-    return hasattr(dataset, "dataset") and hasattr(dataset, "indices")
 
 
 def _match_parts(

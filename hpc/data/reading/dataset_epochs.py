@@ -14,8 +14,8 @@ from typing import Any, Final
 from torch.utils.data import ConcatDataset, StackDataset
 
 from structlearn.hpc.config.user_code import describe_user_error
-from structlearn.hpc.data.custom.class_names import is_subset
 from structlearn.hpc.data.reading.own_generators import find_own_generators, seed_own_generators
+from structlearn.hpc.data.reading.subsets import is_subset
 from structlearn.hpc.data.reading.thread_rng import ThreadLocalRng
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.torch_utils.restore_state import preserve_python_rng_state

@@ -19,12 +19,13 @@ from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.arrays import Array, as_tokens, readable_by_numpy, to_array
-from structlearn.hpc.data.custom.class_names import is_subset, stored_targets
+from structlearn.hpc.data.custom.class_names import stored_targets
 from structlearn.hpc.data.custom.stored_arrays import is_stored
 from structlearn.hpc.data.custom.target_encoding import TargetScan, check_two_classes, largest_token, without_ignored
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.integer_targets import are_mostly_distinct, quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.reading.subsets import is_subset
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher, sole_input
 from structlearn.hpc.data.trees.columns import Columns

@@ -12,7 +12,6 @@ from torch import Tensor
 from torch.utils.data import Subset
 
 from structlearn.hpc.config.user_code import describe_user_error
-from structlearn.hpc.data.custom.class_names import is_subset
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples
 from structlearn.hpc.data.reading.dataset_epochs import at_epoch, find_epoch_datasets, has_had_epoch
@@ -21,6 +20,7 @@ from structlearn.hpc.data.reading.prefetch import PendingBatch, start_reading
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.reading.sample_generators import SampleGenerators
+from structlearn.hpc.data.reading.subsets import is_subset
 from structlearn.hpc.data.reading.thread_rng import ThreadLocalRng
 from structlearn.hpc.data.sample_hashing import Keys, splitmix64
 from structlearn.hpc.data.standardization import loss_targets
