@@ -27,12 +27,12 @@ from structlearn.hpc.run_warnings import clear_warnings
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.program_check import find_module, find_script
+from structlearn.jobs.scripts.python_path import replaces_python_path
 
 _POSIX_SHELLS: Final = frozenset({"sh", "bash", "dash", "ksh", "zsh"})
 _SHELL_SUFFIXES: Final = (".sh", ".bash", ".zsh", ".slurm", ".sbatch", ".mk")
 _BASH_SOURCE: Final = re.compile(rb"(\$\{?)BASH_SOURCE(\[0\]|\b(?!\[))")
 _STARTS_ITSELF: Final = re.compile(rb'(?m)(^\s*|\b(exec|bash|sh|zsh|source|srun) [^\n#()]*)"?\$\{?0\}?"?(\s|;|$)')
-_REPLACES_PYTHONPATH: Final = re.compile(r"(?m)^[^#\n]*\b(unset PYTHONPATH\b|PYTHONPATH=(?!.*\$\{?\w*PYTHONPATH))")
 _WEIGHTS_SUFFIXES: Final = frozenset({".pt", ".pth", ".ckpt", ".safetensors"})
 
 
@@ -81,7 +81,7 @@ class ScriptCode:
         inlined, words = self._inline_shell_script() or ("", self._launch.words)
         assignments = [f"{name}={value}" for name, value in self._launch.variables.items()]
         scripts = list(self._shell_texts(inlined))
-        if any(map(_REPLACES_PYTHONPATH.search, [" ".join(self._launch.words), *scripts])):
+        if any(map(replaces_python_path, [" ".join(self._launch.words), *scripts])):
             self._refuse_edited_modules(SubmittedProject(snapshot_file, self._journal.path))
         text = "\n".join([*assignments, *scripts])
         if fields := describe_program(self._launch.words, env, text):
@@ -111,8 +111,9 @@ class ScriptCode:
                 edited.append(name)
         if edited:
             raise RunError(
-                f"the code of {list_files(edited)} has changed since submit, and the command replaces PYTHONPATH; "
-                f"{KEEP_PYTHONPATH}, or call retry --failed to train the present code"
+                f"the code of {list_files(edited)} has changed since submit, and the command replaces PYTHONPATH, "
+                f"or ignores it as python -I and env -i do; {KEEP_PYTHONPATH}, or call retry --failed to train the "
+                f"present code"
             )
 
     def _shell_texts(self, inlined: str) -> Iterator[str]:

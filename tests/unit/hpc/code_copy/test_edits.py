@@ -19,6 +19,7 @@ WAIT = "print(flush=True); input()\n"
 MODEL = {"model.py": "V = 1\n", "train.py": "import model\nprint(model.V)\n"}
 NEW_MODEL = {"model.py": "V = 9\n\n"}  # of another size, or a .pyc of the same second would stand for it
 CHILD = "import model, subprocess, sys\nsubprocess.run([sys.executable, 'train.py'], env={})"
+ISOLATED = "import sys\nsys.path.append('.')\nimport train"
 REPLACE = "NAME=PYTHONPATH; export $NAME=$PWD"
 """Replaces the variable as a container does: the command does not show it."""
 REGISTRY = "import glob, importlib, os, pathlib, pkgutil\nR = {{}}\nfor name in sorted({}):\n"
@@ -113,7 +114,7 @@ import lib
     [
         ("sh run.sh", {"run.sh": f"python -c pass\n{REPLACE}\npython train.py"}),
         ("sh run.sh", {"run.sh": f"python first.py\n{REPLACE}\npython -m train", "first.py": ""}),
-        ("python -I ./start.py", {"start.py": "import sys\nsys.path.append('.')\nimport train"}),
+        ("sh run.sh", {"run.sh": "FLAG=-I\npython $FLAG ./start.py", "start.py": ISOLATED}),
         ("python start.py", {"start.py": CHILD}),
     ],
     ids=["wrapper", "second stage", "isolated", "child"],
@@ -136,6 +137,7 @@ def test_a_python_that_has_lost_the_copy_is_not_silent(project, command, files):
         ("sh run.sh", "export PYTHONPATH=$PWD\npython train.py"),
         ("sh run.sh", "unset PYTHONPATH\npython -m train"),
         ("env PYTHONPATH=. python train.py", ""),
+        ("python -E train.py", ""),
     ],
 )
 def test_a_command_that_replaces_pythonpath_does_not_start_with_edited_code(project, command, script):
