@@ -49,6 +49,11 @@ def upgrade_budget_state(state: Mapping[str, Any]) -> dict[str, Any]:
     return {"merges": False, "from_scratch": False, "learns_scales": False, **state}
 
 
+def upgrade_norm_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state of `norm`'s pruner. One that does not say that its factors were balanced had others."""
+    return {"is_balanced": False, **state}
+
+
 def upgrade_target_state(state: Mapping[str, Any], sets: int) -> dict[str, Any]:
     """Return the state of a pruner with a target, without a reading from when fewer experts were traced."""
     upgraded = {"pretrained": False, **state}

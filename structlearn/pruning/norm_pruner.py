@@ -4,6 +4,7 @@ from typing import Any, Final, Literal
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice
+from structlearn.migrations.method_states import upgrade_norm_state
 from structlearn.penalties import L1, L2, GroupLasso, Penalty, SparseGroupLasso
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
 from structlearn.penalties.penalized_layers import Side, Weight, batch_norm_scales
@@ -118,11 +119,11 @@ class Norm(PenaltyPruner):
 
     def rule_state(self) -> dict[str, Any]:
         """Return whether the factors are "balanced"."""
-        return {"is_balanced": True} if self.factors == "balanced" else {}
+        return {"is_balanced": self.factors == "balanced"}
 
     def load_rule_state(self, state: dict[str, Any]) -> None:
         """Continue with the usual factors if the saved training has had them."""
-        if self.factors == "balanced" and not state.get("is_balanced"):
+        if self.factors == "balanced" and not upgrade_norm_state(state)["is_balanced"]:
             self.factors, self._built = "usual", None
 
     def _build_penalty(self) -> Penalty:

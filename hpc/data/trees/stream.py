@@ -25,6 +25,7 @@ from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.trees.batcher import Batcher
 from structlearn.hpc.data.trees.tree_hash import VARIES, Checksums, entry_checksums, hash_tree, split_sample
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.migrations.stream_bookmark import upgrade_pass_state
 from structlearn.torch_utils.seeding import seed_for
 
 CHUNK: Final = 64
@@ -182,10 +183,10 @@ class StreamPass:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Let a pass that has not been read continue from the result of :meth:`state_dict`."""
+        state = upgrade_pass_state(state)
         self._loaded, self.count, self._ended = state["stream"], state["count"], state["ended"]
         self._states = state["python"], state["numpy"]
-        of_torch = state["torch"]  # a bookmark may have the state of the CPU's generator alone
-        self._torch_rng.load_state_dict({"cpu": of_torch} if isinstance(of_torch, Tensor) else of_torch)
+        self._torch_rng.load_state_dict(state["torch"])
 
 
 def _rng_states() -> tuple[Any, Any]:
