@@ -1,4 +1,4 @@
-"""Find what ``data.valid_collate: auto`` has stood for in a begun run, or in the earlier runs of its sweep."""
+"""Find what ``data.valid_collate: auto`` has stood for in the earlier runs of a new run's sweep."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -16,13 +16,13 @@ from structlearn.hpc.run_folder import DEFAULTS_FILE, is_resumable
 from structlearn.hpc.runtime.errors import RunError
 
 
-def read_recorded_collate(config: Config, comm: Communicator, *, resumes: bool) -> dict[str, Any] | None:
+def read_recorded_collate(config: Config, comm: Communicator) -> dict[str, Any] | None:
     """Return the part of a run's data description that has that choice; None if no run has made it. Collective."""
     if getattr(config.data, "valid_collate", None) != "auto":
         return None
     recorded = None
     if comm.rank == 0:
-        for run in [config] if resumes else _runs_with_same_collate(config):
+        for run in _runs_with_same_collate(config):
             if (shared := read_begun_state(run)) is not None:
                 recorded = {key: value for key, value in shared["data"].items() if key == AUGMENTS_KEY}
                 break

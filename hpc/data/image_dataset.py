@@ -337,8 +337,8 @@ def read_image_dataset(
         keys = cache(partial(content_keys, source, rank=comm.rank, gather=comm.all_gather, report=report))
         keys()  # now, while all ranks are here
     metadata = prior.evaluated or prior.pretrained_metadata
-    if prior.pixel_ranges:
-        ranges, scaled = _pixel_ranges(source, config, {"default_pixel_ranges": prior.pixel_ranges})
+    if prior.recorded:
+        ranges, scaled = _pixel_ranges(source, config, prior.recorded)
     else:
         ranges, scaled = _pixel_ranges(source, config, metadata, retraining=prior.evaluated is None)
     items = {

@@ -58,7 +58,7 @@ def read_prediction_inputs(
         RunError: a file is damaged.
     """
     known, names = TableSchema.from_metadata(metadata), metadata.get("input_names", ())
-    options = TableOptions.from_config(config)._replace(plain=known is None, every_row=True)
+    options = TableOptions.from_config(config, metadata)._replace(plain=known is None, every_row=True)
     options = options._replace(encoding=options.encoding or encoding or "utf-8")
     if not isinstance(given, str | Path):
         given = _without_targets(given, sample_shape(metadata))

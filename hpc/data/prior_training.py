@@ -1,7 +1,7 @@
 """What a model has already been trained on. Data that are read for it must stay consistent with that."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, Self
 
 import torch
@@ -148,8 +148,8 @@ class PriorTraining:
             it is binding: inputs are encoded exactly as in training, and the classes may differ from part to part.
         zca: the whitening that the run has stored; None: it is inherited or fitted, if the data ask for one.
         outputs: the number of the model's outputs, if it is known before the data are read.
-        pixel_ranges: black and white of images of more than 8 bits, by their type, in place of measured ones.
-        recorded: ``DataSet.metadata`` of the run's own first start, whose choice of collate functions holds.
+        recorded: ``DataSet.metadata`` that the run has stored, whose collate functions, pixel ranges and decimal
+            mark hold.
     """
 
     pretrained: PretrainedData | None = None
@@ -158,7 +158,6 @@ class PriorTraining:
     evaluated: Mapping[str, Any] | None = None
     zca: Zca | None = None
     outputs: int | None = None
-    pixel_ranges: Mapping[str, Any] = field(default_factory=dict)
     recorded: Mapping[str, Any] | None = None
 
     @classmethod

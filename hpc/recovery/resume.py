@@ -15,7 +15,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import samples_per_step
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.sections.data_partition import CustomPartition
-from structlearn.hpc.data.corrected_reading import CORRECTED_READING, are_same_classes
+from structlearn.hpc.data.corrected_reading import CORRECTED_READING, check_names_decoded_alike, describe_misfit
 from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange, PauseSchedule
@@ -213,15 +213,20 @@ def _check_samples(components: Components, loaded: LoadedCheckpoint) -> list[str
             f"run_dir: {Path(components.config.run_dir, INHERITED_FILE)} is missing, which holds the split and the "
             f"input scaling of model.weights; restore it, or start in a new run_dir"
         )
+    config, found, known = components.config.data, components.data, shared["data"]
+    check_names_decoded_alike(config, found, known)
     if fingerprints_match(shared["samples"], components.fingerprint):
         return []
-    if shared["samples_may_differ"] and are_same_classes(components.data["labels"], shared["data"]["labels"]):
-        return [CORRECTED_READING]
-    is_custom = isinstance(components.config.data, CustomData)
+    cause = "their checksum differs"
+    if shared["samples_may_differ"]:
+        cause = describe_misfit(config, found, known, is_tree=components.example_batch is not None)
+        if not cause:
+            return [CORRECTED_READING]
+    is_custom = isinstance(config, CustomData)
     hint = " (a custom function must return the same samples in each job)" if is_custom else ""
     raise ConfigError(
-        f"data: the samples are not those that this run was trained on until step {loaded.step} (their "
-        f"checksum differs); restore them, or start in a new run_dir{hint}"
+        f"data: the samples are not those that this run was trained on until step {loaded.step} ({cause}); "
+        f"restore them, or start in a new run_dir{hint}"
     )
 
 

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from structlearn.hpc import data as datasets
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.data_files.plain_text import EncodingError
 from structlearn.hpc.config.loading import config_to_dict, validate_config
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.python_values import GivenObject
@@ -152,8 +153,8 @@ def splits_to_score(
         config = replace(config, encode_targets=True)  # another `name` resets the other keys
     try:
         run_data = network.data(config)
-    except ConfigError, RunError:
-        if not data:
+    except (ConfigError, RunError) as error:
+        if not data or isinstance(error, EncodingError):
             raise
         run_data = None  # too few to be split, say
     if run_data is not None and (not data or _has_same_encoding(run_data, network.about)):

@@ -24,24 +24,26 @@ Under `scores`, it lists an object for each score of each evaluated model.
 Scores that version 0.4.0 has stored lack the last three keys.
 """
 
-import codecs
 import json
 import math
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from structlearn.arguments.score_names import mode_by_name
+from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import hash_identity
+from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.sections.metrics import recorded_name
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import RECORD_FILE, SCORES_FILE, SCORES_LOCK
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.metrics.score_code import ScoreCode
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.migrations.stored_scores import upgrade_scores
@@ -76,11 +78,10 @@ class DataName(NamedTuple):
     checksum: str = ""
 
 
-def name_other_data(keys: Mapping[str, Any], run_dirs: Iterable[Path]) -> DataName:
+def name_other_data(keys: Mapping[str, Any], run_dirs: Sequence[Path]) -> DataName:
     """Name data after their file and their other keys. A name that these runs use for others gets a number."""
     keys = {key.lower(): value for key, value in keys.items() if key.lower() not in _LOADER_KEYS}
-    with suppress(LookupError):  # a data function's own `encoding` may be anything else, such as one-hot
-        codecs.lookup(str(keys["encoding"]))
+    if "encoding" in keys and not _calls_data_function(keys, run_dirs):  # a function's own option may mean anything
         del keys["encoding"]
     if not keys:
         return DataName()
@@ -101,6 +102,17 @@ def name_other_data(keys: Mapping[str, Any], run_dirs: Iterable[Path]) -> DataNa
         number += 1
         name = f"{stem}_{number}"
     return DataName(name, checksum)
+
+
+def _calls_data_function(keys: Mapping[str, Any], run_dirs: Sequence[Path]) -> bool:
+    """Return whether a user's function gets these keys of the section `data`, in any of the runs."""
+    if "name" in keys:
+        return ":" in str(keys["name"])
+    for run_dir in run_dirs:
+        with suppress(ConfigError):  # evaluating that run reports it
+            if (config := load_frozen_config(run_dir)) is not None and isinstance(config.data, CustomData):
+                return True
+    return False
 
 
 def store_scores(

@@ -23,7 +23,7 @@ from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data import BatchLoader, ReadLimits
 from structlearn.hpc.data.conversions import Conversions
-from structlearn.hpc.data.corrected_reading import CORRECTED_READING, are_same_classes
+from structlearn.hpc.data.corrected_reading import CORRECTED_READING, check_names_decoded_alike, describe_misfit
 from structlearn.hpc.data.custom.class_names import KEPT_CLASSES_KEY
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, sample_shape
@@ -219,24 +219,34 @@ class TrainedModel:
         return self.config.evaluation.batch_size if self.finished.has_trial_batch else None
 
     def data(self, config: DataConfig) -> DataSet | None:
-        """Return the run's samples with their original split; None if ``config`` yields different samples."""
+        """Return the run's samples with their original split; None if ``config`` yields different samples.
+
+        Raises:
+            EncodingError: the model knows their names as another encoding has them.
+            RunError: the run may take other samples than its own, but these do not suit its model.
+        """
         inherited, labels = data_inheritance.load_inheritance(self.run_dir), self.about["labels"]
         zca = None if self.finished.preprocessing is None else self.finished.preprocessing.zca
         prior = data.PriorTraining(
-            inherited, resumed=True, classes=labels, zca=zca, outputs=len(labels),
-            pixel_ranges=self.about.get("default_pixel_ranges", {}), recorded=self.about,
-        )  # fmt: skip
+            inherited, resumed=True, classes=labels, zca=zca, outputs=len(labels), recorded=self.about
+        )
         with using_objects(self.finished.objects):
             found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
         found = recognize_run_data(found, self.run_dir, lambda: self.fingerprint)
         if NOT_FOUND_NOTE in found.notes:
             print_notice(NOT_FOUND_NOTE)
+        check_names_decoded_alike(config, {"labels": found.labels, **found.details}, self.about)
         if fingerprints_match(found.fingerprint(), self.fingerprint):
             return found
-        if self.finished.samples_may_differ and config == self.config.data and are_same_classes(found.labels, labels):
-            print_notice(f"{self.run_dir}: structlearn {CORRECTED_READING}")
-            return found
-        return None
+        if not self.finished.samples_may_differ or config != self.config.data:
+            return None
+        if cause := describe_misfit(config, found.metadata(), self.about, is_tree=found.example_batch is not None):
+            raise RunError(
+                f"data: the samples of {config.name} are not those that the run was trained on: {cause}; put the data "
+                f"back, or train again in a new run_dir"
+            )
+        print_notice(f"{self.run_dir}: structlearn {CORRECTED_READING}")
+        return found
 
     def original_data(self, advice: str) -> DataSet:
         """Return :meth:`data` as the run configures them. Raises RunError, with `advice`, if they have changed."""

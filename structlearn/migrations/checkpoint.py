@@ -77,6 +77,8 @@ def _upgrade_data(stored: Mapping[str, Any], run: StoredRun, *, has_old_reader: 
         data.setdefault("initial_widths", {})
     if has_old_reader and data["name"] in {"images", "imagenet"}:
         data.setdefault("default_pixel_ranges", _UPPER_BYTE)
+    if has_old_reader and (mark := data.get("table", {}).get("decimal")):  # no other column could revise that mark
+        data.setdefault("default_decimal", mark)
     return data
 
 

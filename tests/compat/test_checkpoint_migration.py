@@ -16,6 +16,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import resolve_run_config
 from structlearn.hpc.config.loading import config_to_dict, resolve_config
 from structlearn.hpc.data import dataset_builder, image_dataset
+from structlearn.hpc.data.tables import csv_parquet_reader
 from structlearn.hpc.data.trees import tree_dataset
 from structlearn.hpc.methods.pretrained import data_inheritance
 from structlearn.hpc.run import train_run
@@ -25,6 +26,8 @@ from structlearn.hpc.trained.scored_splits import splits_to_score
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.migrations.checkpoint import StoredRun, upgrade_shared_state
 from structlearn.migrations.gossip_state import upgrade_masses
+from structlearn.migrations.method_states import upgrade_norm_state
+from structlearn.migrations.stream_bookmark import upgrade_pass_state
 
 pytestmark = pytest.mark.cpu("the runs are compared bit for bit")
 
@@ -65,7 +68,7 @@ def earlier_release():
         return shared, per_rank
 
     def write_old_npz(path, arrays):
-        write_npz(path, {name: value for name, value in arrays.items() if name not in {"outputs", "identity"}})
+        write_npz(path, {name: value for name, value in arrays.items() if name != "identity"})
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(RunState, "checkpoint_state", old_state)
@@ -116,6 +119,12 @@ def test_the_position_in_the_order_follows_from_the_steps():
 
 def test_the_parts_of_a_split_slice_share_its_push_sum_weight():
     assert upgrade_masses([10, 20], [0, 0, 1], 3) == [10, 10, 20]
+
+
+def test_states_without_a_device_or_a_rule_for_factors_had_the_cpu_and_the_usual_ones():
+    generator = torch.get_rng_state()
+    assert upgrade_pass_state({"torch": generator})["torch"]["cpu"] is generator
+    assert upgrade_norm_state({}) == {"is_balanced": False}
 
 
 @pytest.mark.parametrize(
@@ -188,8 +197,44 @@ def test_a_run_that_took_ids_for_class_numbers_keeps_its_outputs():
         patch.setattr(tree_dataset, "number_classes", lambda *_, **__: (None, ()))
         finished = train(**keys)
     assert structlearn.evaluate("run")["test_loss"] == pytest.approx(finished["test_loss"])
-    train(**keys, epochs=2)
+    for epochs in (2, 3):
+        train(**keys, epochs=epochs)
     assert structlearn.load("run")(torch.ones(1, 1)).shape == (1, 41)
+
+
+TABLE = {"data": {"name": "tabular", "root": "t.csv"}, "defaults_version": 6}
+
+
+def write_table(header, cells):
+    rows = (f"{cells(row)},{'hi' if row > 50 else 'lo'}\n" for row in range(100))
+    Path("t.csv").write_text(f"{header},y\n{''.join(rows)}", "utf-8")
+
+
+def test_a_model_that_took_thousands_for_fractions_still_gets_fractions():
+    write_table("a,b", lambda row: f'{1 + row / 50:.3f},"{row % 7},50 €"')
+    with earlier_release() as patch:
+        patch.setattr(csv_parquet_reader, "revise_decimal_mark", lambda _path, _dialect, _wanted, frame, _known: frame)
+        last = train(**TABLE)
+    for epochs in (2, 3):
+        expected = structlearn.predict("run", np.array([[1 + row / 50, row % 7 + 0.5] for row in range(100)]))
+        np.testing.assert_allclose(structlearn.predict("run", "t.csv")["probability"], expected["probability"])
+        assert structlearn.evaluate("run")["test_loss"] == pytest.approx(last["test_loss"])
+        last = train(**TABLE, epochs=epochs, answer="last")
+    assert recorded_corrections() == []
+
+
+@pytest.mark.parametrize(
+    ("header", "factor", "cause"), [("b,a", 1, "another order"), ("a,b", 1000, "another mean")], ids=["order", "scale"]
+)
+def test_other_samples_must_suit_the_model(header, factor, cause):
+    write_table("a,b", lambda row: f"{row % 11},{row % 7}")
+    with earlier_release():
+        train(**TABLE)
+    write_table(header, lambda row: f"{row % 11 * factor},{row % 7 + 0.01}")
+    with pytest.raises(RunError, match=cause):
+        structlearn.evaluate("run")
+    with pytest.raises(ConfigError, match=cause):
+        train(**TABLE, epochs=2)
 
 
 def test_a_model_that_has_seen_the_upper_byte_of_deep_images_still_gets_that_scale():
@@ -202,11 +247,14 @@ def test_a_model_that_has_seen_the_upper_byte_of_deep_images_still_gets_that_sca
     with earlier_release() as patch:
         patch.setattr(image_dataset, "measure_ranges", lambda _source: {})
         train(data=data, defaults_version=3)
-    model = TrainedModel(Path("run"))
-    (test,) = splits_to_score(model)
-    unlabelled, _ = image_dataset.read_unlabelled_images(Path("images/test"), model.config.data, model.about)
-    for images in (test.samples, unlabelled):
-        np.testing.assert_allclose(images.read_evenly_spaced(1)[0, 0], values >> 8, atol=1)
+    for epochs in (1, 2, 3):
+        train(data=data, defaults_version=3, epochs=epochs, answer="last")
+        model = TrainedModel(Path("run"))
+        (test,) = splits_to_score(model)
+        unlabelled, _ = image_dataset.read_unlabelled_images(Path("images/test"), model.config.data, model.about)
+        for images in (test.samples, unlabelled):
+            np.testing.assert_allclose(images.read_evenly_spaced(1)[0, 0], values >> 8, atol=1)
+    assert structlearn.evaluate("run")["test_loss"] == pytest.approx(analysis.load("run").epochs.test_loss.iloc[-1])
 
 
 def test_a_begun_run_keeps_the_recorded_direction_of_its_monitor():

@@ -6,6 +6,8 @@ An `encoding` of None stands for UTF-8 in a file to which no key applies.
 
 import codecs
 import re
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
@@ -32,6 +34,8 @@ _MAX_CONTROL_SHARE: Final = 0.1
 """The limit for UTF-8, where some are separators. UTF-16 and small 16-bit numbers have 50 %, bytes below 65 35 %."""
 _MAX_CONTROL_SHARE_OF_OTHERS: Final = 0.02
 """The limit for other encodings, which may decode any bytes. Random ones have 9 %."""
+_WESTERN_ENCODINGS: Final = ("cp1252", "latin-1")
+"""They decode nearly any bytes, so a model may have been trained on a file of another code page in one of them."""
 
 
 class EncodingError(ConfigError):
@@ -90,6 +94,32 @@ def decoding_error(place: str, encoding: str | None) -> EncodingError:
     example = "cp1252" if codec_name(encoding) == "utf-8-sig" else "utf-8"
     remedy = _remedy(encoding, f"{example} (others are cp1251, latin-1 and utf-16)")
     return EncodingError(f"{place} is not text in {encoding or 'utf-8'}; {remedy}")
+
+
+def check_same_decoding(place: str, found: Iterable[str], known: Iterable[str], encoding: str | None) -> None:
+    """Raise EncodingError if a name that is new to a model has the bytes of one that it knows in a Western encoding.
+
+    Args:
+        place: names the file.
+        found: names of classes, columns or categories in the file.
+        known: those that the model was trained on.
+        encoding: that in which the file was read.
+    """
+    if codec_name(encoding) == "utf-8-sig":
+        return
+    ours, theirs = set(found), set(known)
+    absent = theirs - ours
+    for name in sorted(ours - theirs):
+        for other in _WESTERN_ENCODINGS:
+            trained = None
+            with suppress(UnicodeError):
+                trained = name.encode(codec_name(encoding)).decode(other)
+            if trained in absent:
+                raise EncodingError(
+                    f"{place}: {name!r} in {encoding} is known to the model as {trained!r}, because its training has "
+                    f"read these bytes in {other}; set data.encoding: {other} for this run, or train again in a new "
+                    f"run_dir"
+                )
 
 
 def _would_garble_utf8(file: IO[bytes], codec: str) -> bool:

@@ -1,12 +1,13 @@
 """Conversion of a frame's columns to numbers and classes, with errors that name the line and column of a bad cell."""
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, NoReturn
 
 import numpy as np
 import numpy.typing as npt
 
+from structlearn.hpc.config.data_files.plain_text import check_same_decoding
 from structlearn.hpc.config.sections.data import DataConfig, Tabular
 from structlearn.hpc.data.tables import cells, column_encoding
 from structlearn.hpc.data.tables.cells import CellError, ColumnCells, DecimalMark, Floats, TextColumn, quote_short
@@ -36,6 +37,8 @@ class TableOptions(NamedTuple):
     header: bool | None = None
     encoding: str | None = None
     """None: UTF-8, where no key can name another."""
+    default_decimal: DecimalMark | None = None
+    """The mark that a model has learned ambiguous numbers with. Only the first rows of a text may show another."""
     plain: bool = False
     """Use the inputs as numbers without any encoding, for a trained model whose columns are unknown."""
     every_row: bool = False
@@ -52,13 +55,13 @@ class TableOptions(NamedTuple):
         return sorted(cells.missing_cells(self.missing) - classes) if classes else self.missing
 
     @classmethod
-    def from_config(cls, config: DataConfig) -> TableOptions:
-        """Return the options that a ``data`` section sets."""
+    def from_config(cls, config: DataConfig, trained: Mapping[str, Any] | None = None) -> TableOptions:
+        """Return the options that a ``data`` section sets, given the metadata of the model's training data, if any."""
         if not isinstance(config, Tabular):
             return cls()
         return cls(
             config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
-            config.unlabelled, config.header, config.encoding,
+            config.unlabelled, config.header, config.encoding, (trained or {}).get("default_decimal"),
         )  # fmt: skip
 
 
@@ -166,6 +169,8 @@ class FrameConverter:
 
     def _column_values(self, number: int, column: Column) -> Floats:
         content = self._cells[number]
+        if column.kind == "category" and isinstance(content, TextColumn):
+            check_same_decoding(self._path, content.uniques, column.values, self._options.encoding)
         if column.kind == "date" and self._types[number] in "iuf":  # such as a spreadsheet's days
             self._cells[number] = cells.as_text_column(content)
         return self._convert_or_raise(

@@ -16,6 +16,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from structlearn.hpc.config.data_files.plain_text import check_same_decoding
 from structlearn.hpc.data.tables import (
     cell_grid,
     column_roles,
@@ -187,14 +188,15 @@ def _parse_frame(
         )
         wanted = select_cells(dialect.names)
         frame = csv_parquet_reader.read_text_table(path, dialect, wanted)
-        if dialect.guessed_decimal:
+        if dialect.guessed_decimal and options.default_decimal is None:
             return csv_parquet_reader.revise_decimal_mark(path, dialect, wanted, frame, known)
         return frame
     with _adding_hint(grid.hint):
         top = cell_grid.find_grid_header(path, grid, has_header=options.header, expected=expected)
         wanted = select_cells(top.names)
-    grid, mark = cell_grid.parse_text_numbers(grid, top, wanted, options.decimal, known)
-    frame = cell_grid.grid_to_frame(grid, top, wanted, options.decimal, every_row=options.every_row)
+    decimal = options.decimal or options.default_decimal
+    grid, mark = cell_grid.parse_text_numbers(grid, top, wanted, decimal, known)
+    frame = cell_grid.grid_to_frame(grid, top, wanted, decimal, every_row=options.every_row)
     return frame._replace(decimal=mark or frame.decimal)
 
 
@@ -239,6 +241,7 @@ def _column_roles(
 ) -> ColumnRoles:
     if known is None:
         return column_roles.roles_from_config(path, column_names, targets, options.ignore, options.categorical)
+    check_same_decoding(path, column_names, known.names, options.encoding)
     return column_roles.roles_from_schema(path, column_names, targets, known)
 
 

@@ -58,7 +58,8 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
         RunError: a file is damaged or has unsuitable values, or the files do not match each other.
     """
     known = TableSchema.from_metadata(prior.evaluated or {})
-    options = TableOptions.from_config(config)._replace(plain=prior.evaluated is not None and known is None)
+    options = TableOptions.from_config(config, prior.evaluated or prior.recorded)
+    options = options._replace(plain=prior.evaluated is not None and known is None)
     if config.task == "classification" and config.missing is None and config.unlabelled == "refuse":
         allowed = NA_WORDS.intersection(prior.evaluated["labels"]) if prior.evaluated else NA_WORDS
         options = options._replace(na_classes=allowed, trained_marks=frozenset(filter(is_missing, prior.classes)))
@@ -85,7 +86,8 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     finish = partial(_encode_parts, path, main.layout, labels, notes, learn=not inherited)
     doubts = tuple(na_class_notes(main)) if options.na_classes else ()
     valid, test, chosen = parts.get("valid"), parts.get("test"), _detected_options(main)
-    return RawDataset(parts[first], valid, test, labels, config.task, doubts, finish=finish, chosen=chosen)
+    details = {"default_decimal": options.default_decimal} if options.default_decimal else {}
+    return RawDataset(parts[first], valid, test, labels, config.task, doubts, details, finish=finish, chosen=chosen)
 
 
 def _detected_options(table: Table) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 import json
 import zipfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
@@ -132,8 +132,8 @@ def save_inheritance(
     dataset: DataSet,
     stated: MeanStd | None,
 ) -> None:
-    """Write which samples a new run uses, its model's outputs and stated normalization, and what it has inherited."""
-    arrays = _history_to_arrays(history) | {"outputs": dataset.outputs} | ({} if stated is None else asdict(stated))
+    """Write which samples a new run uses, its model's stated normalization, and what it has inherited."""
+    arrays = _history_to_arrays(history) | ({} if stated is None else asdict(stated))
     if dataset.fixed_fingerprint:
         arrays["identity"] = _json_array(asdict(DataIdentity.from_dataset(dataset)))
     _write_npz(run_dir / SAMPLES_FILE, arrays)
@@ -149,13 +149,6 @@ def load_history(run_dir: Path) -> SampleHistory | None:
     """Return the samples that a run has listed, if any. Raises RunError if the file is missing or damaged."""
     with _open_npz(run_dir / SAMPLES_FILE) as arrays:
         return _history_from_arrays(arrays)
-
-
-def load_outputs(run_dir: Path) -> int | None:
-    """Return the number of outputs that a run began with; None if its file lacks that, or is damaged."""
-    with suppress(RunError), _open_npz(run_dir / SAMPLES_FILE) as arrays:
-        return int(arrays["outputs"])
-    return None
 
 
 def load_stated_normalization(run_dir: Path) -> MeanStd | None:

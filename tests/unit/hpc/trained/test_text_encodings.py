@@ -7,10 +7,11 @@ import pytest
 
 import structlearn
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.hpc.trained.trained_model import TrainedModel
+from structlearn.hpc.trained.stored_scores import name_other_data
 
 WESTERN = ("thé", "café", "eau")
 CYRILLIC = ("ёж", "кот", "аист")
@@ -68,17 +69,40 @@ def test_a_stored_run_asks_for_the_key_and_stays_the_same_run():
     assert structlearn.evaluate("run")["test_samples"] == 18
 
 
-def test_the_right_code_page_does_not_mismatch_the_outputs_of_a_run_that_had_a_wrong_one():
-    write_table("t.csv", CYRILLIC, "cp1251")
-    train_without_storing_the_key(1)
-    with pytest.raises(ConfigError, match="does not know the class"):
-        structlearn.evaluate("run", {"encoding": "cp1251"})
-    with pytest.raises(RunError, match="not those that"):
-        structlearn.train(settings(2, encoding="cp1251"))
-    model = TrainedModel(Path("run"))
-    model.finished = model.finished._replace(samples_may_differ=True)
-    assert model.config.data.encoding == "cp1251"
-    assert model.data(model.config.data) is None
+@pytest.mark.parametrize(
+    ("header", "towns", "classes", "read_in"),
+    [
+        ("size,town,kind", ("north", "south", "west"), CYRILLIC, "cp1252"),
+        ("size,town,kind", ("восток", "север", "юг"), ("a", "b", "c"), "cp1252"),
+        ("size,town,kind", ("Ѓа", "Ќа", "юг"), ("a", "b", "c"), "latin-1"),
+        ("размер,town,kind", ("north", "south", "west"), ("a", "b", "c"), "cp1252"),
+    ],
+    ids=["classes", "categories", "latin-1", "columns"],
+)
+def test_a_run_that_had_a_wrong_code_page_asks_for_that_one(header, towns, classes, read_in):
+    rows = "".join(f"{row / 500},{towns[row % 3]},{classes[row % 3]}\n" for row in range(90))
+    Path("t.csv").write_text(f"{header}\n{rows}", "cp1251")
+    structlearn.train(settings(1, encoding=read_in))
+    expected = structlearn.predict("run", "t.csv")
+    commands = [
+        lambda: structlearn.evaluate("run", {"encoding": "cp1251"}),
+        lambda: structlearn.predict("run", encoding="cp1251"),
+        lambda: structlearn.train(settings(2, encoding="cp1251")),
+    ]
+    if classes != CYRILLIC:  # the inputs depend on the names
+        commands.append(lambda: structlearn.predict("run", "t.csv", encoding="cp1251"))
+    for command in commands:
+        with pytest.raises(RunError, match=rf"data\.encoding: {read_in}"):
+            command()
+    np.testing.assert_equal(structlearn.predict("run", "t.csv", encoding=read_in), expected)
+
+
+def test_only_the_option_of_a_data_function_names_other_data():
+    for name, data in (("table", settings()["data"]), ("function", {"name": "json:load"})):
+        freeze_config(resolve_config({"run_dir": name, "data": data}))
+    assert not name_other_data({"encoding": "ascii"}, [Path("table")]).name
+    assert name_other_data({"encoding": "ascii"}, [Path("function")]).name == "encoding_ascii"
+    assert name_other_data({"name": "json:load", "encoding": "ascii"}, [Path("table")]).name == "load_encoding_ascii"
 
 
 @pytest.mark.parametrize("name", ["klingon", "hex", "rot13", "undefined", "", None])
