@@ -26,7 +26,8 @@ def read_recorded_collate(config: Config, comm: Communicator) -> dict[str, Any] 
             if (shared := read_begun_state(run)) is not None:
                 recorded = {key: value for key, value in shared["data"].items() if key == AUGMENTS_KEY}
                 break
-    return comm.all_gather(recorded, "hear the collate function of the evaluation")[0]
+    heard: list[dict[str, Any] | None] = comm.all_gather(recorded, "hear the collate function of the evaluation")
+    return heard[0]
 
 
 def _runs_with_same_collate(config: Config) -> Iterator[Config]:

@@ -272,7 +272,7 @@ def _convert_arrays(
     """Return inputs, targets and their metadata. DataFrames get the column order that was used in training."""
     input_names = metadata.get("input_names") or column_names(pairs["train"][0])
     target_names = metadata.get("target_names") or column_names(pairs["train"][1])
-    found, targets = {}, {}
+    found, targets = dict[PartName, Rows](), dict[PartName, Any]()
     for part, (given, wanted) in pairs.items():
         of_inputs, of_targets = (f"{name}: the {kind} of {part!r}" for kind in ("inputs", "targets"))
         inputs = select_columns(given, input_names, of_inputs)

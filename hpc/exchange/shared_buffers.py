@@ -202,7 +202,7 @@ class SharedBuffers:
         return _Seen(slot, tensor, _mark(tensor), _layout(slot), value)
 
     def _send(self, names: list[str]) -> None:
-        statistics, others = [], []
+        statistics, others = list[Tensor](), list[Tensor]()
         for name in names:
             slot = self._seen[name].slot
             tensor = _writable(slot)

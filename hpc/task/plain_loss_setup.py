@@ -12,6 +12,7 @@ from torch.nn import functional
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data import BatchLoader
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import CustomLoss
@@ -71,10 +72,11 @@ def inspect_loss(
     are_tensors = isinstance(output, Tensor) and isinstance(targets, Tensor)
     with preserve_loss_state(loss, task.device), task.scoring(), task.autocast(), torch.no_grad():
         if are_tensors:
-            for text in _check_broadcasting(loss, output, targets):
+            for text in (*_check_broadcasting(loss, output, targets), *_check_class_axis(config, task, loss, output)):
                 notify(text)
         loss(*(output.clone(), targets.clone()) if are_tensors else (output, targets))
-    facts = _facts_of_torch_loss(loss, output, targets) if are_tensors else None
+    is_regression = task.kind == "regression" and not _is_task_guessed(config, task)
+    facts = _facts_of_torch_loss(loss, output, targets, is_regression=is_regression) if are_tensors else None
     if facts is None:
         facts = _declared_facts(config, task, output, targets)
         if facts.scored_as == "custom" and _is_task_guessed(config, task) and _fitting_width(task, output, targets):
@@ -110,13 +112,32 @@ def _check_broadcasting(loss: CustomLoss, outputs: Tensor, targets: Tensor) -> I
         )
 
 
-def _facts_of_torch_loss(loss: CustomLoss, outputs: Tensor, targets: Tensor) -> LossFacts | None:
-    """Return what outputs mean under one of torch's losses; None under any other."""
+def _check_class_axis(config: Config, task: SupervisedTask, loss: CustomLoss, outputs: Tensor) -> Iterator[str]:
+    """Object if a sequence has as many positions as classes, so that torch's loss takes one for the other."""
+    is_square = outputs.dim() == 3 and outputs.shape[1] == outputs.shape[2]
+    if task.kind != "sequence" or loss.definition not in CLASSES_SECOND or not is_square:
+        return
+    text = (
+        f"loss.name: {loss.name} takes the second axis of the outputs {tuple(outputs.shape)} for the classes; if "
+        f"these are on the last, set loss.align: true"
+    )
+    if not isinstance(config.model, CustomModel):
+        raise ConfigError(text)
+    yield f"warning: {text}"
+
+
+def _facts_of_torch_loss(
+    loss: CustomLoss, outputs: Tensor, targets: Tensor, *, is_regression: bool
+) -> LossFacts | None:
+    """Return what outputs mean under one of torch's losses; None under any other, or if a declared task differs."""
     width = outputs.shape[-1] if outputs.dim() > 1 else 1
     if loss.definition in _DISTANCES:
         return LossFacts("regression", width)
     is_binary = loss.definition in (*_OF_LOGITS, *_OF_PROBABILITIES)
-    if is_binary and ((targets == 0) | (targets == 1)).all():  # and not the gray pixels of an autoencoder
+    if is_binary and is_regression:
+        return None
+    are_labels = is_binary and ((targets == 0) | (targets == 1) | (targets == IGNORE_INDEX)).all()
+    if are_labels:  # and not the gray pixels of an autoencoder
         return LossFacts("multilabel", width, are_probabilities=loss.definition in _OF_PROBABILITIES)
     if loss.definition in CLASSES_SECOND and outputs.dim() > 1:
         options = getattr(loss.function, "keywords", vars(loss.function))

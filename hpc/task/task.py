@@ -118,7 +118,7 @@ class Task(ABC):
                 self.needs_gradients = True
         with torch.enable_grad():
             result = call_user()
-        is_plain = isinstance(result, Tensor) or type(result) in {tuple, list, dict}
+        is_plain = isinstance(result, Tensor | tuple | list | dict)
         detached: T = map_tensors(Tensor.detach, result) if is_plain else result
         return detached
 

@@ -133,7 +133,7 @@ def build_task(
 
 def _plain_loss_task(like: SupervisedTask, facts: LossFacts) -> Task:
     """Return the task of a custom loss that is not aligned. Without its criterion, it only predicts."""
-    shared = _shared_fields(like) | {"kind": facts.scored_as, "outputs": facts.outputs}
+    shared: dict[str, Any] = _shared_fields(like) | {"kind": facts.scored_as, "outputs": facts.outputs}
     if facts.takes_rows:
         return RowLossTask(criterion=like.criterion, deviation=like.deviation, facts=facts, **shared)
     return TreeLossTask(criterion=cast("CustomLoss", like.criterion), facts=facts, **shared)

@@ -190,7 +190,7 @@ def _content(cell: CellType) -> Any:
 
 def _used_globals(function: FunctionType) -> dict[str, Any]:
     """Return the global variables that a function, or one within it, loads."""
-    found, codes = {}, [function.__code__]
+    found, codes = dict[str, Any](), [function.__code__]
     while codes:
         code = codes.pop()
         codes += [each for each in code.co_consts if isinstance(each, CodeType)]

@@ -64,7 +64,7 @@ def _replay_from(output: Any, layers: list[nn.Module]) -> None:
         outputs = [tensor for tensor in _tensors_in(output) if tensor.grad_fn is not None]
         replay = _Replay(weights)
         for tensor in outputs:
-            tensor.register_hook(replay.begin)  # type: ignore[no-untyped-call]
+            tensor.register_hook(replay.begin)
 
 
 class _Replay:
@@ -76,7 +76,7 @@ class _Replay:
     def begin(self, _gradient: Tensor) -> None:
         """Set the weights until the backward pass ends."""
         with torch.enable_grad():
-            replayed = {weight: _ReplayedWeight.apply([weight], *_leaves(weight)) for weight in self._weights.values()}  # type: ignore[no-untyped-call]
+            replayed = {weight: _ReplayedWeight.apply([weight], *_leaves(weight)) for weight in self._weights.values()}
         for layer, weight in self._weights.items():
             vars(layer)["weight"] = replayed[weight]
             _REPLAYED[layer] = weakref.ref(replayed[weight])

@@ -66,9 +66,9 @@ def choose_sharded_blocks(model: nn.Module, arguments: tuple[Any, ...]) -> list[
                 call_with_arguments(model, arguments)
         except Exception:  # noqa: BLE001  only a custom task can call it, or only on a GPU
             uses.around = _guess_uses(model)
-    for name, parameter in model.named_parameters():
-        if parameter.numel() and parameter.data_ptr() in uses.written:
-            raise CannotShardError(f"its forward pass changes {name}, which would be lost with the gathered copy")
+        for name, parameter in model.named_parameters():  # before the trial's changes are undone
+            if parameter.numel() and parameter.data_ptr() in uses.written:
+                raise CannotShardError(f"its forward pass changes {name}, which would be lost with the gathered copy")
     return list(dict.fromkeys(_blocks_in(model, uses, _size(model))))
 
 

@@ -49,8 +49,8 @@ def split_batch(batch: Batch) -> tuple[Any, Any]:
         return inputs[0] if len(inputs) == 1 else tuple(inputs), targets
     if isinstance(batch, Mapping):
         key = label_key(batch)
-        inputs = {name: value for name, value in batch.items() if name not in {key, COLLATED_TARGETS}}
-        return inputs, batch[key] if key else None
+        keywords = {name: value for name, value in batch.items() if name not in {key, COLLATED_TARGETS}}
+        return keywords, batch[key] if key else None
     if not isinstance(batch, Tensor) and is_record(batch) and (key := label_key(record_fields(batch))):
         return batch, getattr(batch, key)
     return batch, None
@@ -65,8 +65,13 @@ def with_targets(batch: Batch, targets: Tensor) -> Batch:
     return _with_fields(batch, {str(label_key(record_fields(batch))): targets})
 
 
-def map_tensors(function: Callable[[Any], Any], tree: Batch, leaves: type = Tensor) -> Batch:
-    """Return a tree with a function applied to each tensor, or to other `leaves`. Other values stay as they are.
+def map_tensors(function: Callable[[Tensor], Any], tree: Batch) -> Batch:
+    """Return a tree with a function applied to each tensor. See :func:`map_leaves`."""
+    return map_leaves(function, tree, Tensor)
+
+
+def map_leaves[T](function: Callable[[T], Any], tree: Batch, leaves: type[T]) -> Batch:
+    """Return a tree with a function applied to each value of a type. Other values stay as they are.
 
     Containers keep their class, except a mapping that is neither a dict nor a record. The batch sizes of a
     `PackedSequence` are left out, since they must stay on the host.
@@ -75,14 +80,14 @@ def map_tensors(function: Callable[[Any], Any], tree: Batch, leaves: type = Tens
         return function(tree)
     if isinstance(tree, tuple | list):
         kept = tree.batch_sizes if isinstance(tree, PackedSequence) else None
-        mapped = [value if value is kept else map_tensors(function, value, leaves) for value in tree]
+        mapped: list[Any] = [value if value is kept else map_leaves(function, value, leaves) for value in tree]
         return type(tree)(*mapped) if hasattr(tree, "_fields") else tuple(mapped) if isinstance(tree, tuple) else mapped
     if not isinstance(tree, Tensor | dict | UserDict) and is_record(tree):
-        return _with_fields(tree, map_tensors(function, record_fields(tree), leaves))
+        return _with_fields(tree, map_leaves(function, record_fields(tree), leaves))
     if isinstance(tree, Mapping):
         copied: Any = copy.copy(tree) if isinstance(tree, dict | UserDict) else {}
         for key, value in tree.items():
-            copied[key] = map_tensors(function, value, leaves)
+            copied[key] = map_leaves(function, value, leaves)
         return copied
     return tree
 

@@ -68,7 +68,7 @@ class _SecondCall:
             return outputs
         listed = [outputs] if isinstance(outputs, Tensor) else list(outputs)
         first = next(index for index, each in enumerate(listed) if isinstance(each, Tensor) and each.requires_grad)
-        listed[first] = _WithTerms.apply(listed[first], *terms)  # type: ignore[no-untyped-call]
+        listed[first] = _WithTerms.apply(listed[first], *terms)
         return listed[0] if isinstance(outputs, Tensor) else tuple(listed)
 
 
@@ -142,7 +142,7 @@ def without_reentrant_checkpoints() -> Iterator[None]:
 
     is_outermost = "apply" not in vars(CheckpointFunction)
     if is_outermost:
-        CheckpointFunction.apply = staticmethod(apply)  # type: ignore[method-assign, assignment]
+        CheckpointFunction.apply = staticmethod(apply)
     try:
         yield
     finally:

@@ -75,7 +75,7 @@ def trial_pass(model: object, *, parameters: bool = True) -> Iterator[None]:
 
 
 def _is_lazy(owner: object) -> bool:
-    return isinstance(owner, LazyModuleMixin) and owner.has_uninitialized_params()
+    return isinstance(owner, LazyModuleMixin) and owner.has_uninitialized_params()  # type: ignore[misc]
 
 
 def _preserve_content(value: Any, stack: ExitStack) -> None:
@@ -132,7 +132,7 @@ def preserve_values(tensors: Iterable[Tensor], *, offload: bool = False) -> Iter
         tensors: On any devices.
         offload: Keep the values of large tensors on the host. Only this synchronizes with the device.
     """
-    targets = [tensor.detach() for tensor in tensors]
+    targets = [tensor.detach().conj() if tensor.is_conj() else tensor.detach() for tensor in tensors]  # their memory
     saved = [
         target.to("cpu", copy=True) if offload and target.numel() >= MIN_OFFLOADED_ENTRIES else target.clone()
         for target in targets

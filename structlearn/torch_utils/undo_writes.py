@@ -55,7 +55,7 @@ class _CopyBeforeWrite(TorchDispatchMode):
     supports_higher_order_operators = True
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self._by_storage: dict[int, list[Tensor]] = {}
         self._copies: list[tuple[Tensor, Tensor]] = []
         for tensor in tensors:

@@ -141,9 +141,11 @@ def test_states_without_a_device_or_a_rule_for_factors_had_the_cpu_and_the_usual
     ],
 )
 def test_a_run_meets_only_the_corrections_that_concern_it_and_that_it_lacked(keys, word):
-    (text,) = upgraded(keys | {"defaults_version": 13})["corrections"]
+    early, late, present = (set(upgraded(keys | {"defaults_version": each})["corrections"]) for each in (13, 15, 16))
+    (text,) = early - late
     assert word in text
-    assert upgraded(keys | {"defaults_version": 15})["corrections"] == []
+    assert bool(late) == ("mine:" in str(keys))  # those of set 16 concern custom code
+    assert not present
 
 
 def test_a_correction_is_said_and_recorded_once(capsys):

@@ -12,6 +12,7 @@ from torch import nn
 
 import structlearn
 from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.methods.loss_parameters import is_loss_parameter
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -58,7 +59,8 @@ class RecordWeights(structlearn.Callback):
 
     def on_epoch_end(self, context):
         if context.rank == 0:
-            torch.save(context.model.state_dict(), context.run_dir / f"weights-{context.epoch}.pt")
+            state = {name: each for name, each in context.model.state_dict().items() if not is_loss_parameter(name)}
+            torch.save(state, context.run_dir / f"weights-{context.epoch}.pt")
 
 
 def _build(name):

@@ -13,6 +13,10 @@ import torch
 from torch import nn
 
 
+class ProcessSteps(int):
+    """A count that trial passes leave alone, and that no checkpoint holds."""
+
+
 class Troubled(nn.Module):
     """A small network with dropout and batch normalisation, so that a resumed run needs all of its state."""
 
@@ -21,11 +25,11 @@ class Troubled(nn.Module):
         self.layers = nn.Sequential(
             nn.Flatten(), nn.Linear(inputs, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Dropout(0.3), nn.Linear(32, outputs)
         )
-        self.steps = 0
+        self.steps = ProcessSteps()
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
         if self.training and "TROUBLE" in os.environ:
-            self.steps += 1
+            self.steps = ProcessSteps(self.steps + 1)
             kind, rank, step = os.environ["TROUBLE"].split()
             names = ("PMI_RANK", "OMPI_COMM_WORLD_RANK", "RANK")
             if next((os.environ[name] for name in names if name in os.environ), "0") == rank:

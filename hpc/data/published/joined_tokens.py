@@ -15,11 +15,11 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
 from structlearn.hpc.config.data_files.token_files import TokenLayout
+from structlearn.hpc.data.custom.target_encoding import MAX_CLASSES
 from structlearn.hpc.data.published.token_windows import Ids, Spans
 from structlearn.hpc.data.reading import lazy_rows
 from structlearn.hpc.data.reading.overlapped_reads import map_overlapped, read_overlapped
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.tree_dataset import MAX_CLASSES
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.kept_open import KeptOpen
 

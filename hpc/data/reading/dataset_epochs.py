@@ -61,8 +61,9 @@ class _EpochState:
             before = dict(_attributes(dataset))
             self._call(dataset, number)
             for name, value in _attributes(dataset).items():
-                if name in before and value is not before[name]:
-                    self._given_attributes.setdefault(name, before[name])
+                given = before.get(name, getattr(type(dataset), name, value))  # the class may have its first value
+                if value is not given:
+                    self._given_attributes.setdefault(name, given)
                     self._latest_attributes[name] = value
             self._latest = number
             report_progress()

@@ -20,7 +20,8 @@ import torch
 from torch import Tensor
 
 _KEY_NAME: Final = "CustomRNGKeyId"
-_KEY: Final = torch._C._parse_dispatch_key(_KEY_NAME)  # noqa: SLF001 - `torch.DispatchKey` does not list it
+_KEY: Final[Any] = torch._C._parse_dispatch_key(_KEY_NAME)  # noqa: SLF001 - `torch.DispatchKey` does not list it
+_GLOBAL_GENERATOR: Final[Any] = torch.default_generator
 _CPU: Final = torch.device("cpu")
 _INSTALL_LOCK: Final = threading.Lock()
 
@@ -131,7 +132,7 @@ def _draw(operator: Any, position: int | None, keys: torch.DispatchKeySet, *args
     """
     is_positional = position is not None and position < len(args)
     given = args[position] if position is not None and is_positional else kwargs.get("generator")
-    is_global = given is None or given._cdata == torch.default_generator._cdata  # noqa: SLF001 - `given` is a new wrapper
+    is_global = given is None or given._cdata == _GLOBAL_GENERATOR._cdata  # noqa: SLF001 - `given` is a new wrapper
     if is_global and _active.rng is not None:
         tensor = args[0] if isinstance(args[0], Tensor) else _first_tensor((*args, *kwargs.values()))
         generator = None if tensor.is_meta else _active.rng.generator(tensor.device)

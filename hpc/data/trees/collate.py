@@ -12,7 +12,7 @@ from torch import Tensor
 from structlearn.hpc.data.conversions import CONVERT_ALL, Conversions
 from structlearn.hpc.data.custom.arrays import image_to_array, to_tensor
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.tasks.batch_tree import Batch, map_tensors
+from structlearn.tasks.batch_tree import Batch, map_leaves
 from structlearn.torch_utils.example_inputs import LABEL_KEYS
 
 TARGET_KEYS: Final = frozenset({*LABEL_KEYS, "targets", "target"})
@@ -177,7 +177,7 @@ def finish_collated(batch: Any, conversions: Conversions) -> Batch:
     """Return a collate function's result. The user's own code gets it as it is, but with tensors for numpy's arrays."""
     if conversions == CONVERT_ALL:
         return make_plain(batch)
-    return map_tensors(partial(_numbers_to_tensor, conversions.float_type), batch, np.ndarray)
+    return map_leaves(partial(_numbers_to_tensor, conversions.float_type), batch, np.ndarray)
 
 
 def _numbers_to_tensor(float_type: torch.dtype, array: np.ndarray[Any, Any]) -> Any:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data.custom.arrays import is_holdable
-from structlearn.hpc.data.dataset import RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.dataset import PartName, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.stratified_sampling import Indices
@@ -52,7 +52,7 @@ class PlainTensorSamples(TensorSamples):
         return None if self.classes is None else Samples.class_counts(self)
 
 
-def with_tensors(source: RawDataset, tensors: dict[str, tuple[Rows, Rows]]) -> RawDataset:
+def with_tensors(source: RawDataset, tensors: dict[PartName, tuple[Rows, Rows]]) -> RawDataset:
     """Return a dataset that was read from inputs and targets for each part, with these in the place of its parts."""
     parts = {name: PlainTensorSamples(*pair, classes=getattr(source, name).strata) for name, pair in tensors.items()}
     return replace(source, **parts)  # type: ignore[arg-type]

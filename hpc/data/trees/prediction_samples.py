@@ -167,8 +167,8 @@ class SampleCollator:
         if not isinstance(self.example, tuple | list):
             return inputs
         entries = (*(inputs if len(self.example) > 2 else [inputs]), known)[: len(self.example)]
-        is_named = hasattr(self.example, "_fields")
-        return named_tuple(self.example._fields, entries) if is_named else entries
+        names = getattr(self.example, "_fields", None)
+        return entries if names is None else named_tuple(names, entries)
 
     def _rearrange(self, sample: Any) -> Any:
         """Return a dict's values in their order; or a lone value under the name of the model's only input."""

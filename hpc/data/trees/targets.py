@@ -76,7 +76,7 @@ def scan_trees(part: Part, trials: list[Batch], batcher: Batcher, batch_size: in
     def scan_batch(batch: Batch) -> TargetScan:
         targets = batcher.checked_targets(batch, what)
         inputs = sole_input(batch) if encoding.is_strict else split_batch(batch)[0]
-        if batcher.is_pair:
+        if batcher.is_pair and inputs is not None:
             inputs = as_tokens(inputs)
         if isinstance(inputs, Tensor) and inputs.shape == targets.shape:
             return encoding.scan(targets, largest_token(inputs))

@@ -1,6 +1,6 @@
 """Read a user's datasets and streams: try some samples of each part, and find the task and the outputs."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -37,6 +37,7 @@ from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.integer_targets import quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.batcher import Batcher, given_targets, input_shape, sole_input, with_channels_first
 from structlearn.hpc.data.trees.pair_samples import PairSamples, unmatched_classes
@@ -378,10 +379,10 @@ def _fit_encoding(
     if count_is_guessed and task != "custom" and (single or batcher.is_pair):
         encoding = replace(encoding, notes=(_partial_scan_note(scans["train"]),))
     if task == "classification" and not names:
-        inputs = iter_tensors([split_batch(batch)[0] for batch in trials["train"]])
+        inputs: Iterator[Rows] = iter_tensors([split_batch(batch)[0] for batch in trials["train"]])
         if batcher.is_pair:
             inputs = map(as_tokens, inputs)
-        token = max((largest_token(tensor) for tensor in inputs if tensor.dim() > 1), default=0)
+        token = max((largest_token(tensor) for tensor in inputs if tensor.ndim > 1), default=0)
         values, doubts = number_classes(scans, token, config, prior, sizes_model=limits.sizes_model)
         encoding = replace(encoding, notes=encoding.notes + doubts)
         if values is not None:

@@ -452,6 +452,7 @@ def test_a_rank_that_does_not_respond_is_an_error_that_says_what_was_waited_for(
         run = Run(comm, rho=NEVER, progress=progress, deadline_s=0.3)
         if comm.rank == 1:
             comm.all_gather(0, "count steps")  # as resume() does; then it says nothing any more
+            run.exchange.buffers.start(shares_changing=True)
             return
         run.exchange.resume(0, 0)
         with pytest.raises(RankTimeoutError, match=r"another rank to report its progress .*compute.deadline_s: 0.3"):
@@ -466,6 +467,7 @@ def test_a_rank_that_waits_at_a_pause_for_one_that_does_not_respond_says_so(prog
         run = Run(comm, steps=2, rho=NEVER, progress=progress, deadline_s=0.3)
         if comm.rank == 1:
             comm.all_gather(0, "count steps")  # as resume() does; then it says nothing any more
+            run.exchange.buffers.start(shares_changing=True)
             return
         run.exchange.resume(0, 0)
         with pytest.raises(RankTimeoutError, match="another rank to report its progress"):

@@ -234,7 +234,7 @@ def test_a_regression_predicts_in_the_targets_units_also_when_trained_further():
 
 
 def test_load_tells_of_scaled_inputs_and_renumbered_classes(capsys):
-    train(data={"name": (5 + X, 2 * Y - 1), "normalize": "channel"})
+    train(data={"name": (5 + X, 2 * Y - 1), "normalize": "channel", "encode_targets": True})
     model = structlearn.load("r")
     message = capsys.readouterr().err
     assert "model.input_mean" in message

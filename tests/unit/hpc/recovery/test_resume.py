@@ -99,6 +99,8 @@ def test_another_batch_size_trains_on_and_is_in_the_record(tmp_path, capsys):
 class Impatient:
     """Somebody who asks a run to stop after so many steps."""
 
+    last = False
+
     def __init__(self, steps):
         self.steps = steps
 

@@ -261,7 +261,7 @@ def test_a_mixture_of_heads_has_one_loss(build_run, name):
 def test_a_criterion_with_weights_on_the_cpu_has_one_loss(build_run, name):
     form, weights = FORMS[name], [1.0, 2.0, 3.0, 4.0]
     model = form.model()
-    components = build_run(form, model, loss={"name": "torch.nn:CrossEntropyLoss", "weight": weights})
+    components = build_run(form, model, loss={"name": "torch.nn:CrossEntropyLoss", "weight": weights, "align": True})
     criterion = nn.CrossEntropyLoss(torch.tensor(weights, device="cpu"))
     assert_same_loss_and_gradients(components, form, model, criterion=criterion)
 

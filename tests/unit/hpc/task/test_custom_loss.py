@@ -145,7 +145,7 @@ def test_a_score_is_the_mean_over_answers_and_sees_their_shape(task):
         ("wrong", "wrong returned a loss without gradients"),
         (
             "failing",
-            r"failing failed with outputs \(12, 5\) and torch.int64 targets \(12,\): RuntimeError: .*my_losses.py",
+            r"failing failed with .*\(12, 5\).*int64 \(12,\): RuntimeError: .*my_losses.py",
         ),
     ],
 )

@@ -15,6 +15,7 @@ import structlearn
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_for_resume
 from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data import ReadLimits
 from structlearn.hpc.data.custom.target_encoding import TargetEncoding, infer_task
 from structlearn.hpc.data.custom_data import read_arrays
 from structlearn.hpc.data.prior_training import PriorTraining
@@ -225,7 +226,7 @@ def test_a_joint_loss_of_many_samples_is_averaged_over_the_same_groups_for_any_b
 @pytest.mark.parametrize("name", ["torch.nn:CrossEntropyLoss", "torch.nn.functional:cross_entropy"])
 def test_torch_gets_class_weights_as_a_tensor_and_the_positions_of_a_sequence_as_samples(name):
     loss = build_custom_loss(
-        resolve_with_sgd({"loss": {"name": name, "weight": WEIGHTS.tolist()}}).loss, DEVICE, "sequence"
+        resolve_with_sgd({"loss": {"name": name, "weight": WEIGHTS.tolist(), "align": True}}).loss, DEVICE, "sequence"
     )
     outputs, targets = torch.randn(5, 3, 3, requires_grad=True), torch.randint(3, (5, 3))
     torch.testing.assert_close(loss(outputs, targets), functional.cross_entropy(outputs.mT, targets, WEIGHTS))
@@ -248,7 +249,8 @@ def test_targets_are_standardized_only_for_losses_that_mean_the_same_then(loss, 
 def test_minus_100_is_a_class_only_in_runs_that_have_it():
     config, parts = CustomData(name="m:f", task="classification"), {"train": (np.ones(4), np.array([7, -100, 3, 7]))}
     ignoring, kept = (
-        read_arrays(config, parts, "f", PriorTraining(classes=known)) for known in ((), ("-100", "3", "7"))
+        read_arrays(config, parts, "f", 0, PriorTraining(classes=known), ReadLimits())
+        for known in ((), ("-100", "3", "7"))
     )
     assert (ignoring.labels, ignoring.train.targets.tolist()) == (("3", "7"), [1, -100, 0, 1])
     assert (kept.labels, kept.train.targets.tolist()) == (("-100", "3", "7"), [2, 0, 1, 2])
@@ -363,7 +365,7 @@ def test_binary_cross_entropy_gets_the_labels_as_given(train):
         {"data": {"name": "reduced:words", "pad": -100, "by_index": True, "batch_size": 2}},
         {
             "data": {"name": "reduced:words", "pad": 0, "batch_size": 8},
-            "loss": {"name": "torch.nn:CrossEntropyLoss", "ignore_index": 0},
+            "loss": {"name": "torch.nn:CrossEntropyLoss", "ignore_index": 0, "align": True},
         },
     ],
     ids=["accumulated", "by index", "ignore_index"],

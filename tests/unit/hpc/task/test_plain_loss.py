@@ -37,9 +37,13 @@ def with_auxiliary(outputs, targets):
     return functional.cross_entropy(outputs[0], targets) + outputs[1].square().mean()
 
 
-class TwoOutputs(nn.Linear):
+class TwoOutputs(nn.Module):
+    def __init__(self, inputs, outputs):
+        super().__init__()
+        self.head, self.auxiliary = nn.Linear(inputs, outputs), nn.Linear(inputs, 1)
+
     def forward(self, x):
-        return super().forward(x), self.weight @ x.T
+        return self.head(x), self.auxiliary(x)
 
 
 def train(model, loss, targets, *, run_dir="r", data=None, **keys):
@@ -111,6 +115,12 @@ def test_broadcasting_is_refused_or_warned_of_and_the_key_aligns(capsys):
     summary = train(nn.Linear(4, 1), {"name": squared, "align": True}, X[:, 0], run_dir="aligned")
     assert "loss.align" not in capsys.readouterr().err
     assert summary["test_loss"] == pytest.approx(squared(outputs_of("aligned"), X[TEST, :1]).item(), 1e-3, 1e-6)
+
+
+def test_the_positions_of_a_built_in_model_are_not_taken_for_its_classes():
+    tokens = torch.arange(96 * 5).view(96, 5) % 5
+    with pytest.raises(ConfigError, match=r"loss\.align"):
+        structlearn.train(model="lstm", data=(tokens, tokens), loss=nn.CrossEntropyLoss(), run_dir="r")
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,11 @@ RUNS = {
     "pruned": {"epochs": 2, "pruning": {"name": "norm", "threshold": 1.3, "strength": 0.02}},
     "sparse": {"sparsity": {"name": "random", "share": 0.5}},
     "prices": {"data": TABLE},
-    "own": {"data": TABLE, "model": {"name": "my_spectrum_net:Net"}, "loss": {"name": "torch.nn.functional:l1_loss"}},
+    "own": {
+        "data": TABLE | {"standardize_targets": True},
+        "model": {"name": "my_spectrum_net:Net"},
+        "loss": {"name": "torch.nn.functional:l1_loss"},
+    },
     "photos": {
         "data": {"name": "images", "root": "photos", "size": 32, "batch_size": 8},
         "model": {"name": "cnn", "channels": [4, 4, 4], "hidden": [8]},

@@ -113,7 +113,7 @@ def test_a_stream_continues_too(train):
 
 
 def test_a_custom_loss_takes_tokens_that_stay_in_their_file(train):
-    assert len(train("run", steps=1, loss={"name": "torch.nn:CrossEntropyLoss"})) == 4
+    assert len(train("run", steps=1, loss={"name": "torch.nn:CrossEntropyLoss", "align": True})) == 4
 
 
 def test_earlier_sets_of_defaults_keep_their_order_and_their_scored_samples():
