@@ -51,7 +51,7 @@ from structlearn.hpc.data.channels_first import move_table_channels
 from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, ImageSteps, fit_zca, load_zca
-from structlearn.hpc.data.plain_notes import byte_notes, target_scale_notes
+from structlearn.hpc.data.plain_notes import byte_notes
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedData, PriorTraining
 from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.sample_identity import with_checksums
@@ -196,8 +196,6 @@ def _pair_dataset(
         shape = tuple(inputs.shape[1:])
         if isinstance(config, InMemoryImages):
             check_padding(config, *shape[1:])
-        if is_regression and not standardize and not conversions.inputs:
-            notes += target_scale_notes(targets)
         measured = mean, std = torch.zeros(()), torch.ones(())
         scales = _scales_inputs(config, conversions, pretrained)
         if scales:

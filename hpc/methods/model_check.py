@@ -19,6 +19,9 @@ from structlearn.torch_utils.example_inputs import arguments_to_device
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import find_logits
 
+_CLASS_ADVICE: Final = (
+    ". To number the classes from 0, set data.encode_targets: true, and for quantities data.task: regression"
+)
 _LEADING_AXES: Final[Mapping[Task, tuple[str, ...]]] = {
     "classification": ("samples",),
     "sequence": ("samples", "positions"),
@@ -67,7 +70,8 @@ def check_model(config: Config, model: nn.Module, example: Batch, task: Task, ou
             raise ConfigError(
                 f"model.name: {config.model.name} returns {wrong}, but one tensor of the shape ({shape}) is "
                 f"needed; return that from its forward, alone or under `logits`, or give a loss that takes it"
-                + (". To number the classes from 0, set data.encode_targets: true" if task == "classification" else "")
+                + _CLASS_ADVICE
+                * (task == "classification")
             )
     return failed
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import asdict
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -62,6 +63,8 @@ from structlearn.hpc.task.supervised_setup import (
     batch_notes,
     constant_scores,
     loss_notes,
+    split_batch_notes,
+    target_scale_notes,
     trial_prediction,
 )
 from structlearn.hpc.task.task import Task
@@ -185,7 +188,7 @@ def build_run_model(
     task = build_task(config, data, model, call, training.regularizers, note, as_forward, user)
     # A count may be drawn at random, as that of masked tokens.
     task.typical_count = comm.all_gather(task.typical_count, "try the task")[0] if tried else None
-    about |= _agree_on_loss(task, model, loader, min(config.data.batch_size, len(dataset.train)), comm)
+    about |= _agree_on_loss(task, model, config, dataset, loader, comm, note)
     if isinstance(task, SupervisedTask):
         task = _adapt_task(task, model, plain[0], config, dataset, loader, comm, note)
         about["constant"] = constant_scores(task, config, dataset, about["constant"])
@@ -217,18 +220,31 @@ def _adapt_task(
     predicts = config.loss is not None and plain.output is None
     trial = trial_prediction(task, model, config, dataset, loader) if predicts else (plain.output, None)
     task = adapt_to_data(task, config, dataset, loader, trial, comm)
-    for text in (*batch_notes(task, dataset, loader), *loss_notes(task, config, dataset, comm.size)):
+    notes = batch_notes(task, dataset, loader), loss_notes(task, config, dataset, comm.size)
+    for text in chain(*notes, target_scale_notes(dataset, loader)):
         note(text)
     return task
 
 
-def _agree_on_loss(task: Task, model: nn.Module, loader: BatchLoader, rows: int, comm: Communicator) -> dict[str, Any]:
+def _agree_on_loss(
+    task: Task,
+    model: nn.Module,
+    config: Config,
+    dataset: DataSet,
+    loader: BatchLoader,
+    comm: Communicator,
+    note: Callable[[str], None],
+) -> dict[str, Any]:
     """Give the task what rank 0 has found out about a custom loss, and return it for the record. Collective."""
     if not isinstance(task, RowLossTask | TreeLossTask):
         return {}
+    rows = min(config.data.batch_size, len(dataset.train))
     found = find_tree_reduction(task, model, loader, rows) if isinstance(task, TreeLossTask) else task.facts
     facts = comm.all_gather(asdict(found), "hear what the loss takes")[0]
     task.facts = LossFacts(**facts)
+    if not task.facts.decomposes:
+        for text in split_batch_notes(config, comm.size, "may be no plain mean over samples"):
+            note(text)
     return {LOSS_FACTS_KEY: facts}
 
 

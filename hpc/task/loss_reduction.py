@@ -158,12 +158,18 @@ def _trial_batches(loss: Criterion, output: Tensor, targets: Tensor) -> Iterator
     """
     size = max(4, min(_TRIAL_BATCH, MAX_VALUES // 16 // output.numel()))
     count = max(1, min(-(-len(targets) // size), MAX_VALUES // 4 // (size * output.numel())))
-    order = targets.reshape(len(targets), -1).mean(1, dtype=torch.float64).argsort(stable=True)
+    order = _ordered_rows(targets).mean(1, dtype=torch.float64).argsort(stable=True)
     spread = order[torch.linspace(0, len(order) - 1, size * count).round().long()]
     generator = torch.Generator().manual_seed(seed_for(0, "probe", 1))
     for number in range(count):
         outputs = torch.empty(size, *output.shape).uniform_(0.05, 0.95, generator=generator)
         yield _run_trial(loss, outputs.to(targets.device, accumulation_dtype(output)), targets[spread[number::count]])
+
+
+def _ordered_rows(targets: Tensor) -> Tensor:
+    """Return a row of real numbers for each sample."""
+    rows = targets.reshape(len(targets), -1)
+    return rows.abs() if rows.is_complex() else rows.byte() if rows.dtype == torch.bool else rows
 
 
 def _signed_trial(loss: Criterion, trial: _Trial) -> list[_Trial]:
@@ -267,7 +273,7 @@ def trial_targets(targets: Tensor, classes: int = 0) -> Tensor:
             mark what is missing.
         classes: number of classes of a classification; each is added, since real targets may lack the rare ones.
     """
-    rows = targets.reshape(len(targets), -1)
+    rows = _ordered_rows(targets)
     count = max(8, min(TRIAL_SAMPLES, MAX_VALUES // rows.shape[1]))
     even = torch.linspace(0, len(rows) - 1, min(count, len(rows)), dtype=torch.float64).long().to(rows.device)
     extremes = torch.stack([rows.amin(1).argmin(), rows.amax(1).argmax()])

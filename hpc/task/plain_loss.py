@@ -1,7 +1,7 @@
 """Tasks whose custom loss gets the model's output and the batch's targets untouched, as in a plain loop."""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.task.custom_loss import CustomLoss
+from structlearn.hpc.task.joined_batches import LossArguments, join_batches
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import BatchReduction, Observer, Task
@@ -38,6 +39,7 @@ class LossFacts:
         takes_rows: whether output and targets are one tensor each, with a row for each sample.
         is_sum: if they are not, whether the loss is a sum over the samples.
         decomposes: if they are not, whether the losses of a batch's pieces give that of the whole.
+        joins: if they are not, whether the loss can be computed on the joined outputs and targets of several batches.
     """
 
     scored_as: TaskKind = "custom"
@@ -47,6 +49,7 @@ class LossFacts:
     takes_rows: bool = True
     is_sum: bool = False
     decomposes: bool = True
+    joins: bool = False
 
     def align(self, kind: TargetKind, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         """Return outputs and targets as the scores of a kind take them. A target that is no class is ignored."""
@@ -83,6 +86,12 @@ class RowLossTask(SupervisedTask):
     def predicts_targets(self) -> bool:
         """Whether outputs are predictions."""
         return self.kind != "custom" and super().predicts_targets
+
+    def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
+        """Return outputs and targets. A lone sample gets back the axis that a model's `squeeze()` has removed."""
+        outputs, targets = super().predict(model, batch)
+        is_squeezed = targets is not None and len(targets) == 1 and outputs.shape[:1] != (1,)
+        return outputs[None] if is_squeezed else outputs, targets
 
     def as_scored(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         """Return outputs and targets in the forms of the kind."""
@@ -150,17 +159,23 @@ class TreeLossTask(Task):
     def score_sums(self, model: ForwardFn, batches: Iterable[Batch], observe: Observer | None = None) -> Tensor:
         """Return [the sum of the losses, the number of samples, the three counts of the kind]."""
         sums = torch.zeros(5, dtype=torch.float64, device=self.device)
-        for batch in batches:
-            output, samples = self.forward(model, batch), count_samples(batch)
-            outputs, targets = self._predictions(output, batch)
-            if self.kind != "custom":
-                sums[2:] += self.target_kind.counts(outputs, targets, top5=self.has_top5)
-            if observe is not None:
-                observe(outputs, targets)
-            loss = self.loss(output, split_batch(batch)[1]).double()  # last, because it may modify its arguments
+
+        def scored() -> Iterator[LossArguments]:
+            for batch in batches:
+                output = self.forward(model, batch)
+                outputs, targets = self._predictions(output, batch)
+                if self.kind != "custom":
+                    sums[2:] += self.target_kind.counts(outputs, targets, top5=self.has_top5)
+                if observe is not None:
+                    observe(outputs, targets)
+                yield LossArguments(output, split_batch(batch)[1], count_samples(batch))
+                del output, outputs  # or they would take memory beside those of the next batch
+
+        for output, targets, samples in join_batches(scored()) if self.facts.joins else scored():
+            loss = self.loss(output, targets).double()  # last, because it may modify its arguments
             sums[0] += loss if self.facts.is_sum else loss * samples
             sums[1] += samples
-            del output, outputs  # or they would take memory beside those of the next batch
+            del output
         return sums
 
     def score_from_sums(self, sums: Sequence[float]) -> Score:

@@ -1,5 +1,6 @@
 """Try a custom loss on a real batch, and find out what is certain about it and about the model's outputs."""
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -8,36 +9,28 @@ from typing import Any, Final
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data import BatchLoader
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import CustomLoss
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
+from structlearn.hpc.task.output_meaning import DISTANCES, find_output_meaning, meaning_notes
 from structlearn.hpc.task.plain_loss import LossFacts, TreeLossTask
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, describe_tree, split_batch
 from structlearn.tasks.objective import CLASSES_SECOND
-from structlearn.tasks.target_kinds import TARGET_KINDS
-from structlearn.torch_utils.model_outputs import find_logits
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
-_OF_LOGITS: Final = (nn.BCEWithLogitsLoss, functional.binary_cross_entropy_with_logits)
-_OF_PROBABILITIES: Final = (nn.BCELoss, functional.binary_cross_entropy)
-_DISTANCES: Final = (
-    *(nn.MSELoss, nn.L1Loss, nn.SmoothL1Loss, nn.HuberLoss),
-    *(functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss),
-)
 _TRIAL_SAMPLES: Final = 8
 _EXACT: Final = 1e-4
 """The relative difference up to which two losses are the same."""
 _MAX_NOISE: Final = 0.1
 """By this share, a sum may miss twice its value on a doubled batch, since a model may draw random numbers."""
+_WHITE: Final = 255
 _ALIGN_ADVICE: Final = "give both the same shape, or set loss.align: true"
 
 
@@ -75,31 +68,19 @@ def inspect_loss(
             for text in (*_check_broadcasting(loss, output, targets), *_check_class_axis(config, task, loss, output)):
                 notify(text)
         loss(*(output.clone(), targets.clone()) if are_tensors else (output, targets))
-    is_regression = task.kind == "regression" and not _is_task_guessed(config, task)
-    facts = _facts_of_torch_loss(loss, output, targets, is_regression=is_regression) if are_tensors else None
-    if facts is None:
-        facts = _declared_facts(config, task, output, targets)
-        if facts.scored_as == "custom" and _is_task_guessed(config, task) and _fitting_width(task, output, targets):
-            meaning = "predictions" if task.kind == "regression" else "logits"
-            notify(
-                f"loss.name: what the outputs mean under {loss.name} is not known, so the run reports only this loss; "
-                f"if they are {meaning}, set data.task: {task.kind} for their scores"
-            )
-        if facts.scored_as == "multilabel" and _look_like_probabilities(output):
-            notify(
-                "warning: loss: the model's outputs look like probabilities, but the scores of data.task: multilabel "
-                "take logits; take torch.nn:BCELoss, or return logits"
-            )
+    facts = find_output_meaning(config, task, loss, output, targets)
+    for text in (*meaning_notes(config, task, facts, output, targets), *_mask_notes(config, task, facts, targets)):
+        notify(text)
     takes_rows = are_tensors and output.dim() > 0 and targets.dim() > 0 and len(output) == len(targets)
     return replace(facts, takes_rows=takes_rows)
 
 
 def _check_broadcasting(loss: CustomLoss, outputs: Tensor, targets: Tensor) -> Iterator[str]:
-    """Refuse torch's distances on unequal shapes. Yield a warning if another loss seems to compare all pairs."""
+    """Refuse torch's distances on unequal numbers of axes. Warn if another loss seems to compare all pairs."""
     shapes = f"outputs of the shape {tuple(outputs.shape)} with targets of {tuple(targets.shape)}"
-    if outputs.shape == targets.shape:
+    if outputs.dim() in {0, targets.dim()}:
         return
-    if loss.definition in _DISTANCES:
+    if loss.definition in DISTANCES:
         raise ConfigError(f"loss.name: {loss.name} would broadcast {shapes}; {_ALIGN_ADVICE}")
     if outputs.squeeze().shape != targets.squeeze().shape or len(targets.unique()) < 2:
         return
@@ -126,57 +107,14 @@ def _check_class_axis(config: Config, task: SupervisedTask, loss: CustomLoss, ou
     yield f"warning: {text}"
 
 
-def _facts_of_torch_loss(
-    loss: CustomLoss, outputs: Tensor, targets: Tensor, *, is_regression: bool
-) -> LossFacts | None:
-    """Return what outputs mean under one of torch's losses; None under any other, or if a declared task differs."""
-    width = outputs.shape[-1] if outputs.dim() > 1 else 1
-    if loss.definition in _DISTANCES:
-        return LossFacts("regression", width)
-    is_binary = loss.definition in (*_OF_LOGITS, *_OF_PROBABILITIES)
-    if is_binary and is_regression:
-        return None
-    are_labels = is_binary and ((targets == 0) | (targets == 1) | (targets == IGNORE_INDEX)).all()
-    if are_labels:  # and not the gray pixels of an autoencoder
-        return LossFacts("multilabel", width, are_probabilities=loss.definition in _OF_PROBABILITIES)
-    if loss.definition in CLASSES_SECOND and outputs.dim() > 1:
-        options = getattr(loss.function, "keywords", vars(loss.function))
-        ignored = options.get("ignore_index", IGNORE_INDEX)
-        return LossFacts("classification" if outputs.dim() == 2 else "segmentation", outputs.shape[1], False, ignored)
-    return LossFacts() if is_binary else None
-
-
-def _declared_facts(config: Config, task: SupervisedTask, output: Any, targets: Any) -> LossFacts:
-    """Return the task of the data, if it is a fact or is asked for, and the outputs have its shape."""
-    is_asked = config.monitor is not None and config.monitor.score != "loss"
-    width = _fitting_width(task, output, targets)
-    if not width or (_is_task_guessed(config, task) and not is_asked):
-        return LossFacts()
-    # More outputs than the classes of a file are an embedding, unless they round up a vocabulary.
-    may_have_more = isinstance(config.data, CustomData) or task.kind == "sequence" or is_asked
-    if task.target_kind.has_classes and (width < max(2, task.outputs) or (width > task.outputs and not may_have_more)):
-        return LossFacts()
-    return LossFacts(task.kind, width)
-
-
-def _is_task_guessed(config: Config, task: SupervisedTask) -> bool:
-    return isinstance(config.data, CustomData) and config.data.task == "auto" and task.deviation is None
-
-
-def _fitting_width(task: SupervisedTask, output: Any, targets: Any) -> int:
-    """Return the number of classes or targets, if the outputs have the shape that the task's kind needs; else 0."""
-    logits, kind = find_logits(output), TARGET_KINDS.get(task.kind)
-    if kind is None or logits is None or not isinstance(targets, Tensor):
-        return 0
-    logits, targets = kind.align(task.call.shift_logits(logits), task.call.shift_targets(targets))
-    has_soft_labels = kind.has_classes and targets.shape == logits.shape and targets.is_floating_point()
-    fits = logits.dim() >= 2 and (kind.fits(logits, targets) or has_soft_labels)
-    return logits.shape[kind.class_axis] if fits else 0
-
-
-def _look_like_probabilities(output: Any) -> bool:
-    logits = find_logits(output)
-    return logits is not None and logits.numel() >= _TRIAL_SAMPLES and bool(((logits > 0) & (logits < 1)).all())
+def _mask_notes(config: Config, task: SupervisedTask, facts: LossFacts, targets: Any) -> Iterator[str]:
+    """Yield a warning if masks have the value that stands for white or for void, and the loss may not expect it."""
+    are_given = task.kind == "segmentation" and not getattr(config.data, "convert_targets", True)
+    if are_given and facts.ignored_class != _WHITE and isinstance(targets, Tensor) and (targets == _WHITE).any():
+        yield (
+            f"warning: data: the loss gets the value {_WHITE} of the masks as it is; data.convert_targets: true makes "
+            f"it 1 beside 0 alone, and else {IGNORE_INDEX}"
+        )
 
 
 def find_tree_reduction(task: TreeLossTask, model: nn.Module, loader: BatchLoader, samples: int) -> LossFacts:
@@ -190,18 +128,21 @@ def find_tree_reduction(task: TreeLossTask, model: nn.Module, loader: BatchLoade
     """
     count = max(1, min(_TRIAL_SAMPLES, samples // 2))
     rows, cut = np.arange(count), max(1, count // 3)
+    pieces = rows[:cut], rows[cut:]
 
-    def losses_of(*batches: np.ndarray) -> list[float]:
+    def loss_of(*batches: np.ndarray, joins: bool = False) -> float:
+        """Return the sum of the plain values of the loss."""
+        summing = replace(task, facts=replace(task.facts, is_sum=True, joins=joins))
         with trial_pass(model), evaluating(model), preserve_loss_state(task.criterion, task.device), task.scoring():
-            return [float(task.score_sums(model, [batch])[0]) for batch in loader.indexed_batches(batches)]
+            return float(summing.score_sums(model, loader.indexed_batches(batches))[0])
 
-    facts = replace(task.facts, is_sum=False, decomposes=False)
-    task = replace(task, facts=replace(facts, is_sum=True))  # so that its sums are the plain values
+    facts = replace(task.facts, is_sum=False, decomposes=False, joins=False)
     with suppress(RunError, RuntimeError):  # the model may need batches of one size
-        whole, doubled = losses_of(rows, np.tile(rows, 2))
-        facts = replace(facts, is_sum=abs(doubled - 2 * whole) < _MAX_NOISE * abs(whole))
-        if count > 1:
-            first, second = losses_of(rows[:cut], rows[cut:])
-            joined = first + second if facts.is_sum else (cut * first + (count - cut) * second) / count
-            facts = replace(facts, decomposes=abs(joined - whole) <= _EXACT * abs(whole))
+        whole = loss_of(rows)
+        facts = replace(facts, is_sum=abs(loss_of(np.tile(rows, 2)) - 2 * whole) < _MAX_NOISE * abs(whole))
+        first, second = map(loss_of, pieces) if count > 1 else (math.nan, math.nan)
+        combined = first + second if facts.is_sum else (cut * first + (count - cut) * second) / count
+        facts = replace(facts, decomposes=math.isclose(combined, whole, rel_tol=_EXACT))
+        if count > 1 and not facts.is_sum:  # also if it seems to decompose: the samples may have had equal weights
+            facts = replace(facts, joins=math.isclose(loss_of(*pieces, joins=True), whole, rel_tol=_EXACT))
     return facts

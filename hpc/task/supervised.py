@@ -176,6 +176,7 @@ class SupervisedTask(Task):
             given: the targets before regularizers changed them.
         """
         soft = self.target_kind.has_classes and targets.is_floating_point()
+        soft &= self.kind != "custom" or self.soft_reduction is not None  # its targets may be any numbers
         reduction = self.soft_reduction if soft else self.reduction
         if reduction is not None and reduction.reference is not None and self.criterion is not None:
             with self.scoring():  # this further call must not count as a step of the loss

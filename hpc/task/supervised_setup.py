@@ -32,8 +32,8 @@ _MAX_SAMPLES_READ: Final = 128
 """Number of samples to read for their targets, if targets are not in memory."""
 _CONSTANT_VALUES: Final = 1 << 20
 """Maximum number of output values on which the best constant prediction is fitted."""
-_LARGE_TARGET_FACTOR: Final = 100.0
-"""Magnitude of unstandardized targets above which a run warns about them."""
+_FAR_FROM_ONE: Final = 10.0
+"""By this factor, the size of targets may differ from 1, and their mean may exceed their deviation, without a note."""
 
 
 def adapt_to_data(
@@ -176,7 +176,6 @@ def loss_notes(task: SupervisedTask, config: Config, dataset: DataSet, ranks: in
         yield f"data: targets of {IGNORE_INDEX} (padding, or no label) are ignored in {ignoring}"
     if config.loss is None or found is None:
         yield from _multi_label_note(dataset)
-        yield from _large_target_note("the loss", dataset)
         return
     name = f"loss.name: {config.loss.name}"
     if found.uses_unlabelled:
@@ -189,28 +188,40 @@ def loss_notes(task: SupervisedTask, config: Config, dataset: DataSet, ranks: in
             f"{name} gets standardized targets (mean 0, standard deviation 1), and its values are in these units; if "
             f"it needs the targets as given, start a run with data.standardize_targets: false"
         )
-    yield from _large_target_note(name, dataset)
+    if found.kind in {"joint", "unknown"}:
+        why = "is no mean or sum over samples" if found.kind == "joint" else "may be no plain mean over samples"
+        yield from split_batch_notes(config, ranks, why)
+
+
+def split_batch_notes(config: Config, ranks: int, why: str) -> Iterator[str]:
+    """Yield a sentence if steps are made of several batches, although the loss, for this reason, needs a whole one."""
     splits = [f"accumulate: {config.accumulate}"] * (config.accumulate > 1)
     splits += [f"{ranks} ranks"] * (ranks > 1 and config.exchange.is_replicated)
-    if splits and found.kind in {"joint", "unknown"}:
-        why = "is no mean or sum over samples" if found.kind == "joint" else "may be no plain mean over samples"
+    if splits and config.loss is not None:
         yield (
-            f"{name} {why}: with {' and '.join(splits)}, a step averages the loss over batches of "
-            f"{config.data.batch_size}, which differs from the loss of one large batch; for that, raise "
+            f"loss.name: {config.loss.name} {why}: with {' and '.join(splits)}, a step averages the loss over batches "
+            f"of {config.data.batch_size}, which differs from the loss of one large batch; for that, raise "
             f"data.batch_size on a single rank with accumulate: 1"
         )
 
 
-def _large_target_note(name: str, dataset: DataSet) -> Iterator[str]:
-    """Yield a sentence if a regression's targets are far larger than the outputs of a new model."""
-    targets = dataset.train.known_targets() if dataset.task == "regression" and dataset.scaler is None else None
-    if targets is None:
+def target_scale_notes(dataset: DataSet, loader: BatchLoader) -> Iterator[str]:
+    """Yield a sentence if a regression's targets are not standardized, and are far from the outputs of a new model."""
+    if dataset.task != "regression" or dataset.scaler is not None:
         return
-    typical = float(trial_targets(targets).double().abs().nanmedian())
-    if typical > _LARGE_TARGET_FACTOR:
+    targets = dataset.train.known_targets()
+    targets = split_batch(loader.first_batch())[1] if targets is None else trial_targets(targets)
+    if not isinstance(targets, Tensor) or not targets.is_floating_point() or len(targets) < 2:
+        return
+    columns = targets.double().reshape(-1, targets.shape[-1] if targets.dim() == 2 else 1)
+    std, mean = torch.std_mean(columns, 0)
+    size = columns.square().mean(0).sqrt()
+    is_far = (size > _FAR_FROM_ONE) | (size < 1 / _FAR_FROM_ONE) | (mean.abs() > _FAR_FROM_ONE * std)
+    if (is_far := is_far & (std > 0)).any():
         yield (
-            f"{name} gets the targets as given, of a size near {typical:.3g}; if training is slow or diverges, and "
-            f"model and loss allow it, set data.standardize_targets: true"
+            f"data: the targets are learned as they are, with the mean {float(mean[is_far][0]):.3g} and the deviation "
+            f"{float(std[is_far][0]):.3g}; if model and loss allow it, data.standardize_targets: true may learn far "
+            f"better"
         )
 
 

@@ -73,7 +73,8 @@ class Loss(CustomSection):
     by an accuracy or by RMSE and R², only where it is certain what they mean:
 
     - under torch's cross-entropy, NLL, binary cross-entropy, MSE, L1, smooth L1 and Huber losses;
-    - for the task that `data.task` or the kind of data states, if the outputs have its shape;
+    - for classes, if the loss's gradient on a trial batch raises each target's output more than any other;
+    - for the task that `data.task` states for custom data, or for a table's regression, if the outputs have its shape;
     - if `metrics` or `monitor` asks for such a score.
 
     A class that the loss ignores (`ignore_index`) is left out of the accuracy, too.
@@ -86,8 +87,9 @@ class Loss(CustomSection):
     - **Any other loss** (Dice, RMSE, contrastive) is averaged over the batches of a step, with a warning. Evaluation
       computes it on all samples at once, on every rank. Beyond 16,384 samples (4,096 for a loss of pairs) or 2^24
       values in a tensor, it takes the mean over groups of that size.
-    - **A loss of several outputs** counts as a sum if it doubles with the batch, and else as a mean over the samples.
-      If it is neither, every rank scores all batches.
+    - **A loss of several outputs or targets** counts as a sum if it doubles with the batch. Otherwise a step averages
+      it over its batches. Evaluation computes it on up to 4,096 samples at once, if all its arguments have a
+      row for each sample; else it takes the mean over the batches, by their samples.
     """
 
     align: Flag = False

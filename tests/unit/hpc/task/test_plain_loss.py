@@ -19,6 +19,11 @@ LABELS = (X[:, 0] > 0).float()
 TEST = slice(64, None)
 
 
+class Squeezing(nn.Linear):
+    def forward(self, x):
+        return super().forward(x).squeeze()
+
+
 @pytest.fixture(autouse=True)
 def _folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -27,6 +32,23 @@ def _folder(tmp_path, monkeypatch):
 def focal(outputs, targets):
     right = outputs.log_softmax(1).gather(1, targets[:, None])
     return (-right * (1 - right.exp()) ** 2).mean()
+
+
+def of_distances(outputs, targets):
+    return focal(-outputs, targets)
+
+
+def of_positive(outputs, targets):
+    return (outputs - targets)[targets > 0].square().mean()
+
+
+def masked(outputs, targets):
+    values, mask = targets
+    return ((outputs - values).square() * mask).sum() / mask.sum()
+
+
+def of_flags(outputs, targets):
+    return functional.binary_cross_entropy_with_logits(outputs, targets.float())
 
 
 def squared(outputs, targets):
@@ -63,17 +85,20 @@ def accuracy(right):
 
 
 def test_outputs_under_an_unknown_loss_get_no_accuracy_and_are_predicted_as_they_are():
-    summary = train(nn.Linear(4, 3), focal, CLASSES)
+    summary = train(nn.Linear(4, 3), of_distances, CLASSES)
     assert summary.get("test_accuracy") is None
-    assert summary["test_loss"] == pytest.approx(focal(outputs_of(), CLASSES[TEST]).item(), 1e-5)
+    assert summary["test_loss"] == pytest.approx(of_distances(outputs_of(), CLASSES[TEST]).item(), 1e-5)
     torch.testing.assert_close(torch.from_numpy(structlearn.predict("r")["prediction"]), outputs_of())
     with pytest.raises(ConfigError, match=r"data\.task"):
         structlearn.predict(["r", shutil.copytree("r", "copy")])
 
 
-@pytest.mark.parametrize("keys", [{"data": {"task": "classification"}}, {"monitor": "valid_accuracy"}])
-def test_an_accuracy_appears_where_it_is_asked_for(keys):
-    summary = train(nn.Linear(4, 3), focal, CLASSES, **keys)
+@pytest.mark.parametrize(
+    ("loss", "keys"),
+    [(focal, {}), (of_distances, {"data": {"task": "classification"}}), (of_distances, {"monitor": "valid_accuracy"})],
+)
+def test_an_accuracy_appears_where_it_is_certain_or_asked_for(loss, keys):
+    summary = train(nn.Linear(4, 3), loss, CLASSES, **keys)
     assert summary["test_accuracy"] == accuracy(outputs_of().argmax(1) == CLASSES[TEST])
     assert structlearn.predict("r")["class"].tolist() == list(map(str, outputs_of().argmax(1).tolist()))
 
@@ -105,6 +130,42 @@ def test_several_outputs_reach_the_loss_also_in_evaluate():
     expected = pytest.approx(with_auxiliary(outputs_of(), CLASSES[TEST]).item(), 1e-5)
     assert summary["test_loss"] == expected
     assert structlearn.evaluate("r")["test_loss"] == expected
+
+
+def test_a_masked_mean_of_numbers_does_not_depend_on_the_batches():
+    model = nn.Linear(4, 4)
+    train(model, of_positive, X, run_dir="whole", batch_size=48, answer="last")
+    summary = train(model, of_positive, X, batch_size=4, accumulate=12, answer="last", evaluation={"batch_size": 5})
+    torch.testing.assert_close(outputs_of(), outputs_of("whole"))
+    assert summary["test_loss"] == pytest.approx(of_positive(outputs_of(), X[TEST]).item(), 1e-4)
+
+
+def test_a_masked_mean_of_several_targets_is_scored_on_the_whole_split():
+    targets = X.flip(1), (X > -0.5).float()
+    samples = [(row, (values, mask)) for row, values, mask in zip(X, *targets, strict=True)]
+    data = {"name": {"train": samples[:48], "valid": samples[48:64], "test": samples[TEST]}}
+    summary = train(nn.Linear(4, 4), masked, X, data=data, evaluation={"batch_size": 5})
+    assert summary["test_loss"] == pytest.approx(masked(outputs_of(), [each[TEST] for each in targets]).item(), 1e-5)
+
+
+@pytest.mark.parametrize("batch_size", [1, 16])
+@pytest.mark.filterwarnings("ignore:Using a target size")
+def test_a_model_may_squeeze_a_lone_sample(batch_size):
+    keys = {"batch_size": batch_size, "evaluation": {"batch_size": 31}, "optimizer": {"name": "sgd", "lr": 0.01}}
+    summary = train(Squeezing(4, 1), nn.MSELoss(), X[:, 0], **keys)
+    assert summary["test_loss"] == pytest.approx(squared(outputs_of(), X[TEST, 0]).item(), 1e-3)
+
+
+def test_targets_may_be_bool():
+    summary = train(nn.Linear(4, 4), of_flags, X > 0)
+    assert summary["test_loss"] == pytest.approx(of_flags(outputs_of(), X[TEST] > 0).item(), 1e-5)
+
+
+@pytest.mark.parametrize("loss", [None, nn.MSELoss()])
+@pytest.mark.parametrize(("scale", "shift"), [(1, 0), (0.01, 7), (0.001, 0), (100, 0)])
+def test_targets_far_from_a_new_models_outputs_name_their_key(loss, scale, shift, capsys):
+    train(nn.Linear(4, 1), loss, shift + scale * X[:, :1], epochs=1)
+    assert ("data.standardize_targets" in capsys.readouterr().err) == (scale != 1)
 
 
 def test_broadcasting_is_refused_or_warned_of_and_the_key_aligns(capsys):
