@@ -1,12 +1,15 @@
 """Distributed evaluation: every rank scores its shard of the samples, and the sums are all-reduced."""
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import numpy as np
 import torch
+from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.data import BatchLoader
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.recurrent_state import RecurrentState
@@ -14,6 +17,8 @@ from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.task import Task
 from structlearn.tasks.batch_tree import Batch
 from structlearn.tasks.model_call import ForwardFn
+from structlearn.torch_utils.restore_state import preserve_values
+from structlearn.torch_utils.undo_writes import is_ordinary
 
 
 def evaluate_model(
@@ -49,7 +54,7 @@ def evaluate_model(
     if group is not None and group.size > 1:
         ignore = None if observe is None else lambda *_: None  # for an observer, a custom task calls the model again
         batches = _in_lockstep(batches, group, lambda: task.score_sums(model, [dummy()], ignore))
-    with torch.no_grad(), task.scoring():
+    with torch.no_grad(), task.scoring(), _using_buffers_of_rank_0(task.user_object, comm):
         total = task.score_sums(RecurrentState(model).wrap(model), batches, observe).cpu()
     if is_duplicate:
         total.zero_()
@@ -71,3 +76,17 @@ def _in_lockstep(batches: Iterable[Batch], group: Communicator, score_dummy: Cal
         yield batch
     while group.start_max(0, label).wait():
         score_dummy()
+
+
+@contextmanager
+def _using_buffers_of_rank_0(user: object, comm: Communicator) -> Iterator[None]:
+    """Let a loss module score with the buffers that a run keeps. Each rank trains with its own. Collective."""
+    buffers = []
+    if comm.size > 1 and isinstance(user, nn.Module):
+        own = [buffer for buffer in user.buffers() if is_ordinary(buffer) and buffer.numel()]
+        shapes = comm.all_gather([list(buffer.shape) for buffer in own], "compare the buffers of the loss")
+        buffers = own if shapes.count(shapes[0]) == comm.size else []
+    with preserve_values(buffers):
+        for buffer in buffers:
+            buffer.copy_(RankProcesses(comm, "hear the buffers of the loss").broadcast(buffer))
+        yield

@@ -30,7 +30,7 @@ def join_batches(batches: Iterable[LossArguments]) -> Iterator[LossArguments]:
         if held and (samples > _MAX_SAMPLES or values > MAX_VALUES or not _can_join(held[0], batch)):
             yield _join(held)
             held = []
-        held.append(LossArguments(*map_tensors(torch.clone, batch[:2]), batch.samples))  # a model may reuse its memory
+        held.append(map_tensors(torch.clone, batch))  # a model may reuse its memory
     if held:
         yield _join(held)
 

@@ -1,6 +1,7 @@
 """The reference: the textbook loop, alone or under DistributedDataParallel. It must not import structlearn."""
 
 from copy import deepcopy
+from functools import partial
 
 import torch
 from torch import distributed, nn
@@ -11,14 +12,14 @@ SGD_OPTIONS = {"lr": 0.05, "momentum": 0.8}
 
 
 class ModelWithLoss(nn.Module):
-    """One module, so that modes, the optimizer and DDP reach a loss module, too."""
+    """One module, so that modes, the optimizer and DDP reach the parameters of a loss, too."""
 
     def __init__(self, program):
         super().__init__()
         self.model, self.loss = program.model, program.build_loss()
 
-    def forward(self, batch):
-        outputs = call_model(self.model, batch)
+    def forward(self, batch, model=None):
+        outputs = call_model(model or self.model, batch)
         return outputs["loss"] if self.loss is None else self.loss(outputs, batch[1])
 
 
@@ -39,7 +40,13 @@ def train_plainly(program, order):
         order: ``order[epoch][step]`` lists this rank's batches, each as its rows. Their gradients are averaged.
     """
     module, dataset = ModelWithLoss(program), program.data["train"]
-    wrapped = DistributedDataParallel(module) if distributed.is_initialized() else module
+    is_distributed = distributed.is_initialized()
+    has_loss_parameters = len([*module.parameters()]) > len([*module.model.parameters()])
+    wrapped = module
+    if is_distributed and has_loss_parameters:
+        wrapped = DistributedDataParallel(module)
+    elif is_distributed:  # as usual, DDP gets the model alone, so the buffers of a loss stay on their rank
+        wrapped = partial(module, model=DistributedDataParallel(module.model))
     optimizer = torch.optim.SGD(module.parameters(), **SGD_OPTIONS)
     history = []
     for epoch, steps in enumerate(order):
@@ -51,7 +58,7 @@ def train_plainly(program, order):
             for rows in batches:
                 (wrapped(default_collate([dataset[row] for row in rows])) / len(batches)).backward()
             optimizer.step()
-            if distributed.is_initialized():
+            if is_distributed:
                 _average_running_statistics(module)
         history.append(_evaluate(module, program))
     return history

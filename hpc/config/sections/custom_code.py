@@ -67,7 +67,8 @@ class Loss(CustomSection):
     or a dict's `labels`. Only regularizers and augmentations that change labels turn these into class probabilities.
     Tables, images and texts have class numbers as targets, and a table's numbers have the shape (samples, targets). A
     loss that is an `nn.Module` is in evaluation mode while it scores, and has its state in the checkpoint. Its
-    parameters are trained with the model's.
+    parameters are trained with the model's. Each rank trains with its own buffers of the loss, and scores with those of
+    rank 0.
 
     Its value on the validation samples selects the epoch, unless you give a `monitor`. The run scores the outputs too,
     by an accuracy or by RMSE and R², only where it is certain what they mean:

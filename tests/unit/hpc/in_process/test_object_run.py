@@ -225,7 +225,7 @@ def test_it_works_off_the_main_thread():
 
 
 def test_a_regression_predicts_in_the_targets_units_also_when_trained_further():
-    summary = train(model=Net(outputs=1), data=splits(PRICES))
+    summary = train(model=Net(outputs=1), data={"name": splits(PRICES), "standardize_targets": True})
     model = structlearn.load("r")
     assert functional.mse_loss(model(X[160:]), PRICES[160:]).item() == pytest.approx(summary["test_loss"], 1e-3)
     for given in (model, Net(outputs=1)):

@@ -239,9 +239,10 @@ def test_torch_gets_class_weights_as_a_tensor_and_the_positions_of_a_sequence_as
     ("loss", "standardized"),
     [(None, True), ("torch.nn:L1Loss", True), ("torch.nn:HuberLoss", False), ("mine:poisson", False)],
 )
-def test_targets_are_standardized_only_for_losses_that_mean_the_same_then(loss, standardized):
+def test_targets_are_standardized_for_the_built_in_loss_and_in_set_15_for_its_like(loss, standardized):
     values = {"data": {"name": "mine:load"}, "loss": loss and {"name": loss}}
-    assert resolve_with_sgd(values).data.standardize_targets is standardized
+    assert resolve_with_sgd(values).data.standardize_targets is (loss is None)
+    assert resolve_with_sgd(values, defaults_version=15).data.standardize_targets is standardized
     begun = resolve_with_sgd(values | {"data": {"name": "mine:load", "standardize_targets": True}}, defaults_version=4)
     assert resolve_for_resume(values, begun) == begun
 

@@ -51,7 +51,11 @@ CASES = {
     "masked": ({"data": TEXTS, "model": {"name": "tasks:Bigram", "shift": False}}, next_token_loss),
     "logits": ({"data": TEXTS, "model": {"name": "tasks:Tagger"}}, tag_loss),
     "custom loss": (
-        {"data": TEXTS, "model": {"name": "tasks:Bigram"}, "loss": {"name": "torch.nn:CrossEntropyLoss"}},
+        {
+            "data": TEXTS,
+            "model": {"name": "tasks:Bigram"},
+            "loss": {"name": "torch.nn:CrossEntropyLoss", "align": True},
+        },
         next_token_loss,
     ),
     "task": ({"data": TEXTS, "model": {"name": "tasks:Bigram"}, "task": {"name": "tasks:NextToken"}}, next_token_loss),
