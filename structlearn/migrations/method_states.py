@@ -16,7 +16,7 @@ def upgrade_alrao_state(state: Mapping[str, Any], clip_units: float | None) -> t
     """
     groups, warning = [], ""
     for saved in state["param_groups"]:
-        group = {"clip_units": clip_units, **saved}
+        group = {**saved, "clip_units": saved.get("clip_units", clip_units)}  # in the order of a whole run
         has_present_cap = group.pop(ALRAO_MARK, False)
         if group["clip_units"] is not None and not has_present_cap:
             warning = (
