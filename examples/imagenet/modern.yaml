@@ -15,6 +15,7 @@ data:
 model: {name: "timm:create_model", model_name: resnet50, num_classes: 1000}
 loss: {name: "timm.loss:BinaryCrossEntropy", smoothing: 0.0, target_threshold: 0.2}
 optimizer: {name: "timm.optim:Lamb", lr: 8.0e-3, weight_decay: 0.02, decay: weights}
+monitor: valid_accuracy
 schedule: {name: cosine, warmup_fraction: 0.05}
 compute: {device: cuda, precision: bfloat16, channels_last: true, cudnn_benchmark: true}
 resources: {nodes: 2, ranks: 8, gpus_per_rank: 1, timeout_min: 240}
