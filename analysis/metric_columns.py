@@ -82,7 +82,8 @@ def monitored(runs: "pd.DataFrame") -> Ranking | None:
     names = set(runs.get(MONITOR, ())) - {""}
     if len(names) != 1 or (column := names.pop()) not in runs:
         return None
-    if column == "valid_loss" and len(runs.filter(regex=r"^config\.loss(\.|$)").map(str).drop_duplicates()) > 1:
+    loss_keys = runs.filter(regex=r"^config\.loss(\.|$)")
+    if column == "valid_loss" and len(set(map(str, loss_keys.to_numpy().tolist()))) > 1:
         return None
     lacking = (runs[MONITOR] == "") & runs["valid_loss"].notna() & runs[column].isna()
     return None if lacking.any() else Ranking(column, higher_is_better(runs, column))

@@ -71,3 +71,6 @@ def test_runs_that_each_follow_their_own_loss_are_ranked_by_a_common_score(tmp_p
         write_run(tmp_path / str(smoothing), config=config, columns=columns, monitor="valid_loss", answer_epoch=2)
     assert tables.best_setting(tables.group_table(load(tmp_path).runs))[1] == "valid_accuracy"
     assert tables.best_setting(tables.group_table(load(tmp_path / "0.1").runs))[1] == "valid_loss"
+    for seed in range(2):
+        write_run(tmp_path / "built-in" / str(seed), config=config_of(seed=seed), monitor="valid_loss")
+    assert tables.best_setting(tables.group_table(load(tmp_path / "built-in").runs))[1] == "valid_loss"

@@ -19,7 +19,7 @@ from structlearn.hpc.config.identity import compute_run_id, identity_differences
 from structlearn.hpc.config.loading import config_to_dict, config_to_yaml, validate_config
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.config.sections.data_common import MeanStd
+from structlearn.hpc.config.sections.data_common import MeanStd, TextEncoding
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.budget import budget
@@ -39,6 +39,7 @@ SIZES = {
     LatencySize: ("2ms", "500 us"),
     AnySize: ("20M", "2ms"),
 }
+ENCODINGS = ("utf-8", "cp1252", "utf-16")
 PRIORS = (
     "gaussian",
     "laplace",
@@ -52,8 +53,8 @@ def values_of(hint: Any, limits: tuple[Any, ...] = ()) -> st.SearchStrategy[Any]
     origin, inner = get_origin(hint), get_args(hint)
     if hint in list(SIZES):
         made = st.floats(1e-9, 1) | st.sampled_from(SIZES[hint])
-    elif hint == PriorOption:
-        made = st.sampled_from(PRIORS)
+    elif hint in [PriorOption, TextEncoding]:
+        made = st.sampled_from(PRIORS if hint == PriorOption else ENCODINGS)
     elif origin is Annotated:
         made = values_of(inner[0], (*limits, *inner[1:]))
     elif origin is Literal:

@@ -209,7 +209,7 @@ def test_each_run_of_a_sweep_is_scored_with_its_own_code():
     levels = [1, 20, 300]
     for seeds, level in enumerate(levels, 1):
         Path("later_code.py").write_text(loss.format(level) + (METRIC if level == levels[-1] else ""))
-        submit(SHORT, epochs=1, loss={"name": "later_code:level"}, sweep={"seeds": seeds})
+        submit(SHORT, epochs=1, loss={"name": "later_code:level"}, monitor="valid_accuracy", sweep={"seeds": seeds})
     assert evaluate("--metrics", HITS, "--data.name", "digits") == 0
     runs = analysis.load("runs").runs.sort_values("config.seed")
     assert runs["test_loss_on_digits"].tolist() == levels
