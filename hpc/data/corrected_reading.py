@@ -18,7 +18,7 @@ CORRECTED_READING: Final = (
 )
 """What it says. This follows the word "structlearn"."""
 _TOLERANCE: Final = 0.25
-"""By how many standard deviations a mean or a deviation may move, as it does if some samples are left out."""
+"""The standard deviations by which a mean or a deviation may move, as it does if some samples are left out."""
 _TABLE_ADVICE: Final = (
     ". If the file is unchanged, structlearn now takes another sheet, or reads 1.234 otherwise: keep only the sheet "
     "that was trained on, or give evaluate the earlier mark as data.decimal"

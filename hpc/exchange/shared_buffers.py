@@ -63,7 +63,7 @@ class SharedBuffers:
         self.changing: set[str] = set()
         """The names of the buffers that have changed on any rank."""
         self._sent: list[str] = []
-        """Those of them that have one shape on all ranks."""
+        """The changing buffers that have one shape on all ranks."""
         self._seen: dict[str, _Seen] = {}
         self._stores: list[dict[str, Any]] = []
         self._slot_count = 0

@@ -99,7 +99,7 @@ class Components:
     parameters: int | None = None
     """The parameters that ``tokens.per_parameter`` counts; None without that key."""
     attributes: ChangedAttributes = field(default_factory=lambda: ChangedAttributes({}, torch.device("cpu")))
-    """Those of the model and of a custom loss or task. A run without custom code watches none."""
+    """The changed attributes of the model and of a custom loss or task. A run without custom code watches none."""
 
     @property
     def given_config(self) -> Config:

@@ -29,7 +29,7 @@ _TRIAL_SAMPLES: Final = 8
 _EXACT: Final = 1e-4
 """The relative difference up to which two losses are the same."""
 _MAX_NOISE: Final = 0.1
-"""By this share, a sum may miss twice its value on a doubled batch, since a model may draw random numbers."""
+"""The share by which a sum may miss twice its value on a doubled batch, since a model may draw random numbers."""
 _WHITE: Final = 255
 _ALIGN_ADVICE: Final = "give both the same shape, or set loss.align: true"
 

@@ -33,7 +33,7 @@ _MAX_SAMPLES_READ: Final = 128
 _CONSTANT_VALUES: Final = 1 << 20
 """Maximum number of output values on which the best constant prediction is fitted."""
 _FAR_FROM_ONE: Final = 10.0
-"""By this factor, the size of targets may differ from 1, and their mean may exceed their deviation, without a note."""
+"""The factor by which targets' size may differ from 1, and their mean exceed their deviation, without a note."""
 
 
 def adapt_to_data(

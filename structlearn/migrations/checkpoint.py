@@ -12,7 +12,7 @@ from structlearn.migrations.record_marks import read_marks
 
 _ADDED_EPOCH_COLUMNS: Final = ("valid_top5_accuracy", "test_top5_accuracy")
 _LAST_SET_OF_OLD_READER: Final = {"images": 4, "imagenet": 4, "text": 6, "tabular": 6, "custom": 6, "tokens": 12}
-"""By the kind of data, the last set of defaults whose runs may have read their files in a way that is gone."""
+"""The last set of defaults whose runs may have read their files in a way that is gone, for each kind of data."""
 _LAST_SET_OF_PLAIN_TEACHERS: Final = 14
 """Such runs took a teacher without its regularizers, so its checksum may be another today."""
 _UPPER_BYTE: Final = {"uint16": [0, 65535]}

@@ -88,7 +88,7 @@ class _EpochState:
 
 
 _states: Final[dict[int, _EpochState]] = {}
-"""By the dataset's id. The epoch belongs to the object, which several parts, loaders and runs may share."""
+"""Each dataset's epoch, by its id. It belongs to the object, which several parts, loaders and runs may share."""
 
 
 def find_epoch_datasets(dataset: Any) -> list[Any]:

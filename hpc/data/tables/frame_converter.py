@@ -46,7 +46,7 @@ class TableOptions(NamedTuple):
     na_classes: frozenset[str] = frozenset()
     """Marks of a missing cell that are classes in a target of words."""
     trained_marks: frozenset[str] = frozenset()
-    """Those that the model has as classes. They stay classes in any target."""
+    """The marks that the model has as classes. They stay classes in any target."""
 
     @property
     def missing_in_targets(self) -> Sequence[str] | None:
