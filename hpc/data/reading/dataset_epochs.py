@@ -155,7 +155,9 @@ def _holding(dataset: Any, epoch: int | None, seed: int, report_progress: Callab
 
 def rewind_epochs(dataset: Any) -> None:
     """Undo what an earlier run in this process has done to a dataset, which a new one must find as it was given."""
-    for member in find_epoch_datasets(dataset) if _states else ():
+    if not _states:
+        return
+    for member in find_epoch_datasets(dataset):
         state = _states.pop(id(member), None)
         if state is not None and state.epoch is not None:
             with preserve_python_rng_state():
