@@ -38,7 +38,6 @@ from structlearn.hpc.methods.scored_regularizers import (
 )
 from structlearn.hpc.methods.torch_state import load_model_state
 from structlearn.hpc.run_folder import has_finished
-from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, remember_objects, remembered_objects, using_objects
 from structlearn.hpc.task.task_setup import needs_trial_batch
@@ -154,7 +153,7 @@ def load_finished_run(
             caller must check that a model which `is_rebuilt` has the recorded scores.
 
     Raises:
-        RunError: the run has not ended, or its checkpoints are damaged.
+        RunError: the run has not ended, its checkpoints are damaged, or it lacks the model of its reported epoch.
         ConfigError: there is no run, it has no such size, or its model's code has changed.
     """
     config = load_frozen_config(run_dir)
@@ -187,13 +186,11 @@ def load_finished_run(
                         f"{run_dir}: the model of its last epoch was not kept: {reason}. To get it, train with "
                         f"`answer: last` in another run_dir"
                     ) from None
-                epoch = stored_epoch
-                print_notice(
-                    f"{run_dir}: this is the model of epoch {stored_epoch}, but since `answer` or `monitor` has "
-                    f"changed, the run's scores are those of epoch {reported_epoch}. That model was not kept: "
-                    f"{reason}. To get it, train the run again in another run_dir"
-                )
-                training, call = restore(shared)
+                raise RunError(
+                    f"{run_dir}: since `answer` or `monitor` has changed, its scores are those of epoch "
+                    f"{reported_epoch}, whose model was not kept: {reason}. It has the model of epoch {stored_epoch}; "
+                    f"submit the sweep with the earlier key to use that, or train again in another run_dir"
+                ) from None
         load_parameter_states(training, checkpoints)
         is_cut = bool(selected_plan_of(shared))
         attached = keep_for_evaluation(training, shared.get("regularizers", {}), is_pruned=is_cut)

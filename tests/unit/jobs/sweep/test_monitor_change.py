@@ -14,6 +14,7 @@ import structlearn
 from structlearn import analysis
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.hpc.run_folder import read_status, try_lock_folder
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs import cli
 from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
@@ -237,7 +238,7 @@ def are_equal(first, second):
     return first.keys() == second.keys() and all(torch.equal(first[name], second[name]) for name in first)
 
 
-def test_export_and_load_have_the_reported_model_or_name_both_epochs(capsys):
+def test_export_and_load_have_the_reported_model_or_refuse(capsys):
     submit(BY_ACCURACY)
     (run_dir,) = wanted()
     epochs = [selected_epoch(run_dir)]
@@ -245,10 +246,10 @@ def test_export_and_load_have_the_reported_model_or_name_both_epochs(capsys):
     assert wanted() == [run_dir]
     epochs.append(selected_epoch(run_dir))
     for use in (structlearn.load, structlearn.evaluate, lambda folder: exported(folder, "other")):
-        capsys.readouterr()
-        use(run_dir)
-        said = capsys.readouterr().err
-        assert all(f"epoch {epoch}" in said for epoch in epochs)
+        with pytest.raises(RunError, match=f"epoch {epochs[1]}, .* epoch {epochs[0]};"):
+            use(run_dir)
+    submit(BY_ACCURACY)
+    structlearn.load(run_dir)
     submit(BY_LOSS, answer="last")
     submit(BY_LOSS, "fresh", answer="last")
     capsys.readouterr()
