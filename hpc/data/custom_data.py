@@ -31,6 +31,7 @@ from structlearn.hpc.data.custom.arrays import (
     to_input_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes
+from structlearn.hpc.data.custom.hdf5_gaps import check_hdf5_complete
 from structlearn.hpc.data.custom.stored_arrays import convert_rows, is_stored, slow_storage_notes
 from structlearn.hpc.data.custom.target_encoding import (
     SOFT_LABELS_NOTE,
@@ -51,6 +52,7 @@ from structlearn.hpc.data.trees.pair_samples import NotAPairError
 from structlearn.hpc.data.trees.plain_pairs import as_pairs, with_tensors
 from structlearn.hpc.data.trees.stream import is_stream
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits
+from structlearn.hpc.data.trees.targets import TRIAL_SAMPLES
 from structlearn.hpc.data.trees.tree_dataset import conversions_of, read_pairs, read_trees
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import seed_for
@@ -81,6 +83,9 @@ def read_custom_data(
     """
     parts = call_data_function(config, seed)
     name = f"data.name: {config.name}"
+    if not prior.resumed:  # the checksum of the samples shows what was lost since
+        for part in parts.values():
+            check_hdf5_complete(part, name)
     if prior.evaluated and config.task == "auto" and config.convert_targets:
         config = replace(config, task=prior.evaluated["task"])
     source = _read_parts(config, parts, name, seed, prior, limits)
@@ -223,8 +228,9 @@ def _encode_arrays(
     encoded: Mapping[PartName, Rows]
     if task == "classification":
         targets = {part: encoding.check(given, what[part]) for part, given in targets.items()}
+        token = largest_token(as_tokens(found["train"][:TRIAL_SAMPLES]))
         encoding, encoded = encode_classes(
-            encoding, parts, targets, name, prior, config, sizes_model=limits.sizes_model
+            encoding, parts, targets, name, prior, config, sizes_model=limits.sizes_model, largest_token=token
         )
     else:
         scans = {part: _scan_targets(encoding, targets[part], found[part], what[part]) for part in parts}

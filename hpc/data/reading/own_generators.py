@@ -50,7 +50,12 @@ def find_own_generators(*roots: Any) -> tuple[OwnGenerator, ...]:
     follow the code of installed packages, whose generators may serve to make names unique. Nor does it follow the
     constructor of an object that exists: a generator that only this has used may by now serve the model.
     """
-    found: list[OwnGenerator] = []
+    return find_instances(OwnGenerator, *roots)
+
+
+def find_instances(kinds: Any, *roots: Any) -> tuple[Any, ...]:
+    """Return the instances of some classes that objects refer to, by the search of :func:`find_own_generators`."""
+    found: list[Any] = []
     global_ones = (random.random.__self__, np.random.rand.__self__, torch.default_generator)  # type: ignore[attr-defined]
     seen: dict[int, Any] = {id(each): each for each in global_ones}  # it keeps them alive, so that no id is used again
     classes: set[int] = set()
@@ -62,7 +67,7 @@ def find_own_generators(*roots: Any) -> tuple[OwnGenerator, ...]:
             stack.pop()
         elif not issubclass(type(value), _LEAVES) and id(value) not in seen:
             seen[id(value)] = value
-            if issubclass(type(value), OwnGenerator):
+            if issubclass(type(value), kinds):
                 found.append(value)
             else:
                 stack.append(_referents(value, found, classes))
@@ -98,7 +103,7 @@ def generator_position(generator: OwnGenerator) -> Any:
     return str(generator.get_state(legacy=False))
 
 
-def _referents(value: Any, found: Sequence[OwnGenerator], classes: set[int]) -> Iterator[Any]:
+def _referents(value: Any, found: Sequence[Any], classes: set[int]) -> Iterator[Any]:
     """Yield what an object refers to. The caller searches each before it asks for the next, and so extends `found`.
 
     `classes` collects the ids of the classes of which an instance has been searched.
