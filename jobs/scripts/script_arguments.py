@@ -25,10 +25,11 @@ _HYDRA_MISREADS: Final = re.compile(r"""(?![\[{'"$]).*[,=()#;!&<>^~'"].*|0\d+|\d
 
 
 class Passed(NamedTuple):
-    """The words for a value, and a warning if the script may get another value."""
+    """The words for a value, a warning if the script may get another value, and a problem if it is sure to."""
 
     words: Sequence[str]
     warning: str = ""
+    problem: str = ""
 
 
 class ArgumentWriter:
@@ -219,11 +220,11 @@ def _set_variable(argument: Argument, dest: str, wanted: bool, options: Sequence
                 return Passed([flag])
     if sharing[0].default_is_known and bool(sharing[0].default) is wanted:
         return Passed([])
-    return Passed(
-        [],
+    text = (
         f"{argument.key}: the script has no flag that sets {dest} to {wanted}, so these runs get its default, which "
-        f"{'is' if sharing[0].default_is_known else 'may be'} {not wanted}; give the script such a flag",
+        f"{'is' if sharing[0].default_is_known else 'may be'} {not wanted}; give the script such a flag"
     )
+    return Passed([], problem=text) if sharing[0].default_is_known else Passed([], warning=text)
 
 
 def _write_value(argument: Argument, flag: str, option: ScriptOption) -> Passed:
@@ -248,8 +249,13 @@ def _write_value(argument: Argument, flag: str, option: ScriptOption) -> Passed:
 
 
 def _leave_out(argument: Argument, default: Any) -> Passed:
-    warning = f"{argument.key}: null leaves out {argument.flag}, so these runs get the script's default, {default!r}"
-    return Passed([], "" if default is None else warning)
+    if default is None:
+        return Passed([])
+    problem = (
+        f"{argument.key}: null leaves out {argument.flag}, so these runs would get the script's default, {default!r}; "
+        f"give that value, or make the script's default None"
+    )
+    return Passed([], problem=problem)
 
 
 def _boolean_text(option: ScriptOption, *, value: bool) -> str | None:

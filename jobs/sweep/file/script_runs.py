@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self, cast
 
 from structlearn.arguments.score_names import mode_by_name
+from structlearn.arguments.secrets import has_secrets
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, validate_section
@@ -22,6 +23,7 @@ from structlearn.hpc.config.sections.metrics import Mode
 from structlearn.hpc.config.source_checksums import source_checksum
 from structlearn.hpc.config.user_input import match_spelling, normalize_input
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.locks.private_files import close_folder_to_others
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, LOGS_DIR, read_status
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -253,6 +255,8 @@ class ScriptRun:
         try:
             for name in (CHECKPOINTS_DIR, LOGS_DIR):
                 (run_dir / name).mkdir(parents=True, exist_ok=True)
+            if has_secrets(self.config):
+                close_folder_to_others(run_dir)
             begun = _begun_launch(run_dir)
             if begun and begun.rank_variables:  # its checkpoints may be those of a distributed model
                 replace(self.launch, rank_variables=True).write(run_dir)
@@ -329,6 +333,8 @@ class ScriptKind:
         check_program(words, variables, installed_here=not resources.has_own_environment)
         writer, needs_variables = self._read_script(template, words)
         passed = _write_arguments(template.arguments(filling), entry_point(words), writer)
+        if (problems := [part.problem for part in passed if part.problem]) and _begun_launch(run_dir) is None:
+            raise ConfigError(problems)
         launcher = _choose_launcher(options.launcher, words)
         epochs = normalize_input(script_values.get("epochs"), int)
         launch = ScriptLaunch(
@@ -344,7 +350,7 @@ class ScriptKind:
         command = options.command if isinstance(options.command, str) else [*template.assignments, *template.words]
         config = {"run_dir": str(run_dir), "command": command, **script_values}
         config |= {"loggers": launch.loggers} if launch.loggers else {}
-        warnings = [part.warning for part in passed if part.warning]
+        warnings = [text for part in passed for text in (part.warning, part.problem) if text]
         return ScriptRun(identifier, label, config, resources, template, script_values, launch, warnings, words)
 
     def _parse_command(self, values: Mapping[str, Any]) -> tuple[ScriptOptions, CommandTemplate]:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.file.expansion import load_sweep
 
@@ -185,8 +186,6 @@ def test_the_words_for_parsers_that_are_not_installed(script, arguments, value, 
         ("", "--x {x}", False, "type=bool"),
         ("not Python", "{x}", None, "the text null"),
         (with_argparse("'--x', default=True"), "--x {x}", False, "the text false"),
-        (with_argparse("'--x', action='store_true', default=True"), "{--x}", False, "no flag that sets x to False"),
-        (with_argparse("'--x', type=int, default=3"), "{--x}", None, "the script's default, 3"),
         (with_argparse("'--x'"), "{--x}", [1, 2], "takes one value"),
     ],
 )
@@ -194,6 +193,19 @@ def test_submit_warns_where_a_value_may_not_arrive(script, arguments, value, mes
     run, _ = expand(script, arguments, value)
     submit_sweep(Path("sweep.yaml"), [], "debug", dry_run=True, as_json=False)
     assert (run.launch.words, capsys.readouterr().err.count(message)) == (run.plain_words, 1)
+
+
+@pytest.mark.parametrize(
+    ("declaration", "value"),
+    [("'--x', action='store_true', default=True", False), ("'--x', type=int, default=3", None)],
+)
+def test_a_value_that_cannot_arrive_is_refused_unless_its_run_has_begun(declaration, value):
+    with pytest.raises(ConfigError, match=r"x: .*default"):
+        expand(with_argparse(declaration), "{--x}", value)
+    before, _ = expand("", "{--x}", value)
+    before.freeze()
+    Path(before.config["run_dir"], "status.json").write_text('{"state": "done"}')
+    assert expand(with_argparse(declaration), "{--x}", value)[0].id == before.id
 
 
 def test_a_run_that_began_with_other_words_keeps_its_id_and_is_named():
