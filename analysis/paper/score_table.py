@@ -72,9 +72,9 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
                 notes.append(Note.advice(f"{block} has no {score}, and so no such column; {advice}"))
                 continue
             heading, factor = heading_and_factor(comparison, block, score, comparison.finished[score])
-            is_count, decimals = _is_scaled(find_column(runs, score)), least_decimals_of(runs, score)
-            direction = score_direction(runs, score)
-            cells, bold = format_means(summary, factor, direction, is_count=is_count, least_decimals=decimals)
+            cells, bold = _format_score(
+                comparison, block, score, summary, factor, counts_seeds=score == block_scores[0]
+            )
             columns.append(TableColumn(block, capitalize_first(heading), cells, bold, is_score=True))
             claims.append(claim_value(comparison, block, score, _bold_leads(comparison, block, rows, bold)))
             if beside:
@@ -109,6 +109,31 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
     sentences += [*_describe_ranks(comparison), *describe_doubts(comparison, claims), *comparison.notes, *gaps]
     long = long[list(dict.fromkeys(["setting", "column", "score", "mean", "std", "seeds", *long.columns]))]
     return ScoreTable([*_label_columns(comparison, rows), *columns], long, [*sentences, *notes])
+
+
+def _format_score(
+    comparison: Comparison, block: str, score: str, summary: pd.DataFrame, factor: float, *, counts_seeds: bool
+) -> tuple[list[str], list[int]]:
+    """Return the cells of a score's column, and its bold rows."""
+    runs = comparison.finished[comparison.finished[COLUMN] == block]
+    failed = _count_failed_seeds(comparison, block, summary["setting"].tolist())
+    is_count, decimals = _is_scaled(find_column(runs, score)), least_decimals_of(runs, score)
+    cells, bold = format_means(
+        summary, factor, score_direction(runs, score), is_count=is_count, rivals=failed == 0, least_decimals=decimals
+    )
+    if counts_seeds:
+        cells = list(map(_count_seeds, cells, summary["count"], failed, strict=True))
+    return cells, bold
+
+
+def _count_failed_seeds(comparison: Comparison, block: str, rows: list[str]) -> "pd.Series[int]":
+    """Return how many seeds of each row diverged or stayed at chance. Its mean omits them, and so is never bold."""
+    runs = comparison.runs[comparison.runs[COLUMN] == block]
+    return grouping.is_excluded(runs).groupby(runs[ROW]).sum().reindex(rows, fill_value=0)
+
+
+def _count_seeds(cell: str, counted: float, omitted: int) -> str:
+    return f"{cell} ({counted:.0f} of {counted + omitted:.0f})" if omitted and counted > 0 else cell
 
 
 def _bold_leads(comparison: Comparison, block: str, rows: Sequence[str], bold: Sequence[int]) -> list[Lead]:
@@ -257,7 +282,8 @@ def _total_columns(
         totals = comparison.finished[cost] + comparison.finished[FIRST_TRAINING_COLUMNS[cost]]
         summary = _summarize_rows(totals[runs.index], runs, rows).assign(column=block, score=total_column(cost))
         heading, factor = heading_and_factor(comparison, block, cost, totals)
-        cells, bold = format_means(summary, factor, score_direction(runs, cost), is_count=_is_scaled(COLUMNS[cost]))
+        direction, rivals = score_direction(runs, cost), _count_failed_seeds(comparison, block, rows) == 0
+        cells, bold = format_means(summary, factor, direction, is_count=_is_scaled(COLUMNS[cost]), rivals=rivals)
         claim = claim_value(comparison, block, cost, _bold_leads(comparison, block, rows, bold))
         yield TableColumn(block, f"Total {heading}", cells, bold, is_score=True), summary, claim
     if goals:
@@ -288,7 +314,7 @@ def _goal_column(
     cells, bold = format_means(summary, factor, "min", is_count=_is_scaled(COLUMNS[cost]), rivals=summary["never"] == 0)
     for position, (reached, never) in enumerate(zip(summary["count"], summary["never"], strict=True)):
         if never:
-            cells[position] = f"{cells[position]} ({reached:.0f} of {reached + never:.0f})" if reached else "never"
+            cells[position] = _count_seeds(cells[position], reached, never) if reached else "never"
     notes, unknown = [], "Runs without a known cost to the goal are left out."
     if any(" of " in cell for cell in cells):
         notes.append(Note.legend("Parentheses count the seeds that reached the goal; the means omit the others."))
