@@ -1,6 +1,7 @@
 """Split runs into tasks: sets of runs on one dataset, whose scores can be compared."""
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import PurePath
@@ -29,6 +30,12 @@ SCRIPT_TASK_COLUMNS: Final = tuple(
 """The keys of a script that are taken for its task. Any other one needs `--columns`."""
 _ALL_RUNS: Final = "all runs"
 _DATA_COLUMNS: Final = tuple(f"config.data.{key}" for key in ("name", "root", "task", "target", "options"))
+_METHOD_DATA_KEYS: Final = frozenset(
+    {"augment", "batch_size", "carry", "centre", "continue_order", "contrast_norm", "grow", "normalize", "size", "zca"}
+    | {"collate", "convert_inputs", "convert_targets", "encode_targets", "move_channels", "standardize_targets"}
+    | {"length", "placement", "prefetch", "root", "stage", "threads", "train_crop_size", "workers"}
+)
+"""The keys of `data` that say where a method finds its samples, and how it takes them. Any other changes the task."""
 
 
 @dataclass(frozen=True)
@@ -120,9 +127,16 @@ def has_user_root(runs: pd.DataFrame) -> "pd.Series[bool]":
     return grouping.has_any_key(runs, [HAS_USER_ROOT])
 
 
-def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:
-    """Split runs from `group_runs` by their dataset, by their value of `--columns`, and as a ladder asks."""
-    keys = list(filter(None, [names.column_key, *names.size_keys]))
+def find_data_keys(runs: pd.DataFrame, within: Sequence[str]) -> tuple[str, ...]:
+    """Return the keys that change the data, and vary `within` some columns. No value of these is the best one."""
+    keys = [key for key in grouping.setting_columns(runs) if key.startswith("config.data.")]
+    keys = [key for key in keys if key.split(".")[2] not in _METHOD_DATA_KEYS]
+    return tuple(key for key in keys if grouping.varies_within(runs, key, within))
+
+
+def split_by_task(runs: pd.DataFrame, names: SettingLabels, data_keys: Sequence[str] = ()) -> list[ComparableRuns]:
+    """Split runs from `group_runs` by their dataset, by `--columns` and the `data_keys`, and as a ladder asks."""
+    keys = list(dict.fromkeys(filter(None, [names.column_key, *names.size_keys, *data_keys])))
     values = pd.Series(label_runs(runs, names, keys) if keys else "", index=runs.index)
     parts = [
         (data, str(value), members)

@@ -8,7 +8,12 @@ from typing import Any
 import pandas as pd
 
 from structlearn.analysis import formatting, tables
-from structlearn.analysis.compare.comparable_runs import ComparableRuns, describe_unranked, split_by_task
+from structlearn.analysis.compare.comparable_runs import (
+    ComparableRuns,
+    describe_unranked,
+    find_data_keys,
+    split_by_task,
+)
 from structlearn.analysis.compare.training_costs import describe_estimate
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.first_training import WITH_FIRST_TRAINING, total_column
@@ -348,6 +353,8 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     irregular = describe_irregular_runs(name_missing_runs(records, records, names), runs)
     text = " ".join([text, *irregular, *describe_evaluated_scores(records, runs)])
     found = split_by_task(runs, names)
+    if data_keys := [key for task in found for key in find_data_keys(task.runs, [])]:
+        found = split_by_task(runs, names, data_keys)
     scored = [task for task in found if len(task.ranked)]
     if names.length_key:  # the largest size at its longest length stands for a ladder
         scored = list({task.data: task for task in scored}.values())

@@ -9,11 +9,12 @@ from pathlib import Path
 import pandas as pd
 
 from structlearn.analysis import grouping
-from structlearn.analysis.compare.comparable_runs import ComparableRuns, has_user_root, split_by_task
+from structlearn.analysis.compare.comparable_runs import ComparableRuns, find_data_keys, has_user_root, split_by_task
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.hidden_secrets import describe_hidden_keys, hide_secrets
 from structlearn.analysis.load import Records, load
 from structlearn.analysis.mixed_runs import MIXED_RULES_ADVICE, find_mixed_rules
+from structlearn.analysis.mixed_versions import check_versions
 from structlearn.analysis.other_answer import select_answer
 from structlearn.analysis.paper.doubts.doubt import Doubt
 from structlearn.analysis.paper.doubts.of_training import find_mixed_tasks, find_training_doubts
@@ -214,8 +215,14 @@ def compare_records(
         reveal_key(runs, word, "--rows", loaded.runs)
     row_keys = find_row_keys(runs, names, options.rows)
     runs[ROW] = label_runs(runs, names, row_keys)
+    if data_keys := find_data_keys(runs, [ROW, COLUMN]):
+        runs, tasks = assign_columns(runs, names, data_keys)
     is_contested = runs.groupby([ROW, COLUMN])["group"].transform("nunique") > 1
+    edited = check_versions(loaded, group_by_cell(runs[grouping.is_averaged(runs)]), COLUMN)
     shown, notes = _keep_best_settings(runs, is_contested, tasks)
+    if edited:
+        notes.append(Note.legend("Some runs precede an edit of the code or the data that was declared harmless."))
+        notes.append(Note.remark(f"Files with edits that were declared harmless: {list_names(edited)}."))
     notes += describe_unaveraged(shown)
     if count := _count_deselected(loaded.runs, shown):
         text = f"Runs of these settings left out by the selection {' and '.join(options.only)}: {count}."
@@ -289,9 +296,11 @@ def _describe_irregular(loaded: Records, records: Records, names: SettingLabels,
     return notes
 
 
-def assign_columns(runs: pd.DataFrame, names: SettingLabels) -> tuple[pd.DataFrame, dict[str, ComparableRuns]]:
+def assign_columns(
+    runs: pd.DataFrame, names: SettingLabels, data_keys: Sequence[str] = ()
+) -> tuple[pd.DataFrame, dict[str, ComparableRuns]]:
     """Return the runs with their `COLUMN`, and the task of each column."""
-    tasks = {task.label: task for task in split_by_task(runs, names)}
+    tasks = {task.label: task for task in split_by_task(runs, names, data_keys)}
     runs = runs.assign(**{COLUMN: ""})
     for label, task in tasks.items():
         runs.loc[task.runs.index, COLUMN] = label
@@ -331,11 +340,12 @@ def _keep_best_settings(
             continue
         name, measure = cell_name(str(row), str(column)), _name_selection_score(task)
         ranked = [setting for setting in task.ranked.index if setting in settings]
-        if not ranked and len(finished) > 1:
+        is_by_test = measure.startswith("test")
+        if len(finished) > 1 and (is_by_test or not ranked):
             raise OptionError(
                 f"--rows: {name} has {len(finished)} finished settings ({list_names(finished)}), and none has a "
-                f"{measure} to choose by; add the keys in which they differ to --rows, select with --only, or train "
-                f"them with a validation score"
+                f"{'validation score' if is_by_test else measure} to choose by; add the keys in which they differ to "
+                f"--rows, select with --only, or train them with a validation score"
             )
         best = (ranked or finished)[0]
         kept.append(best)
@@ -348,9 +358,6 @@ def _keep_best_settings(
     notes = [Note.remark(f"Settings chosen by {measure}: {'; '.join(chosen)}.") for measure, chosen in choices.items()]
     if choices:
         notes.append(Note.legend(f"Of a method's settings, the best by {name_scores(choices, 'or')} is shown."))
-    if any(measure.startswith("test") for measure in choices):
-        text = "A choice by the test, for lack of a validation score, makes the test scores too good."
-        notes.append(Note.caveat(text, "Choosing on the test data makes these scores optimistic."))
     if omissions:
         notes.append(Note.remark(" ".join(omissions)))
     positions = {row: position for position, row in enumerate(runs[ROW].unique())}

@@ -174,3 +174,26 @@ def test_the_report_of_a_regression_shows_rmse_and_r2(prices, tmp_path) -> None:
         in report(prices, tmp_path / "out", figure="differences", metric="valid_loss").read_text()
     )
     assert "test_loss" in pd.read_csv(tmp_path / "out" / "settings.csv")
+
+
+@pytest.mark.parametrize("key", ["partition.alpha", "train_size", "options.label_noise"])
+def test_a_key_that_changes_the_data_gets_columns_and_is_never_chosen(study, key) -> None:
+    records = load(study)
+    records.runs[f"config.data.{key}"] = 1000 * records.runs["config.optimizer.lr"]
+    cells = paper.table(records, rows="variant", only="variant=Zeta")
+    assert cells.iloc[0].tolist()[-2:] == ["61.0 ± 1.0", "71.0 ± 1.0"]
+
+
+def test_a_row_with_diverged_seeds_counts_the_others_and_is_not_bold(study, tmp_path) -> None:
+    records = load(study)
+    has_diverged = (records.runs["variant"] == ODD) & (records.runs["config.seed"] > 0)
+    records.runs.loc[has_diverged, ["failed", "averaged"]] = ["diverged", False]
+    assert paper.table(records, tmp_path / "t.tex", only="lr=0.1").iloc[1, -1] == "65.0 (1 of 3)"
+    assert "textbf{65" not in (tmp_path / "t.tex").read_text()
+
+
+def test_no_setting_is_chosen_by_its_test_score(study) -> None:
+    records = load(study)
+    records.runs[list(records.runs.filter(regex="^valid_"))] = np.nan
+    with pytest.raises(OptionError, match="validation score"):
+        paper.table(records, rows="variant")
