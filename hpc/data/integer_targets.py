@@ -5,6 +5,8 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from structlearn.hpc.runtime.errors import ConfigError
+
 MAX_UNCHECKED_CLASSES: Final = 20
 """Up to this many distinct numbers in a target are accepted as classes without further checks."""
 
@@ -25,13 +27,16 @@ def look_like_quantities(values: npt.NDArray[Any], sizes: npt.NDArray[Any]) -> b
     return bool(not in_a_row or sizes.max() > 10 * sizes.min())
 
 
-def quantity_notes(targets: npt.NDArray[Any], what: str) -> tuple[str, ...]:
-    """Return a note if targets that are taken for classes, without being declared so, look like quantities."""
+def may_be_tokens(values: npt.NDArray[Any], largest_token: int) -> bool:
+    """Return whether sorted targets may be tokens like the inputs, such as the next word."""
+    return bool(0 <= values[0] <= values[-1] < 2 * largest_token)
+
+
+def check_not_quantities(targets: npt.NDArray[Any], largest_token: int, what: str) -> None:
+    """Raise ConfigError if targets that would be taken for classes, without being declared so, look like quantities."""
     values, sizes = np.unique(targets, return_counts=True)
-    if not look_like_quantities(values, sizes):
-        return ()
-    note = (
-        f"data.task: {what} are taken for classes, but their {len(values):,} values from {values[0]} to {values[-1]} "
-        f"look like quantities; set data.task: regression, or classification"
-    )
-    return (note,)
+    if look_like_quantities(values, sizes) and not may_be_tokens(values, largest_token):
+        raise ConfigError(
+            f"data.task: {what} are {len(values):,} whole numbers from {values[0]} to {values[-1]}, which may be "
+            f"classes or quantities; set data.task: regression, or classification"
+        )

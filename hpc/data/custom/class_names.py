@@ -21,7 +21,7 @@ from structlearn.hpc.data.custom.target_encoding import (
     without_ignored,
 )
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.data.integer_targets import quantity_notes
+from structlearn.hpc.data.integer_targets import check_not_quantities
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.subsets import is_subset
 from structlearn.hpc.runtime.errors import ConfigError
@@ -57,6 +57,7 @@ def encode_classes(
     config: CustomData,
     *,
     sizes_model: bool,
+    largest_token: int,
 ) -> tuple[TargetEncoding, dict[PartName, Tensor]]:
     """Return the encoding of pairs with its classes, and the class of each sample. Parts are matched by name.
 
@@ -70,9 +71,11 @@ def encode_classes(
         prior: the model's prior training.
         config: the ``data`` section.
         sizes_model: whether the model gets its number of outputs from the data.
+        largest_token: the largest int64 input of some samples; 0 without such inputs.
 
     Raises:
-        ConfigError: there is only one class, one does not occur in training, or they cannot be matched.
+        ConfigError: there is only one class, one does not occur in training, they cannot be matched, or they look
+            like quantities.
     """
     is_text = any(values.dtype.kind == "U" for values in targets.values())
     if not (config.convert_inputs or config.encode_targets or sizes_model or is_text):
@@ -81,9 +84,8 @@ def encode_classes(
     encoding = encoding.with_classes(_distinct_classes(matched, name, prior))
     labels = tuple(names.get(int(label), "") for label in encoding.labels) if names else ("",)
     if not all(labels):
-        if config.task == "auto" and targets["train"].dtype.kind in "iu":
-            notes = quantity_notes(without_ignored(targets["train"]), f"the targets of {config.name}")
-            encoding = replace(encoding, notes=notes)
+        if config.task == "auto" and targets["train"].dtype.kind in "iu" and sizes_model and not prior.classes:
+            check_not_quantities(without_ignored(targets["train"]), largest_token, f"the targets of {config.name}")
     elif prior.classes and all(map(str.isdecimal, prior.classes)) and set(labels).isdisjoint(prior.classes):
         note = f"{name}: the run knows its classes by number only, so their names are not compared"
         encoding = replace(encoding, notes=(note,))

@@ -23,7 +23,7 @@ from structlearn.hpc.data.custom.class_names import stored_targets
 from structlearn.hpc.data.custom.stored_arrays import is_stored
 from structlearn.hpc.data.custom.target_encoding import TargetScan, check_two_classes, largest_token, without_ignored
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.data.integer_targets import are_mostly_distinct, quantity_notes
+from structlearn.hpc.data.integer_targets import are_mostly_distinct, check_not_quantities, may_be_tokens
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.subsets import is_subset
 from structlearn.hpc.data.stratified_sampling import Indices
@@ -201,8 +201,8 @@ def number_classes(
     prior: PriorTraining,
     *,
     sizes_model: bool,
-) -> tuple[Array | None, tuple[str, ...]]:
-    """Return the target that each class stands for, or None if targets are class numbers; and notes for the user.
+) -> Array | None:
+    """Return the target that each class stands for, or None if targets are class numbers.
 
     Args:
         scans: the targets of each part that were read before the run.
@@ -220,36 +220,25 @@ def number_classes(
     if config.encode_targets and is_complete and not prior.classes:
         check_two_classes(values, scans["train"].rows, f"data: {what}")
     if values.dtype.kind == "U":
-        return np.union1d(values, list(prior.classes)) if prior.classes else values, ()
+        return np.union1d(values, list(prior.classes)) if prior.classes else values
     if prior.classes:
-        return _trained_classes(list(prior.classes), prior.evaluated), ()
+        return _trained_classes(list(prior.classes), prior.evaluated)
     if not sizes_model or not len(train):
-        return None, ()
-    notes = quantity_notes(train, what) if config.task == "auto" else ()
-    if 0 <= values[0] <= values[-1] < 2 * largest_token:  # they may be tokens too, such as the next word
-        return None, notes
-    if config.task == "auto" and _may_be_quantities(train, scans["train"].samples):
-        fault = _describe_ambiguous_targets(scans, config)
-        advice = "set data.task: classification, or regression"
-        if not _may_be_classes(scans):
-            raise ConfigError(f"data.task: {fault}; {advice}")
-        notes = (f"data.task: {fault}. They are taken for classes, although most are distinct; {advice}",)
-        is_numbered = train.min() <= _MAX_FIRST_CLASS  # other data will have the numbers in between
-    else:
-        gaps = values[-1] + 1 - len(values)
-        is_numbered = values[0] == 0 and (gaps == 0 if config.encode_targets else gaps < len(values))
+        return None
+    if may_be_tokens(values, largest_token):
+        return None
+    if config.task == "auto":
+        if _may_be_quantities(train, scans["train"].samples):
+            raise ConfigError(
+                f"data.task: {what} are whole numbers from {train.min()} to {train.max()}, which may be classes or "
+                f"quantities; set data.task: classification, or regression"
+            )
+        check_not_quantities(train, largest_token, what)
+    gaps = values[-1] + 1 - len(values)
+    is_numbered = values[0] == 0 and (gaps == 0 if config.encode_targets else gaps < len(values))
     # A negative target that training lacks marks a part without labels. A class that was not read needs its output.
     can_renumber = train.min() < 0 or (values[0] >= 0 and is_complete)
-    return values if can_renumber and not is_numbered else None, notes
-
-
-def _describe_ambiguous_targets(scans: Mapping[PartName, TargetScan], config: CustomData) -> str:
-    """Say why the task cannot be told from the targets."""
-    train = without_ignored(scans["train"].rows)
-    return (
-        f"the targets of {config.name} are whole numbers from {train.min()} to {train.max()}, which may be classes "
-        f"or quantities"
-    )
+    return values if can_renumber and not is_numbered else None
 
 
 def _may_be_quantities(train: Indices, samples: int | None) -> bool:
@@ -259,17 +248,6 @@ def _may_be_quantities(train: Indices, samples: int | None) -> bool:
     if train.min() < 0:
         return True
     return bool(train.min() > _MAX_FIRST_CLASS if samples is None else train.max() >= samples)
-
-
-def _may_be_classes(scans: Mapping[PartName, TargetScan]) -> bool:
-    """Return whether mostly distinct targets show a sign of classes: they repeat, have few gaps, or begin near 0."""
-    if without_ignored(scans["train"].rows).min() < 0:
-        return False
-    targets = np.concatenate([without_ignored(scan.rows) for scan in scans.values()])
-    values = np.unique(targets)
-    mean_gap = np.ptp(values) / len(values)
-    begins_near_zero = values[0] <= max(_MAX_FIRST_CLASS, 5 * mean_gap)
-    return bool(len(values) <= 0.9 * len(targets) or mean_gap <= 2 or begins_near_zero)
 
 
 def _trained_classes(labels: list[str], evaluated: Mapping[str, object] | None) -> Indices | None:

@@ -31,11 +31,9 @@ from structlearn.hpc.data.custom.target_encoding import (
     infer_task,
     largest_token,
     numbered_labels,
-    without_ignored,
 )
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.input_conversion import describe_inputs
-from structlearn.hpc.data.integer_targets import quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
@@ -188,8 +186,9 @@ def read_pairs(
     parts = _with_encoding(parts, encoding)
     if task == "classification":
         given = {part: encoding.check(all_targets(part), f"{name}: the targets of {part!r}") for part in parts}
+        token = max(largest_token(as_tokens(values)) for values, _ in first)
         encoding, classes = encode_classes(
-            encoding, datasets, given, name, prior, config, sizes_model=limits.sizes_model
+            encoding, datasets, given, name, prior, config, sizes_model=limits.sizes_model, largest_token=token
         )
         for part, samples in _with_encoding(parts, encoding).items():
             unmatched = unmatched_classes(given, part, classes[part])
@@ -383,8 +382,7 @@ def _fit_encoding(
         if batcher.is_pair:
             inputs = map(as_tokens, inputs)
         token = max((largest_token(tensor) for tensor in inputs if tensor.ndim > 1), default=0)
-        values, doubts = number_classes(scans, token, config, prior, sizes_model=limits.sizes_model)
-        encoding = replace(encoding, notes=encoding.notes + doubts)
+        values = number_classes(scans, token, config, prior, sizes_model=limits.sizes_model)
         if values is not None:
             return replace(encoding.with_classes(values), details={RENUMBERED_KEY: True}), scans
     if task != "custom":
@@ -439,12 +437,11 @@ def _output_notes(scan: TargetScan, task: Task, given: Array | None, config: Cus
         return (_partial_scan_note(scan),) * (task == "classification" and len(scan.values) > 0)
     if task != "classification" or not len(classes := scan.values[scan.values >= 0]):
         return ()
-    notes = quantity_notes(without_ignored(scan.rows), f"the targets of {config.name}") if config.task == "auto" else ()
     gaps = (
         f"data: training has {len(classes):,} classes, which keep their numbers up to {classes[-1]:,}, with an output "
         f"for each number; data.encode_targets: true numbers them from 0 without gaps"
     )
-    return notes + (gaps,) * bool(len(classes) <= classes[-1])
+    return (gaps,) * bool(len(classes) <= classes[-1])
 
 
 def _partial_scan_note(scan: TargetScan) -> str:

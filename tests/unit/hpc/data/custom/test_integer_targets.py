@@ -55,9 +55,12 @@ def test_prices_and_changes_need_a_task(load_custom, form):
 @pytest.mark.parametrize("values", [[3, 17, 1000], [-1, 1], [1, 2, 3], list(range(1990, 2020))], ids=len)
 def test_each_distinct_number_is_one_class(load_custom, form, values):
     targets = torch.tensor(values)[ROWS % len(values)]
-    dataset = load_custom(FORMS[form](targets))
+    are_years = values[0] == 1990
+    if are_years:
+        with pytest.raises(ConfigError, match=r"set data\.task"):
+            load_custom(FORMS[form](targets))
+    dataset = load_custom(FORMS[form](targets), task="classification" if are_years else "auto")
     assert dataset.labels == tuple(map(str, values))
-    assert ("look like quantities" in "".join(dataset.notes)) == (values[0] == 1990)
     loader = build_loader(dataset, CustomData(name="mine:load"), DEVICE, seed=0, rank=0, world_size=1)
     for batch in (next(loader.training_batches(0)), next(loader.evaluation_batches("test"))):
         rows, classes = next(iter_tensors(batch))[:, 0].long(), split_batch(batch)[1]
@@ -69,6 +72,8 @@ def test_declared_classes_tokens_and_numbered_classes_keep_their_numbers(load_cu
     assert load_custom(declared).outputs == 1001
     assert load_custom({"ids": PRICES[:, None].repeat(1, 4), "labels": PRICES}).outputs == PRICES.max() + 1
     assert load_custom(dicts(ROWS)).outputs == N
+    next_tokens = torch.cat([torch.zeros(140, dtype=torch.int64), 1 + ROWS[:60] % 30])
+    assert load_custom(((ROWS[:, None] + ROWS[:4]) % 31, next_tokens)).outputs == 31
 
 
 def test_a_model_with_outputs_of_its_own_gets_the_targets_as_they_are(user_module):
@@ -97,18 +102,11 @@ def test_a_trained_model_keeps_its_classes_on_other_data(load_custom, user_modul
 
 
 @pytest.mark.parametrize("form", ["dicts", "columns", "tuples", "stream of dicts"])
-@pytest.mark.parametrize(
-    ("targets", "outputs"),
-    [(2 + 5 * ROWS, 998), (5000 + ROWS, N), (5000 + 37 * (ROWS % 150), 150)],
-    ids=["near zero", "without gaps", "repeated"],
-)
-def test_mostly_distinct_labels_that_may_be_classes_are_read_with_a_warning(load_custom, form, targets, outputs):
-    dataset = load_custom(FORMS[form](targets))
-    assert (dataset.task, dataset.outputs) == ("classification", outputs)
-    assert "although most are distinct; set data.task" in "".join(dataset.notes)
-    assert "data.task" not in "".join(load_custom(FORMS[form](targets), task="classification").notes)
-
-
-def test_labels_that_the_test_part_repeats_are_classes(load_custom):
-    dataset = load_custom({"train": dicts(PRICES), "test": dicts(PRICES.flip(0))})
-    assert dataset.labels == tuple(map(str, PRICES.tolist()))
+@pytest.mark.parametrize("targets", [2 + 5 * ROWS, 5000 + ROWS, 5000 + 37 * (ROWS % 150)], ids=["0", "row", "again"])
+def test_mostly_distinct_labels_need_a_task_unless_the_run_has_begun(load_custom, form, targets):
+    with pytest.raises(ConfigError, match=r"set data\.task"):
+        load_custom(FORMS[form](targets))
+    declared = load_custom(FORMS[form](targets), task="classification")
+    assert declared.outputs == len(targets.unique())
+    begun = load_dataset(CustomData(name="mine:load"), 0, PriorTraining(resumed=True, classes=declared.labels))
+    assert begun.labels == declared.labels
