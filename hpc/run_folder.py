@@ -14,7 +14,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `scores.json`, `logs/scores.lock` | [scores after the training](#stored-scores), and the lock of their writer |
 | `samples.npz` | each sample's hash and split; checksums and scaling of custom data; a model's stated mean and std |
 | `zca.safetensors` | with `data.zca`: the `mean` and `matrix` of the whitening; needed to resume and evaluate |
-| `inherited.npz` | with `model.weights`: their split, scaling, columns and classes; needed to resume and evaluate |
+| `inherited.npz` | the split, scaling, columns and classes of weights and teachers; needed to resume and evaluate |
 | `inputs.json` | checksums of the weights, teachers and masks that it began with, to recognize them after a move |
 | `read_files.json` | the data, weights and teachers that it has read, by key, and relative to that key's path |
 | `widths.json` | if `model.weights` were pruned: their widths; needed to resume |
@@ -87,6 +87,7 @@ WARNINGS_FILE: Final = "warnings.json"
 REHEARSAL_LOG: Final = "rehearsal.jsonl"
 MASKS_DIR: Final = "masks"
 LOGS_DIR: Final = "logs"
+SCORING_PROGRESS_FILE: Final = f"{LOGS_DIR}/scoring.safetensors"
 SCORES_LOCK: Final = f"{LOGS_DIR}/scores.lock"
 CODE_READS_LOG: Final = f"{LOGS_DIR}/code_reads.jsonl"
 SHELL_SCRIPT_LOG: Final = f"{LOGS_DIR}/script.sh"

@@ -178,6 +178,7 @@ class RawDataset:
             encoding.
         overlap: indices of the samples of ``train`` that must not be trained on, since ``valid`` or ``test`` has them.
         chosen: what the reader has found for keys of the section ``data`` that may be null.
+        keys: the hashes of the samples of ``train``, ``valid`` and ``test``, if the user's code was run to find them.
     """
 
     train: Samples
@@ -190,6 +191,7 @@ class RawDataset:
     finish: Callable[[Sequence[TensorSamples]], EncodedParts] | None = None
     overlap: Sequence[int] = ()
     chosen: Mapping[str, Any] = field(default_factory=dict)
+    keys: Keys | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -226,6 +228,7 @@ class DataSet:
         own_draws: for each part that varies by a generator of its own, a hash of what that has drawn. That of
             the training samples is empty if the loader seeds their generator.
         fixed_fingerprint: the fingerprint of custom data, which is taken only once; else empty.
+        keys: ``RawDataset.keys``, which spare the history a second pass.
     """
 
     name: str
@@ -252,6 +255,7 @@ class DataSet:
     checksums: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     own_draws: Mapping[str, str] = field(default_factory=dict)
     fixed_fingerprint: str = ""
+    keys: Keys | None = None
 
     @property
     def example(self) -> Batch:

@@ -47,6 +47,7 @@ from structlearn.hpc.config.sections.data import (
 )
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd, used_normalize
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.data.augmented_test import without_augmented_test
 from structlearn.hpc.data.channels_first import move_table_channels
 from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, TensorSamples
@@ -103,22 +104,17 @@ def load_dataset(
         limits: limits on reading custom trees and streams.
 
     Raises:
-        ConfigError: files are missing, or the data have fewer samples than requested.
+        ConfigError: files are missing, the data have fewer samples than requested, or the held-out ones are trained on.
         RunError: a file is damaged or has an unexpected format.
     """
     pretrained = prior.pretrained
-    data_seed = pretrained.data_seed(config, seed) if pretrained else seed
+    data_seed = prior.data_seed(config, seed)
     source = read_dataset(config, data_seed, prior, check_files=check_files, comm=comm, report=report, limits=limits)
-    if config.facts.excludes_overlap:
-        source = mark_overlap(source, config)
-    if source.train.is_stream:  # the data's seed holds out what pretrained weights have not seen
-        assert isinstance(config, CustomData)
-        partition = split_stream(source, config, data_seed, limits)
-    else:
-        partition = split_dataset(source, config, seed, pretrained)
+    source, partition = _split(source, config, seed, prior, comm, limits)
     build = _tree_dataset if source.train.is_tree else _pair_dataset
     published = tuple(name for name, part in (("valid", source.valid), ("test", source.test)) if part is not None)
     dataset = replace(build(source, partition, config, pretrained), chosen=source.chosen, published=published)
+    dataset = replace(dataset, keys=source.keys)
     if isinstance(config, CustomData):
         dataset = with_checksums(dataset)
     if pretrained is not None:
@@ -127,6 +123,27 @@ def load_dataset(
     if not len(dataset.valid) and not len(dataset.test):
         return replace(dataset, notes=(*dataset.notes, _NO_SCORE_NOTE))
     return dataset
+
+
+def _split(
+    source: RawDataset,
+    config: DataConfig,
+    seed: int,
+    prior: PriorTraining,
+    comm: Communicator | None,
+    limits: ReadLimits,
+) -> tuple[RawDataset, Partition]:
+    """Split samples so that none is both trained on and scored. Also return them with what that has shown."""
+    if prior.resumed:  # the run keeps the splits that it began with
+        config = replace(config, overlap="allow")
+    if source.train.is_stream:
+        assert isinstance(config, CustomData)
+        return split_stream(source, config, seed, prior, limits)
+    if config.facts.excludes_overlap:
+        source = mark_overlap(source, config, prior)
+    if isinstance(config, CustomData):
+        source, config = without_augmented_test(source, config, prior, comm)
+    return source, split_dataset(source, config, seed, prior)
 
 
 def _with_earlier_training(dataset: DataSet, pretrained: PretrainedData) -> DataSet:

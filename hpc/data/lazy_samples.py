@@ -156,7 +156,7 @@ class Samples(ABC):
         return None
 
     def draws_at_random(self) -> bool:
-        """Return whether the keys of the samples may depend on the random generators."""
+        """Return whether the user's code gives other values when it reads some of the samples again."""
         return False
 
     def uses_torch_generator(self) -> bool:

@@ -21,26 +21,29 @@ MAX_SCALE_RATIO: Final = 20.0
 
 @dataclass(frozen=True, eq=False)
 class PretrainedData:
-    """The data that the weights of ``model.weights`` were trained on.
+    """The data that the weights of ``model.weights``, or a teacher, were trained on.
 
-    A run inherits their split, input scaling, columns and class names.
+    A run inherits their split and columns. From its weights it also inherits the input scaling and the class names.
 
     Attributes:
         source: the run's folder or the exported file, for messages.
         metadata: the result of ``DataSet.metadata`` in that run, with the key ``split``.
         history: the samples that the weights have seen; None if unknown.
         scaler: the standardization of the model's outputs, if it could not be folded into the last layer.
+        key: the key that names the source, for messages.
     """
 
     source: str
     metadata: Mapping[str, Any]
     history: SampleHistory | None = None
     scaler: TargetScaler | None = None
+    key: str = "model.weights"
 
-    def data_seed(self, config: DataConfig, seed: int) -> int:
-        """Return the seed for reading the data. A custom function may draw samples, or its own split, from it."""
+    def data_seed(self, config: DataConfig) -> int | None:
+        """Return the seed that the earlier data function has got; None unless both runs have such a function."""
         both_custom = isinstance(config, CustomData) and ":" in self.metadata["name"]
-        return int(self.metadata["split"].get("data_seed", seed)) if both_custom else seed
+        seed: int | None = self.metadata["split"].get("data_seed") if both_custom else None
+        return seed
 
     def input_scaling(
         self, config: DataConfig, configured: Scaling, measured: Scaling, columns: list[str]
@@ -149,7 +152,8 @@ class PriorTraining:
         zca: the whitening that the run has stored; None: it is inherited or fitted, if the data ask for one.
         outputs: the number of the model's outputs, if it is known before the data are read.
         recorded: ``DataSet.metadata`` that the run has stored, whose collate functions, pixel ranges and decimal
-            mark hold.
+            mark hold, as do its columns and what it has left out of its splits.
+        teachers: the data of the runs that teach it.
     """
 
     pretrained: PretrainedData | None = None
@@ -159,11 +163,26 @@ class PriorTraining:
     zca: Zca | None = None
     outputs: int | None = None
     recorded: Mapping[str, Any] | None = None
+    teachers: tuple[PretrainedData, ...] = ()
 
     @classmethod
     def for_evaluation(cls, metadata: Mapping[str, Any]) -> Self:
         """Return the prior training of a finished model, given the metadata of its training data."""
         return cls(classes=metadata["labels"], evaluated=metadata, outputs=len(metadata["labels"]))
+
+    @property
+    def sources(self) -> tuple[PretrainedData, ...]:
+        """The data of all earlier trainings that the model learns from, those of its weights first."""
+        return self.teachers if self.pretrained is None else (self.pretrained, *self.teachers)
+
+    def data_seed(self, config: DataConfig, seed: int) -> int:
+        """Return the seed for reading the data. A custom function may draw samples, or its own split, from it."""
+        seeds = (source.data_seed(config) for source in self.sources)
+        return next((each for each in seeds if each is not None), seed)
+
+    def has_begun_without(self, key: str) -> bool:
+        """Return whether the run has begun, and has not recorded the change of its splits that this key stands for."""
+        return self.resumed and self.recorded is not None and key not in self.recorded
 
     @property
     def pretrained_metadata(self) -> Mapping[str, Any]:

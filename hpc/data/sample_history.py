@@ -1,5 +1,6 @@
 """The record of which samples a model's weights were trained, validated and tested on."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
@@ -41,20 +42,23 @@ class SampleHistory:
     count: int
 
     @classmethod
-    def from_dataset(cls, dataset: DataSet, earlier: SampleHistory | None = None) -> SampleHistory:
-        """Return the history of weights that start with the history ``earlier`` and are trained on a data set."""
+    def from_dataset(cls, dataset: DataSet, earlier: Iterable[SampleHistory] = ()) -> SampleHistory:
+        """Return the history of a model that is trained on a data set, after weights or teachers with `earlier`."""
         split = dataset.split
         assert split is not None
         keys, roles = np.zeros(split.samples, np.uint64), np.zeros(split.samples, np.uint8)
         for role, part, index in zip(list(SampleRole)[1:], dataset.parts().values(), split.indices, strict=True):
             rows = slice(index.start, index.stop) if isinstance(index, range) else index
-            keys[rows], roles[rows] = sample_keys(part), role
-        if earlier is None:
-            return cls(keys, roles, split.samples)
-        roles[(roles != SampleRole.UNUSED) & (earlier.roles_of(keys) == SampleRole.TRAIN)] = SampleRole.TRAIN
-        others = np.setdiff1d(earlier.keys[earlier.roles == SampleRole.TRAIN], keys[roles == SampleRole.TRAIN])
-        trained = np.full(len(others), SampleRole.TRAIN, np.uint8)
-        return cls(np.concatenate([keys, others]), np.concatenate([roles, trained]), split.samples)
+            keys[rows] = sample_keys(part) if dataset.keys is None else dataset.keys[rows]
+            roles[rows] = role
+        for history in earlier:
+            own = roles[: split.samples]
+            was_trained = history.roles_of(keys[: split.samples]) == SampleRole.TRAIN
+            own[(own != SampleRole.UNUSED) & was_trained] = SampleRole.TRAIN
+            others = np.setdiff1d(history.keys[history.roles == SampleRole.TRAIN], keys[roles == SampleRole.TRAIN])
+            keys = np.concatenate([keys, others])
+            roles = np.concatenate([roles, np.full(len(others), SampleRole.TRAIN, np.uint8)])
+        return cls(keys, roles, split.samples)
 
     def roles_of(self, keys: Keys) -> Roles:
         """Return the role that each of these samples had.

@@ -15,6 +15,7 @@ from typing import Any, Final, Self
 
 import torch
 
+from structlearn.hpc.data.augmented_test import AUGMENTED_TEST_KEY
 from structlearn.hpc.data.dataset import DataSet, Samples
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.data.trees.stream import StreamSamples
@@ -58,7 +59,9 @@ def with_checksums(dataset: DataSet) -> DataSet:
     own_draws = {name: f"{hash_tree(readings[name]):016x}" for name in varying}
     if "train" in varying and dataset.train.is_repeatable():
         own_draws["train"] = ""
-    notes = [_OWN_GENERATOR_NOTE] * bool(own_draws.get("train")) + [_AUGMENTED_SCORES_NOTE] * (varying != ["train"])
+    notes = [_OWN_GENERATOR_NOTE] * bool(own_draws.get("train"))
+    if varying != ["train"] and AUGMENTED_TEST_KEY not in dataset.details:
+        notes.append(_AUGMENTED_SCORES_NOTE)
     return replace(
         dataset,
         notes=(*dataset.notes, *notes),

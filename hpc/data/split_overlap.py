@@ -1,76 +1,131 @@
 """Find the training samples that are also in a validation or test part that the user has split off.
 
-Samples in memory are compared by their inputs, and Subsets by their indices. Training leaves those out. Other samples
-that are read on demand are not read for this: their hashes in a new run's history only give a warning.
+Subsets of one dataset, or of two copies of it, are compared by their indices, and other samples by the hashes of their
+inputs. Training leaves those out.
 """
 
 from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
+import torch
 from torch.utils.data import Subset
 
 from structlearn.hpc.config.sections.data import DataConfig
-from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples
+from structlearn.hpc.data.dataset import RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
-from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
+from structlearn.hpc.data.sample_history import sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
+from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
+from structlearn.hpc.runtime.errors import ConfigError
 
-_TOO_GOOD: Final = "so the scores are too good; give parts with different samples"
+READ_OVERLAP_KEY: Final = "leaves_out_read_overlap"
+"""Key in a dataset's metadata: training leaves out held-out samples that only reading them has shown."""
+_COMPARED_SAMPLES: Final = 32
+_MIN_AGREEMENT: Final = 0.9
+"""Not all, since equal inputs may have several labels."""
 
 
-def mark_overlap(source: RawDataset, config: DataConfig) -> RawDataset:
-    """Return a dataset with its ``overlap``, and notes on it. At least half of the training samples remain."""
+def refuse_overlap(config: DataConfig, fault: str, advice: str) -> str:
+    """Raise ConfigError for an overlap that cannot be left out. If ``data.overlap`` allows it, return a note."""
+    if config.overlap == "refuse":
+        raise ConfigError(f"{fault}; {advice}. To score samples that were trained on, set data.overlap: allow")
+    return f"{fault}, so the scores are too good"
+
+
+def mark_overlap(source: RawDataset, config: DataConfig, prior: PriorTraining) -> RawDataset:
+    """Return a dataset with its ``overlap``, and notes on it. At least half of the training samples remain.
+
+    Raises:
+        ConfigError: most training samples are held out.
+    """
     given = {"test": source.test, "valid": source.valid if config.validation else None}
     parts = {name: part for name, part in given.items() if part}
-    left_out, notes = np.empty(0, np.int64), list[str]()
     if not parts or source.train.is_stream:
         return source
-    base, rows = _origin(source.train)
-    keys = sample_keys(source.train) if source.train.in_memory else None
+    train, hashed = source.train, dict[Samples, Keys]()
+    left_out, notes, details = np.empty(0, np.int64), list[str](), dict(source.details)
     for name, part in parts.items():
-        part_base, part_rows = _origin(part)
-        shared = np.flatnonzero(np.isin(rows, part_rows))
-        if part_base is base:
-            overlap = shared
-        elif keys is not None and part.in_memory:
-            overlap = _equal_inputs(keys, sample_keys(part))
-        else:
-            overlap = shared[:0]
-        fault = _describe_overlap(len(overlap), len(rows), name)
+        must_read = not share_dataset(train, part) and not (train.in_memory and part.in_memory)
+        if must_read and prior.has_begun_without(READ_OVERLAP_KEY):
+            continue
+        overlap, held = _find_overlap(train, part, hashed)
         if not len(overlap):
-            if len(shared) and _are_cut_from_copies(base, len(rows), part_base, len(part_rows)):
-                notes.append(
-                    f"data: 'train' and {name!r} are Subsets of two datasets of one size, and share {len(shared):,} "
-                    f"indices. If these hold the same samples, the scores are too good; split the indices once"
-                )
-        elif 2 * len(np.union1d(left_out, overlap)) > len(rows):
-            notes.append(f"data: {fault}, {_TOO_GOOD}")
-        else:
+            continue
+        fault = f"data: the parts overlap: {len(overlap):,} of the {len(train):,} training samples are also in {name!r}"
+        if 2 * len(np.union1d(left_out, overlap)) <= len(train):
             left_out = np.union1d(left_out, overlap)
-            notes.append(f"data: {fault}; they are not trained on")
-    return replace(source, overlap=left_out.tolist(), notes=(*source.notes, *notes))
+            notes.append(f"{fault}; they are not trained on")
+            details |= {READ_OVERLAP_KEY: True} if must_read else {}
+        elif _compare_samples(train, overlap, part, held)[1]:  # the parts of one graph differ only in their targets
+            notes.append(refuse_overlap(config, fault, "give parts with different samples, by splitting them once"))
+    keys, published = None, [part for part in (train, source.valid, source.test) if part]
+    if isinstance(train, TreeSamples) and all(part in hashed for part in published):
+        keys = np.concatenate([hashed[part] for part in published])
+    return replace(source, overlap=left_out.tolist(), notes=(*source.notes, *notes), details=details, keys=keys)
 
 
-def overlap_warnings(dataset: DataSet, history: SampleHistory | None) -> list[str]:
-    """Return warnings on the overlaps that :func:`mark_overlap` cannot see, given the history of a new run."""
-    if history is None or dataset.split is None or dataset.train.user_dataset is None:
-        return []
-    train_keys, *held_keys = (history.keys[index] for index in dataset.split.indices)
-    warnings = []
-    for name, part, keys in zip(("valid", "test"), (dataset.valid, dataset.test), held_keys, strict=True):
-        if not len(part) or _origin(part)[0] is _origin(dataset.train)[0]:
-            continue
-        if name in dataset.own_draws or (part.in_memory and dataset.train.in_memory):
-            continue
-        count = len(_equal_inputs(train_keys, keys))
-        if count and not part.draws_at_random():  # generated samples are equal wherever their seeds are
-            warnings.append(f"data: {_describe_overlap(count, len(train_keys), name)}, {_TOO_GOOD}")
-    return warnings
+def share_dataset(first: Samples, second: Samples) -> bool:
+    """Return whether two parts are read from one object of the user's, perhaps through Subsets."""
+    return _origin(first)[0] is _origin(second)[0]
 
 
-def _describe_overlap(count: int, samples: int, name: str) -> str:
-    return f"the parts overlap: {count:,} of the {samples:,} training samples are also in {name!r}"
+def _find_overlap(train: Samples, part: Samples, hashed: dict[Samples, Keys]) -> tuple[Indices, Indices]:
+    """Return the training samples that a part has too, and where it has them. Hashes are kept in `hashed`."""
+    (base, rows), (part_base, part_rows) = _origin(train), _origin(part)
+    shared = np.flatnonzero(np.isin(rows, part_rows))
+    if part_base is base:
+        return shared, _positions(rows[shared], part_rows)
+    in_memory = train.in_memory and part.in_memory
+    if len(shared) and not in_memory and _are_cut_from_copies(base, len(rows), part_base, len(part_rows)):
+        held = _positions(rows[shared], part_rows)
+        if _are_same_samples(train, shared, part, held):
+            return shared, held
+    for each in (train, part):
+        if each not in hashed:
+            hashed[each] = sample_keys(each)
+    equal = _equal_inputs(hashed[train], hashed[part])
+    held = _positions(hashed[train][equal], hashed[part])
+    # Generated samples are equal wherever their seeds are, and the keys of a large dataset stand for its indices.
+    if len(equal) and not in_memory and (part.draws_at_random() or not _are_same_samples(train, equal, part, held)):
+        return equal[:0], held[:0]
+    return equal, held
+
+
+def _positions(values: Indices | Keys, among: Indices | Keys) -> Indices:
+    """Return the position of each value in an array that has them all."""
+    order = np.argsort(among, kind="stable")
+    return order[np.searchsorted(among, values, sorter=order)]
+
+
+def _are_same_samples(train: Samples, index: Indices, part: Samples, held: Indices) -> bool:
+    """Return whether pairs of samples have the same inputs or, if training augments those, the same targets."""
+    same_inputs, same_targets = _compare_samples(train, index, part, held)
+    return same_inputs or (same_targets and train.draws_at_random())
+
+
+def _compare_samples(train: Samples, index: Indices, part: Samples, held: Indices) -> tuple[bool, bool]:
+    """Return whether most of some pairs of samples agree in their inputs, and whether most agree in their targets."""
+    some = evenly_spaced(len(index), _COMPARED_SAMPLES)
+    agree = _hash_inputs_and_targets(train, index[some]) == _hash_inputs_and_targets(part, held[some])
+    inputs, targets = agree.mean(0) > _MIN_AGREEMENT
+    return bool(inputs), bool(targets)
+
+
+def _hash_inputs_and_targets(part: Samples, index: Indices) -> Keys:
+    """Return two hashes for each of some samples, (n, 2)."""
+    samples: Any
+    if isinstance(part, TreeSamples):
+        samples = map(split_sample, part.reader.call(lambda: part.read_samples(index)))
+    elif isinstance(part, TensorSamples):
+        samples = zip(*part[torch.from_numpy(index)], strict=True)
+    else:  # image files
+        chosen = part.select(torch.from_numpy(index))
+        assert chosen.strata is not None
+        samples = zip(chosen.sample_keys(), chosen.strata, strict=True)
+    return np.array([[hash_tree(inputs), hash_tree(targets)] for inputs, targets in samples], np.uint64)
 
 
 def _equal_inputs(train: Keys, held: Keys) -> Indices:

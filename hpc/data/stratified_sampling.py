@@ -23,7 +23,7 @@ class Split(NamedTuple):
     data_seed: int
     """Seed with which the source was read."""
     inherited: bool
-    """Whether the run started from another run's weights, and follows that run's split."""
+    """Whether the run has another run's weights or teacher, and follows that run's split."""
 
     def to_dict(self) -> dict[str, int | bool]:
         """Return all fields but the indices."""

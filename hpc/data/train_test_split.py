@@ -1,12 +1,13 @@
 """Splitting a dataset into training, validation and test samples.
 
-A run that starts from pretrained weights must not be scored on samples that these were trained on. It recognizes them
+A run with pretrained weights or a teacher must not be scored on samples that these were trained on. It recognizes them
 by their hashes (``sample_history.py``). The earlier run's seed alone would not do: it gives the same split only for the
 same samples in the same order, but files grow, are shuffled and are renamed.
 """
 
 import math
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -15,14 +16,18 @@ import torch
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, Task
-from structlearn.hpc.data.prior_training import PretrainedData
+from structlearn.hpc.data.prior_training import PretrainedData, PriorTraining
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
+from structlearn.hpc.data.split_overlap import refuse_overlap
 from structlearn.hpc.data.stratified_sampling import Indices, Split, compact_range, hold_out
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import make_generator
 
 FEW_VALIDATION_SAMPLES: Final = 100
 """Below this number, one sample changes the accuracy by more than a point."""
+
+_Parts = tuple[Indices, Indices, Indices]
 
 
 class Partition(NamedTuple):
@@ -33,38 +38,27 @@ class Partition(NamedTuple):
     notes: tuple[str, ...]
 
 
-def split_dataset(
-    source: RawDataset, config: DataConfig, seed: int, inherited: PretrainedData | None = None
-) -> Partition:
-    """Split a dataset. Samples that pretrained weights were trained on are kept out of validation and test.
+def split_dataset(source: RawDataset, config: DataConfig, seed: int, prior: PriorTraining) -> Partition:
+    """Split a dataset. Samples that the weights or a teacher were trained on are kept out of validation and test.
 
     Args:
         source: the samples in their published parts.
         config: the ``data`` section.
         seed: the master seed.
-        inherited: the data of the weights that the run starts from.
+        prior: the model's prior training.
 
     Raises:
-        ConfigError: the data have fewer samples than requested.
+        ConfigError: the data have fewer samples than requested, or too few that nothing has trained on.
     """
     if source.train.is_large:
-        return _large_split(source, config, seed, inherited)
-    if config.facts.inputs == "tokens" and config.train_size is None and inherited is None:
+        return _large_split(source, config, seed, prior.pretrained)
+    if config.facts.inputs == "tokens" and config.train_size is None and not prior.sources:
         return _published_split(source, config, seed)
     splitter = _Splitter(source, config)
     indices, split_seed, notes = splitter.by_seed(seed), seed, list[str]()
-    if inherited is not None:
-        drawn = indices
-        indices, split_seed, notes = _inherit_split(splitter, inherited, seed)
-        if not all(map(np.array_equal, drawn, indices, strict=False)):
-            train, valid, test = map(len, indices)
-            notes.insert(
-                0,
-                f"model.weights: the split follows that of {inherited.source}, whatever the seed: {train:,} training, "
-                f"{valid:,} validation and {test:,} test samples",
-            )
-    data_seed = inherited.data_seed(config, seed) if inherited else seed
-    split = Split(indices, splitter.samples, split_seed, data_seed, inherited is not None)
+    if prior.sources:
+        indices, split_seed, notes = _follow_sources(splitter, prior.sources, indices, seed)
+    split = Split(indices, splitter.samples, split_seed, prior.data_seed(config, seed), bool(prior.sources))
     return Partition(tuple(map(splitter.select, indices)), split, tuple(notes))
 
 
@@ -134,7 +128,12 @@ class _Splitter:
         self.valid = None if source.valid is None or config.validation == 0 else np.arange(ends[0], ends[1])
         self.test = None if source.test is None else np.arange(ends[1], ends[2])
         self._strata = _strata_of(source.train, source.task)
-        self._overlap = source.overlap
+        self._overlap, self._keys = source.overlap, source.keys
+
+    @cached_property
+    def keys(self) -> Keys:
+        """The hashes of all samples."""
+        return np.concatenate([sample_keys(part) for part, _ in self.published]) if self._keys is None else self._keys
 
     @property
     def pool(self) -> Indices:
@@ -199,35 +198,56 @@ class _Splitter:
         return train[_subset_indices(self._strata[train], count, self.config, make_generator(seed, "subset"))]
 
 
+def _follow_sources(
+    splitter: _Splitter, sources: Sequence[PretrainedData], drawn: _Parts, seed: int
+) -> tuple[_Parts, int, list[str]]:
+    """Return the split of the first source that knows these samples, without what the others have trained on.
+
+    Also return the seed that it was drawn from, and notes. `drawn` is the split of a run without sources.
+    """
+    roles = {
+        source: source.history.roles_of(splitter.keys) if source.history else np.zeros(splitter.samples, np.uint8)
+        for source in sources
+    }
+    followed = next((source for source in sources if roles[source].any()), sources[0])
+    (train, valid, test), seed, notes = _inherit_split(splitter, followed, roles.pop(followed), seed)
+    for source, its_roles in roles.items():
+        (valid, test), more = _without_trained((valid, test), its_roles, source, splitter.config, followed)
+        notes += more
+    if not all(map(np.array_equal, drawn, (train, valid, test), strict=True)):
+        notes.insert(
+            0,
+            f"{followed.key}: the split follows that of {followed.source}, whatever the seed: {len(train):,} training, "
+            f"{len(valid):,} validation and {len(test):,} test samples",
+        )
+    return (train, valid, test), seed, notes
+
+
 def _inherit_split(
-    splitter: _Splitter, inherited: PretrainedData, seed: int
-) -> tuple[tuple[Indices, Indices, Indices], int, list[str]]:
-    """Return the split of a run that starts from trained weights, the seed it was drawn from, and warnings."""
+    splitter: _Splitter, inherited: PretrainedData, roles: Roles, seed: int
+) -> tuple[_Parts, int, list[str]]:
+    """Return the split of an earlier run that gave the samples these roles, the seed it was drawn from, and notes."""
     earlier, history = inherited.metadata["split"], inherited.history
-    keys, roles = np.empty(0, np.uint64), np.zeros(splitter.samples, np.uint8)
-    if history is not None:
-        keys = np.concatenate([sample_keys(part) for part, _ in splitter.published])
-        roles = history.roles_of(keys)
     # As many samples as before are probably the same ones, even if their values are not: rescaled, or rounded.
     if roles.any() or earlier.get("samples") == splitter.samples:
         seed = earlier.get("seed", seed)
     if history is None:
         return splitter.by_seed(seed), seed, [unknown_history_warning(inherited)]
+    keys = splitter.keys
     related = bool(roles.any()) or splitter.labels == inherited.metadata["labels"]
     edited = _edited_samples(history, keys, roles, splitter.pool) if related else splitter.pool[:0]
     roles[edited] = history.roles[edited]
     train, *held = splitter.by_roles(roles, seed) if roles[splitter.pool].any() else splitter.by_seed(seed)
-    removable = history.identifies_samples and not splitter.config.carries_state
-    (valid, test), warnings = _without_trained(held, roles, inherited.source, removable=removable)
+    (valid, test), warnings = _without_trained(held, roles, inherited, splitter.config, inherited)
     unknown = int((roles[np.concatenate([valid, test])] == SampleRole.UNUSED).sum())
     if len(edited):
         warnings.append(
-            f"model.weights: {len(edited):,} samples have other values than in {inherited.source} and are matched by "
+            f"{inherited.key}: {len(edited):,} samples have other values than in {inherited.source} and are matched by "
             f"position. If they were also reordered, the scores may be too good"
         )
     elif related and unknown and (history.roles[: history.count][history.missing_from(keys)] == SampleRole.TRAIN).any():
         warnings.append(
-            f"model.weights: {unknown:,} validation and test samples are taken to be new to {inherited.source}. If "
+            f"{inherited.key}: {unknown:,} validation and test samples are taken to be new to {inherited.source}. If "
             f"they are edited, rounded or resized copies of its training samples, the scores are too good"
         )
     return (train, valid, test), seed, warnings
@@ -236,7 +256,7 @@ def _inherit_split(
 def unknown_history_warning(inherited: PretrainedData) -> str:
     """Return the warning for weights whose training samples cannot be compared with the held-out ones."""
     return (
-        f"model.weights: it is not known which samples {inherited.source} was trained on. If some of them are "
+        f"{inherited.key}: it is not known which samples {inherited.source} was trained on. If some of them are "
         f"among the validation or test samples of this split, the scores are too good"
     )
 
@@ -249,21 +269,39 @@ def _edited_samples(history: SampleHistory, keys: Keys, roles: Roles, pool: Indi
 
 
 def _without_trained(
-    parts: Sequence[Indices], roles: Roles, source: str, *, removable: bool
+    parts: Sequence[Indices], roles: Roles, source: PretrainedData, config: DataConfig, followed: PretrainedData
 ) -> tuple[list[Indices], list[str]]:
-    """Return the validation and test samples without those that were trained on, if any remain; and warnings."""
-    cleaned, warnings = [], []
+    """Return the validation and test samples without those that a source has trained on; and notes.
+
+    Raises:
+        ConfigError: that would leave none, or less than half of the split of another source that is `followed`.
+    """
+    identifies = source.history is not None and source.history.identifies_samples
+    removable = identifies and not config.carries_state
+    cleaned, notes = [], []
     for name, index in zip(("validation", "test"), parts, strict=True):
         trained = roles[index] == SampleRole.TRAIN
-        remove = removable and not trained.all()
-        cleaned.append(index[~trained] if remove else index)
-        if trained.any():
-            result = "they are left out" if remove else f"the {name} scores may be too good. Give other {name} samples"
-            warnings.append(
-                f"model.weights: {source} was trained on the inputs of {int(trained.sum()):,} of the {len(index):,} "
-                f"{name} samples; {result}"
+        cleaned.append(index[~trained] if removable and not trained.all() else index)
+        if not trained.any():
+            continue
+        fault = (
+            f"{source.key}: {source.source} was trained on the inputs of {int(trained.sum()):,} of the {len(index):,} "
+            f"{name} samples"
+        )
+        is_most = identifies and trained.mean() > 0.5
+        if is_most and (trained.all() or not removable):
+            advice = f"give other {name} samples, or set data.{name}: 0"
+            notes.append(refuse_overlap(config, fault, advice))
+        elif is_most and source is not followed and config.overlap == "refuse":
+            raise ConfigError(
+                f"{fault} of {followed.source}; train both with the same seed and split. To score only the other "
+                f"samples, set data.overlap: allow"
             )
-    return cleaned, warnings
+        elif removable:
+            notes.append(f"{fault}; they are left out")
+        else:
+            notes.append(f"{fault}; the {name} scores may be too good. Give other {name} samples")
+    return cleaned, notes
 
 
 def describe_split(dataset: DataSet) -> str:

@@ -44,6 +44,7 @@ from structlearn.hpc.methods.loss_parameters import attach_loss_parameters
 from structlearn.hpc.methods.model_check import check_added_norms, check_model, example_output
 from structlearn.hpc.methods.optim.parameter_groups import UserParameters, divide_parameters
 from structlearn.hpc.methods.pretrained import load_weights
+from structlearn.hpc.methods.pretrained.brief_training import optimizer_for_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.sharded_analysis import ShardedAnalysis
@@ -53,6 +54,7 @@ from structlearn.hpc.methods.used_values.of_optimizer import optimizer_choices
 from structlearn.hpc.methods.used_values.of_scores import score_choices
 from structlearn.hpc.run_warnings import show_and_save
 from structlearn.hpc.runtime.console import format_count
+from structlearn.hpc.task.copied_targets import check_next_tokens
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.plain_loss import LOSS_FACTS_KEY, LossFacts, RowLossTask, TreeLossTask
@@ -136,8 +138,9 @@ def build_run_model(
     config, counted, parameters = _resolve_tokens(config, dataset, comm.size)
     methods = {
         **configured_methods(config),
+        **optimizer_for_weights(config, pretrained),
         "pruning.name": load_pruning_method(config),
-        **distillation_methods(config, dataset, comm, warn),
+        **distillation_methods(config, dataset, comm),
     }
     tried = needs_trial_batch(config, dataset.task, is_tree=dataset.example_batch is not None)
     plain, named = list[_PlainModel](), list[UserParameters]()
@@ -221,7 +224,9 @@ def _adapt_task(
     trial = trial_prediction(task, model, config, dataset, loader) if predicts else (plain.output, None)
     task = adapt_to_data(task, config, dataset, loader, trial, comm)
     notes = batch_notes(task, dataset, loader), loss_notes(task, config, dataset, comm.size)
-    for text in chain(*notes, target_scale_notes(dataset, loader)):
+    for text in chain(
+        check_next_tokens(task, model, config, dataset, loader), *notes, target_scale_notes(dataset, loader)
+    ):
         note(text)
     return task
 

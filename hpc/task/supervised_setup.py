@@ -252,22 +252,12 @@ def batch_notes(task: SupervisedTask, dataset: DataSet, loader: BatchLoader) -> 
             )
     elif task.kind == "multilabel" and task.criterion is not None and (targets == IGNORE_INDEX).any():
         yield f"loss: it gets the unknown labels as {IGNORE_INDEX}, and must mask them out; those of torch.nn do not"
-    elif task.kind == "sequence":
-        if not task.call.shifts_labels and any(_is_copy(targets, each) for each in tensors):
-            yield (
-                "data: the targets equal the inputs, and the model does not shift them, so it learns to copy; for a "
-                "language model, give the next token at each position"
-            )
-        if is_stream and all(each.is_floating_point() and each.shape[:2] == targets.shape for each in tensors):
-            yield (
-                f"data: each item of the stream is taken for one sample, a sequence, so a batch is "
-                f"{describe_tree(batch)}; if the items are batches already, join them in data.collate"
-            )
-
-
-def _is_copy(targets: Tensor, inputs: Tensor) -> bool:
-    """Return whether the labelled targets, of more than two classes, are the inputs at the same positions."""
-    if inputs.shape != targets.shape:
-        return False
-    labelled = targets != IGNORE_INDEX
-    return bool((inputs == targets)[labelled].all()) and len(targets[labelled].unique()) > 2
+    elif (
+        task.kind == "sequence"
+        and is_stream
+        and all(each.is_floating_point() and each.shape[:2] == targets.shape for each in tensors)
+    ):
+        yield (
+            f"data: each item of the stream is taken for one sample, a sequence, so a batch is "
+            f"{describe_tree(batch)}; if the items are batches already, join them in data.collate"
+        )

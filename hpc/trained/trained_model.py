@@ -227,7 +227,7 @@ class TrainedModel:
         """
         inherited, labels = data_inheritance.load_inheritance(self.run_dir), self.about["labels"]
         zca = None if self.finished.preprocessing is None else self.finished.preprocessing.zca
-        prior = data.PriorTraining(
+        prior = replace(
             inherited, resumed=True, classes=labels, zca=zca, outputs=len(labels), recorded=self.about
         )
         with using_objects(self.finished.objects):

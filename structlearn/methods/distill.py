@@ -56,8 +56,8 @@ class distill(Method):
     teacher: Teacher
     """In `prepare`, a model; it is copied to the student's device and dtype. In a run, a finished run's folder or
     `package.module:function`. A run's selected model must have the same classes or columns; another normalization is
-    converted, and held-out samples that it was trained on are reported. A function gets `input_shape` and `outputs` if
-    it takes them. Its model gets normalized inputs, and predicts a regression in the targets' own units."""
+    converted. The student follows that run's split, as under `model.weights`. A function gets `input_shape` and
+    `outputs` if it takes them. Its model gets normalized inputs, and predicts a regression in the targets' units."""
     weight: Positive = defaults.DISTILLATION_WEIGHT
     """Factor of this term; the task's loss has the factor 1."""
     temperature: Positive = defaults.DISTILLATION_TEMPERATURE

@@ -169,7 +169,7 @@ def test_a_new_run_with_earlier_defaults_has_nothing_to_correct():
 def test_a_run_that_has_trained_on_its_test_samples_keeps_its_scores_and_continues_without_them(monkeypatch):
     keys = {"data": {"name": "stored_data:overlapping", "batch_size": 10}, "defaults_version": 6}
     with earlier_release() as patch:
-        patch.setattr(dataset_builder, "mark_overlap", lambda source, _config: source)
+        patch.setattr(dataset_builder, "mark_overlap", lambda source, *_: source)
         finished = train(**keys)
     assert finished["step"] == 10
     assert train(**keys)["test_loss"] == finished["test_loss"]
@@ -196,7 +196,7 @@ def test_changed_samples_are_refused_if_the_run_has_read_them_as_today(monkeypat
 def test_a_run_that_took_ids_for_class_numbers_keeps_its_outputs():
     keys = {"data": {"name": "stored_data:with_ids", "batch_size": 8}, "defaults_version": 6}
     with earlier_release() as patch:
-        patch.setattr(tree_dataset, "number_classes", lambda *_, **__: (None, ()))
+        patch.setattr(tree_dataset, "number_classes", lambda *_, **__: None)
         finished = train(**keys)
     assert structlearn.evaluate("run")["test_loss"] == pytest.approx(finished["test_loss"])
     for epochs in (2, 3):

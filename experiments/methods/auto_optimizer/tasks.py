@@ -72,7 +72,13 @@ DEVELOPMENT: Final = {
         title="Sine network",
         metric="PSNR",
         model={"name": "networks:Siren"},
-        data={"name": "splits:photograph", "batch_size": 48 * 48, "validation": 0, "standardize_targets": False},
+        data={
+            "name": "splits:photograph",
+            "batch_size": 48 * 48,
+            "validation": 0,
+            "overlap": "allow",
+            "standardize_targets": False,
+        },
         steps=1000,
     ),
     "etth1": Task(

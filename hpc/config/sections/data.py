@@ -218,6 +218,8 @@ class Columns:
     """Names of columns to leave out."""
     categorical: tuple[ColumnName, ...] = ()
     """Names of columns to treat as categories, even if their values are numbers, or many."""
+    keep: tuple[ColumnName, ...] = ()
+    """Names of columns that are inputs although they number the rows, such as the step of a time series."""
 
 
 @section
@@ -235,12 +237,14 @@ class Tabular(DataSection):
     | yes and no, true and false | 1 and 0 |
     | dates; times of day | days; hours |
     | up to 10 distinct texts, or up to 100 with four rows each | one-hot inputs; all 0 for an unseen value |
-    | more or longer texts; an unnamed first column that numbers the rows | nothing |
+    | more or longer texts; a column that numbers the rows | nothing |
     | a missing cell | the training median, and an input that marks it |
 
     - Inputs are standardized by the training samples: rows per column, images per channel.
     - Classes are compared as text: `01` and `1` are two, but `1` and `1.0` are one. If the target has more than 20
       values that look like measurements, set `task: regression` or list it in `columns.categorical`.
+    - Row numbers would betray the target of a sorted table. A column counts as such if it rises by 1 from 0 or 1 and is
+      not the only input, or if it has distinct whole numbers under a name like `Id`. `columns.keep` makes it an input.
     - Titles above the header, units below it, and lines that start with `#` are skipped.
     - JSON has an object or array on each line, an array of these, or a layout of `DataFrame.to_json`. Nested keys
       become columns such as `address.city`. Of a workbook, the first visible sheet is read; if that lacks the target or
@@ -270,14 +274,13 @@ class Tabular(DataSection):
     test: Fraction = 0.2
     """Fraction of the rows held out for the test when `root` is a single file."""
     columns: Columns = Columns()
-    """Columns to leave out, or to treat as categories."""
+    """Columns to leave out, to keep, or to treat as categories."""
     header: Annotated[Flag | None, IfNull(reason="the file has arrays")] = None
     """Whether the first row holds the column names; null: detected."""
     missing: Annotated[tuple[Cell, ...] | None, IfNull(rule="the usual marks, such as NA")] = None
     """Values that count as missing besides empty cells, such as `[-999]`; null: NA, N/A, NaN, null and ?. Use `[]` if
     NA is a category. In columns of numbers and dates these always count as missing, and so do None, a dash and
-    spreadsheet errors. With null, NA, N/A and null are classes of a target whose other classes are words, with a
-    warning, unless `unlabelled` is `drop`."""
+    spreadsheet errors. If NA is a class of the target, use `[]` too."""
     decimal: Annotated[Literal[".", ","] | None, IfNull(reason="no number shows a decimal mark")] = None
     """Decimal mark of the numbers; null: detected."""
     day_first: Annotated[Flag | None, IfNull(reason="no date has the form 1/2/2024")] = None
@@ -332,9 +335,12 @@ class CustomData(CustomSection, DataSection):
     - an `IterableDataset` of torch or Hugging Face: a stream.
 
     Missing splits are held out by the seed, stratified where each sample has one known class. If your own splits
-    overlap, training leaves the held-out samples out. It only warns if they are most of its samples, or are read on
-    demand from different data sets. Equal inputs can also occur by chance. So they are tolerated in up to 5 % of the
-    held-out samples, and in more if the training samples have duplicates among themselves.
+    overlap, training leaves the held-out samples out. If they are most of its samples, `overlap` decides. Equal inputs
+    can also occur by chance. So they are tolerated in up to 5 % of the held-out samples, and in more if the training
+    samples have duplicates among themselves.
+
+    **Augmentation.** If the test samples would come from the training samples' Dataset or stream, and that draws at
+    random, the run has no test score, and says so. For one, return a `test` split without the augmentation.
 
     **Random numbers.** The generators of torch, numpy and Python, and those that a map-style data set or a collate
     function owns, are seeded for each sample and batch. `torch.manual_seed` in such code acts on its own numbers, and
@@ -347,6 +353,7 @@ class CustomData(CustomSection, DataSection):
 
     **Arrays in files** above 16 MiB are read as needed: memory-mapped arrays and tensors, and datasets of an open h5py
     file. They are read through at the start, to check them. Each sample still takes some indices in memory.
+    An HDF5 dataset with a lost source file is refused. So is one with unwritten chunks, unless it has a `fillvalue`.
 
     **A custom model gets its inputs as they were collated, and a custom loss its targets.** The targets are a dict's
     `labels` or `label`, or a tuple's last entry. Only float64 becomes float32, unless all the model's parameters are
@@ -521,6 +528,7 @@ class CustomData(CustomSection, DataSection):
 
     - Each worker is a new Python process that imports your module and calls your function again. It takes a few seconds
       to start, and needs about 300 MB beside its own copy of the data set. Your main script is not run again.
+      More workers than fit the memory are refused.
     - So the function and `collate` must be named as `module:name`. Objects that are given to `structlearn.train`, and
       functions of the main script, are refused. So are a training stream, and two arrays, which run none of your code.
     - A worker sees nothing that the rank changes in the data set or its module. The run fails if a few samples differ

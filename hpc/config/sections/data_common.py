@@ -43,6 +43,11 @@ class DataSection:
     validation: Fraction = 0.1
     """Fraction of the training samples held out for validation, drawn from the seed. If the data have their own
     validation split, any value above 0 selects it. 0: no validation."""
+    overlap: Literal["refuse", "allow"] = "refuse"
+    """What happens if held-out samples cannot be kept from training: if most training samples are also in your own
+    validation or test split, or if `model.weights` or a teacher has trained on the samples that would be scored.
+    `refuse`: the run does not start. `allow`: it scores them, as for a check that a model can fit its training samples.
+    A smaller overlap is left out in either case."""
     partition: Annotated[PartitionConfig | None, IfNull(reason="each epoch deals all samples to the ranks")] = None
     """Give each rank a fixed share of the training samples; null: each epoch deals one shuffle of all samples to the
     ranks. Its `name` is `dirichlet`, `random` or `package.module:function`.
@@ -103,9 +108,11 @@ class DataSection:
             raise TypeError(f"{cls.__name__} lacks the property `facts`, a DataFacts of {', '.join(DataFacts._fields)}")
 
 
-def image_facts(user_files: Mapping[str, str], test_fraction: float | None = None) -> DataFacts:
+def image_facts(
+    user_files: Mapping[str, str], test_fraction: float | None = None, *, excludes_overlap: bool = False
+) -> DataFacts:
     """Return the facts of images with one class each."""
-    return DataFacts("images", "classification", user_files, None, test_fraction, excludes_overlap=False)
+    return DataFacts("images", "classification", user_files, None, test_fraction, excludes_overlap)
 
 
 def as_text(value: Any) -> Any:

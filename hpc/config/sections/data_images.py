@@ -201,7 +201,7 @@ class CustomImages(ImageFolders):
     @property
     def facts(self) -> DataFacts:
         """A folder and its packed file are the same data."""
-        return image_facts({"root": Path(self.root).name.removesuffix(".h5")}, self.test)
+        return image_facts({"root": Path(self.root).name.removesuffix(".h5")}, self.test, excludes_overlap=True)
 
 
 @section

@@ -12,7 +12,9 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.split_overlap import refuse_overlap
 from structlearn.hpc.data.trees.stream import CHUNK, EpochRefusedError, UserStream
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.data.trees.tree_samples import MAX_HASHED_SAMPLES, TreeSamples, evenly_spaced
@@ -35,8 +37,12 @@ class GuardedStream(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def guard_stream(stream: UserStream, parts: HeldParts, scanned: int) -> GuardedStream:
-    """Guard a training stream against the user's held-out parts, judging by its first `scanned` samples."""
+def guard_stream(stream: UserStream, parts: HeldParts, scanned: int, config: CustomData) -> GuardedStream:
+    """Guard a training stream against the user's held-out parts, judging by its first `scanned` samples.
+
+    Raises:
+        ConfigError: most of these are held out.
+    """
     if not parts:
         return GuardedStream(stream)
     held = {name: hash_part(part) for name, part in parts.items()}
@@ -51,10 +57,8 @@ def guard_stream(stream: UserStream, parts: HeldParts, scanned: int) -> GuardedS
         if 2 * sum(key in with_part for key in trained) <= len(trained):
             skipped = with_part
         else:
-            notes.append(
-                f"data: most samples of the training stream are held out in {name!r}, so the scores are too good; "
-                f"return parts that do not overlap"
-            )
+            fault = f"data: most samples of the training stream are held out in {name!r}"
+            notes.append(refuse_overlap(config, fault, "return parts that do not overlap"))
     dropped = sum(key in skipped for key in trained)
     if dropped:
         notes.append(
@@ -78,13 +82,18 @@ def shuffles_and_augments(stream: UserStream, scanned: int) -> bool:
         return False
     if _is_hugging_face(stream.dataset):
         return at_first.hash_samples(CHUNK) != at_second.hash_samples(CHUNK)
-    first, second = _hash_targets(at_first, scanned + 1), _hash_targets(at_second, scanned + 1)
+    return is_shuffled(hash_targets(at_first, scanned + 1), hash_targets(at_second, scanned + 1), scanned)
+
+
+def is_shuffled(first: list[int], second: list[int], scanned: int) -> bool:
+    """Return whether two passes that end within `scanned` samples have the same targets in another order."""
     return len(first) <= scanned and first != second and sorted(first) == sorted(second)
 
 
-def _hash_targets(stream: UserStream, limit: int) -> list[int]:
+def hash_targets(stream: UserStream, limit: int, number: int = 0) -> list[int]:
+    """Return a hash of the target of each of the first samples of a pass."""
     return stream.batcher.reader.call(
-        lambda: [hash_tree(split_sample(sample)[1]) for chunk in stream.chunks(limit) for sample in chunk]
+        lambda: [hash_tree(split_sample(sample)[1]) for chunk in stream.chunks(limit, number) for sample in chunk]
     )
 
 

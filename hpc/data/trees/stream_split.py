@@ -1,5 +1,6 @@
 """Validation and test samples from streams, and the length of a training stream."""
 
+import math
 from collections.abc import Sequence, Sized
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
@@ -9,12 +10,15 @@ import numpy as np
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data.augmented_test import AUGMENTED_TEST_KEY, AUGMENTED_TEST_NOTE
 from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
+from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.split_overlap import refuse_overlap
 from structlearn.hpc.data.stratified_sampling import Indices, Split
 from structlearn.hpc.data.train_test_split import Partition
 from structlearn.hpc.data.trees.stream import EpochRefusedError, StreamSamples, UserStream
 from structlearn.hpc.data.trees.stream_cursor import PassStart, StreamCursor
-from structlearn.hpc.data.trees.stream_overlap import guard_stream, shuffles_and_augments
+from structlearn.hpc.data.trees.stream_overlap import guard_stream, hash_targets, is_shuffled, shuffles_and_augments
 from structlearn.hpc.data.trees.stream_passes import SCANNED_SAMPLES, FirstPass, compare_passes
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
 from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples
@@ -34,6 +38,10 @@ MIN_DISTINCT_SAMPLES: Final = 20
 _FIXED_EPOCH_NOTE: Final = (
     "data: set_epoch would shuffle held-out samples into training, so the stream stays at epoch 0, and the run "
     "shuffles its later passes"
+)
+_BY_INDEX_NOTE: Final = (
+    "data: the stream has other values in each pass, so samples are held out by their index. If it also changes their "
+    "order, the scores are too good; return streams for valid and test"
 )
 _UNREPEATED_TRAINING_NOTE: Final = (
     "data: the stream 'train' starts with other samples each time that it is read. Unless they follow from a seed, a "
@@ -96,13 +104,22 @@ def read_evaluation_stream(stream: UserStream, count: int | None) -> tuple[TreeS
     return replace(kept, stream=stream, is_truncated=has_more), tuple(notes)
 
 
-def split_stream(source: RawDataset, config: CustomData, seed: int, limits: ReadLimits) -> Partition:
+def split_stream(
+    source: RawDataset, config: CustomData, seed: int, prior: PriorTraining, limits: ReadLimits
+) -> tuple[RawDataset, Partition]:
     """Hold out the parts that a training stream comes without, and find its length.
 
+    The seed of the weights or of a teacher holds out what they have not seen.
+
+    Returns:
+        The source, with the metadata of what was found, and its parts.
+
     Raises:
-        ConfigError: the stream has too few samples, or a length is needed and it has too many to count.
+        ConfigError: the stream has too few samples, a length is needed and it has too many to count, or the held-out
+            samples are trained on.
     """
     assert isinstance(source.train, StreamSamples)
+    seed = prior.data_seed(config, seed)
     stream = source.train.stream
     starts = stream.first_samples(FINGERPRINT_SAMPLES), stream.first_samples(FINGERPRINT_SAMPLES)
     first, again = map(hash_tree, starts)
@@ -113,13 +130,17 @@ def split_stream(source: RawDataset, config: CustomData, seed: int, limits: Read
         second = _hash_start(stream, 1)
     own: dict[PartName, Samples | None] = {"valid": source.valid if config.validation else None, "test": source.test}
     given = {name: part for name, part in own.items() if isinstance(part, TreeSamples)}
-    guarded = guard_stream(stream, given, SCANNED_SAMPLES)
+    guarded = guard_stream(stream, given, SCANNED_SAMPLES, config)
     stream = guarded.stream
     held = _HeldOut({}, frozenset(), frozenset(), 0, None, ())
     if (config.validation and source.valid is None) or (config.test and source.test is None):
         if first == again != second and shuffles_and_augments(stream, SCANNED_SAMPLES):
             stream = replace(stream, fixed_epoch=0)  # the samples can then be held out by their index
-        held = _hold_out(source, stream, config, seed, guarded.keys, limits, varies=first != second)
+        of_sources = _check_sources(source, config, seed, prior)
+        held = _hold_out(source, stream, config, seed, guarded.keys, limits, prior, varies=first != second)
+        held = held._replace(notes=held.notes + of_sources)
+    if held.has_augmented_test:
+        source = replace(source, details={**source.details, AUGMENTED_TEST_KEY: True})
     length = _count_training_samples(stream, config, held._replace(dropped=held.dropped + guarded.dropped), limits)
     train = StreamSamples(
         stream, length, held.keys, held.indices, guarded.keys, config.train_size, repeatable=first == again
@@ -137,7 +158,26 @@ def split_stream(source: RawDataset, config: CustomData, seed: int, limits: Read
         for name, part in own.items()
     )
     indices = consecutive_indices([head, valid, test])
-    return Partition((train, valid, test), Split(indices, sum(map(len, indices)), seed, seed, inherited=False), notes)
+    split = Split(indices, sum(map(len, indices)), seed, seed, inherited=False)
+    return source, Partition((train, valid, test), split, notes)
+
+
+def _check_sources(source: RawDataset, config: CustomData, seed: int, prior: PriorTraining) -> tuple[str, ...]:
+    """Refuse to hold out samples that the weights or a teacher have trained on. Return notes if that is allowed.
+
+    A stream's history has only its first samples. But the same seed holds out the first ones of the same permutation.
+    """
+    keys = [key for key, part in (("validation", source.valid), ("test", source.test)) if part is None]
+    notes = []
+    for earlier in prior.sources:
+        settings = earlier.metadata["split"].get("settings")
+        if settings is None or earlier.history is None or earlier.metadata["name"] != config.name:
+            continue
+        kept_before = math.prod(1 - settings[key] for key in keys)
+        if earlier.data_seed(config) != seed or math.prod(1 - getattr(config, key) for key in keys) < kept_before:
+            fault = f"{earlier.key}: {earlier.source} was trained on samples that this run holds out from the stream"
+            notes.append(refuse_overlap(config, fault, "give it the same seed, data.validation and data.test"))
+    return tuple(notes)
 
 
 def consecutive_indices(parts: Sequence[Sized]) -> tuple[Indices, ...]:
@@ -159,6 +199,7 @@ class _HeldOut(NamedTuple):
     length: int | None
     """Length of the stream, if the scan reached its end."""
     notes: tuple[str, ...]
+    has_augmented_test: bool = False
 
 
 def _hold_out(
@@ -168,6 +209,7 @@ def _hold_out(
     seed: int,
     taken: frozenset[int],
     limits: ReadLimits,
+    prior: PriorTraining,
     *,
     varies: bool,
 ) -> _HeldOut:
@@ -175,6 +217,7 @@ def _hold_out(
 
     Training recognizes them by their hash, since a stream may be shuffled in each pass, or cycle through its samples.
     Their indices serve where the hash does not: for samples that are augmented at random, or all alike.
+    Augmented samples give no test score, so none are held out for it.
     """
     reader = stream.batcher.reader
     keys = stream.hash_samples(SCANNED_SAMPLES + 1)
@@ -201,22 +244,35 @@ def _hold_out(
     later = stream.hash_samples(SCANNED_SAMPLES + 1, 1) if varies and by_hash else keys
     recurrence = compare_passes(first, later)
     recur = recurrence.hashes_recur and not recurrence.is_partly_augmented
-    notes = [
-        (
-            f"data: {valid:,} validation and {test:,} test samples are held out from the "
-            f"{'' if ended else 'first '}{len(keys):,} samples of the stream"
-        )
-    ]
     has_end = ended or limits.needs_length or stream.declared_length() is not None
-    if varies and has_end and not recur and not (by_hash and recurrence.keeps_order):
-        notes.append(
-            "data: the stream has other values in each pass, so samples are held out by their index. If it also "
-            "changes their order, the scores are too good; return streams for valid and test"
-        )
-    count = max(len(roles), sum(key in held_keys for key in keys))
-    return _HeldOut(
-        samples, held_keys, frozenset(() if recur else roles), count, len(keys) if ended else None, (*notes,)
+    is_changed = varies and has_end and not recur
+    keeps_order = by_hash and recurrence.keeps_order
+    # A longer stream in another order may only have put other samples first.
+    augments = is_changed and by_hash and (ended or keeps_order)
+    drops_test = bool(test) and augments and not prior.has_begun_without(AUGMENTED_TEST_KEY)
+    if drops_test:
+        roles = {index: role for index, role in roles.items() if role == "valid"}
+        samples["test"], test = [], 0
+        held_keys = frozenset(map(hash_tree, samples["valid"]))
+    note = (
+        f"data: {valid:,} validation and {test:,} test samples are held out from the "
+        f"{'' if ended else 'first '}{len(keys):,} samples of the stream"
     )
+    notes = [note, AUGMENTED_TEST_NOTE] if drops_test else [note]
+    if is_changed and not keeps_order and roles:
+        notes += _check_order(stream, config) if ended and by_hash else [_BY_INDEX_NOTE]
+    count = max(len(roles), sum(key in held_keys for key in keys))
+    indices = frozenset(() if recur else roles)
+    return _HeldOut(samples, held_keys, indices, count, len(keys) if ended else None, (*notes,), drops_test)
+
+
+def _check_order(stream: UserStream, config: CustomData) -> list[str]:
+    """Refuse a stream of augmented samples whose targets show that it shuffles them. Return notes otherwise."""
+    first, second = (hash_targets(stream, SCANNED_SAMPLES + 1, number) for number in (0, 1))
+    if is_shuffled(first, second, SCANNED_SAMPLES):
+        fault = "data: the stream both shuffles and augments, so training meets the samples that are held out from it"
+        return [refuse_overlap(config, fault, "return streams for valid and test, or set data.validation: 0")]
+    return [] if first == second and len(set(first)) > 1 else [_BY_INDEX_NOTE]
 
 
 def _count_training_samples(stream: UserStream, config: CustomData, held: _HeldOut, limits: ReadLimits) -> int:

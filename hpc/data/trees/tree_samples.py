@@ -39,6 +39,7 @@ FINGERPRINT_SAMPLES: Final = 16
 MAX_HASHED_SAMPLES: Final = 20_000
 MAX_HASHED_BYTES: Final = 1 << 26
 """Limits on a dataset that is read once to hash its inputs. Samples of larger ones are recognized by index."""
+_PROBED_SAMPLES: Final = 32
 _CHUNK: Final = 256
 _PART_NUMBERS: Final = {"train": 0, "valid": 1, "test": 2}
 
@@ -117,10 +118,17 @@ class TreeSamples(LazySamples):
         return replace(self, batcher=self.batcher.for_part(part))
 
     def draws_at_random(self) -> bool:
-        """Return whether the first sample depends on the random generators."""
-        first = np.zeros(1, np.int64)
+        """Return whether some samples depend on the random generators. One alone would miss a flip half of the time."""
+        if self.in_memory or not len(self):
+            return False
+        index = np.resize(evenly_spaced(len(self), _PROBED_SAMPLES), _PROBED_SAMPLES)
         other = replace(self, batcher=replace(self.batcher, seed=self.batcher.seed + 1))
-        return self.reader.call(lambda: hash_tree(self.read_samples(first)) != hash_tree(other.read_samples(first)))
+
+        def differ() -> bool:
+            return any(hash_tree(self.read_samples(i)) != hash_tree(other.read_samples(i)) for i in index[:, None])
+
+        with seeded_global_rngs(0):
+            return self.reader.call(differ)
 
     def uses_torch_generator(self) -> bool:
         """Return whether the dataset draws from torch's generator, or sets it, for the samples of the fingerprint."""

@@ -1,4 +1,4 @@
-"""What a run inherits about the data behind ``model.weights``: found at its start, and stored for later resumes."""
+"""What a run inherits about the data of its weights and teachers: found at its start, and stored for resumes."""
 
 import json
 import zipfile
@@ -17,7 +17,7 @@ from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
 from structlearn.hpc.config.sections.data_common import MeanStd
 from structlearn.hpc.data.dataset import DataSet, fingerprints_match
 from structlearn.hpc.data.loading.batch_loader import BatchLoader, order_name
-from structlearn.hpc.data.prior_training import PretrainedData
+from structlearn.hpc.data.prior_training import PretrainedData, PriorTraining
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.sample_identity import DataIdentity
 from structlearn.hpc.data.standardization import TargetScaler
@@ -28,6 +28,7 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.migrations.data_description import upgrade_description
 
+_TEACHER_PREFIX: Final = "teacher_{}_"
 _CONTINUES: Final = "model.weights: the order of {} continues, after {} (data.continue_order)"
 _UNKNOWN_END: Final = (
     "model.weights: {} does not say where its training ended, so its batches may come again; give its run's folder"
@@ -128,7 +129,7 @@ def continue_order(
 def save_inheritance(
     run_dir: Path,
     history: SampleHistory | None,
-    inherited: PretrainedData | None,
+    prior: PriorTraining,
     dataset: DataSet,
     stated: MeanStd | None,
 ) -> None:
@@ -137,12 +138,13 @@ def save_inheritance(
     if dataset.fixed_fingerprint:
         arrays["identity"] = _json_array(asdict(DataIdentity.from_dataset(dataset)))
     _write_npz(run_dir / SAMPLES_FILE, arrays)
-    if inherited is None:
+    if not prior.sources:
         (run_dir / INHERITED_FILE).unlink(missing_ok=True)  # of a start that failed before its first checkpoint
         return
-    facts = {"source": inherited.source, "about": inherited.metadata}
-    facts["scaler"] = inherited.scaler.to_dict() if inherited.scaler else {}
-    _write_npz(run_dir / INHERITED_FILE, {"facts": _json_array(facts)} | _history_to_arrays(inherited.history))
+    arrays = {} if prior.pretrained is None else _source_to_arrays(prior.pretrained, "")
+    for number, teacher in enumerate(prior.teachers):
+        arrays |= _source_to_arrays(teacher, _TEACHER_PREFIX.format(number))
+    _write_npz(run_dir / INHERITED_FILE, arrays)
 
 
 def load_history(run_dir: Path) -> SampleHistory | None:
@@ -165,19 +167,36 @@ def load_identity(run_dir: Path) -> DataIdentity | None:
         return DataIdentity(**json.loads(arrays["identity"].tobytes())) if "identity" in arrays else None
 
 
-def load_inheritance(run_dir: Path) -> PretrainedData | None:
-    """Return what a run inherited at its start, or None. Raises RunError if the file is damaged."""
+def load_inheritance(run_dir: Path) -> PriorTraining:
+    """Return what a run inherited from its weights and teachers. Raises RunError if the file is damaged."""
     if not path_exists(path := run_dir / INHERITED_FILE):
-        return None
+        return PriorTraining()
     with _open_npz(path) as arrays:
-        facts = json.loads(arrays["facts"].tobytes())
-        statistics = {key: torch.tensor(values, dtype=torch.float64) for key, values in facts["scaler"].items()}
-        return PretrainedData(
-            facts["source"],
-            upgrade_description(facts["about"]),
-            _history_from_arrays(arrays),
-            TargetScaler(**statistics) if statistics else None,
-        )
+        teachers = list[PretrainedData]()
+        while teacher := _source_from_arrays(arrays, _TEACHER_PREFIX.format(len(teachers))):
+            teachers.append(teacher)
+        return PriorTraining(_source_from_arrays(arrays, ""), teachers=tuple(teachers))
+
+
+def _source_to_arrays(source: PretrainedData, prefix: str) -> dict[str, Any]:
+    scaler = source.scaler.to_dict() if source.scaler else {}
+    facts = {"source": source.source, "about": source.metadata, "scaler": scaler, "key": source.key}
+    arrays = {"facts": _json_array(facts)} | _history_to_arrays(source.history)
+    return {prefix + name: values for name, values in arrays.items()}
+
+
+def _source_from_arrays(arrays: Mapping[str, Any], prefix: str) -> PretrainedData | None:
+    if f"{prefix}facts" not in arrays:
+        return None
+    facts = json.loads(arrays[f"{prefix}facts"].tobytes())
+    statistics = {key: torch.tensor(values, dtype=torch.float64) for key, values in facts["scaler"].items()}
+    return PretrainedData(
+        facts["source"],
+        upgrade_description(facts["about"]),
+        _history_from_arrays(arrays, prefix),
+        TargetScaler(**statistics) if statistics else None,
+        facts.get("key", PretrainedData.key),
+    )
 
 
 def _json_array(value: Any) -> Any:
@@ -188,8 +207,10 @@ def _history_to_arrays(history: SampleHistory | None) -> dict[str, Any]:
     return {} if history is None else vars(history)
 
 
-def _history_from_arrays(arrays: Mapping[str, Any]) -> SampleHistory | None:
-    return SampleHistory(arrays["keys"], arrays["roles"], int(arrays["count"])) if "keys" in arrays else None
+def _history_from_arrays(arrays: Mapping[str, Any], prefix: str = "") -> SampleHistory | None:
+    if f"{prefix}keys" not in arrays:
+        return None
+    return SampleHistory(arrays[f"{prefix}keys"], arrays[f"{prefix}roles"], int(arrays[f"{prefix}count"]))
 
 
 def _write_npz(path: Path, arrays: Mapping[str, Any]) -> None:

@@ -1,12 +1,11 @@
 """Load the teacher of ``distill`` from another run or from the user's function, and adapt it to this run's data."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -17,9 +16,9 @@ from structlearn.hpc.config.checks.pretrained_checks import names_function
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_code import describe_user_error, load_user_object
 from structlearn.hpc.data.channels_first import MOVED_KEY
-from structlearn.hpc.data.dataset import DataSet, fingerprints_match
+from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.image_preprocessing import ImageSteps
-from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
+from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
 from structlearn.hpc.methods.pretrained.data_inheritance import sample_history
@@ -37,24 +36,52 @@ Affine = tuple[Tensor, Tensor]
 """A scale and a shift."""
 
 
-def distillation_methods(
-    config: Config, dataset: DataSet, comm: Communicator, notify: Callable[[str], None]
-) -> dict[str, Method]:
+def read_teacher_data(config: Config) -> tuple[PretrainedData, ...]:
+    """Return the data of the runs that teach a new run, if their samples are known.
+
+    Raises:
+        ConfigError: a teacher cannot be loaded.
+    """
+    found = []
+    for number, method in _distillations(config):
+        key, given = f"regularizers.{number}.teacher", str(method.teacher)
+        if names_function(given):
+            continue
+        with preserve_rng_state(current_device()):
+            finished = _load_run(key, given)
+            history = sample_history(Path(given), finished.data, finished.config, config.data)
+        if history is not None:
+            found.append(PretrainedData(given, finished.data, history, key=key))
+    return tuple(found)
+
+
+def _distillations(config: Config) -> Iterator[tuple[int, methods.distill]]:
+    for number, method in enumerate(config.regularizers):
+        if isinstance(method, methods.distill):
+            yield number, method
+
+
+def _load_run(key: str, given: str) -> FinishedRun:
+    try:
+        return load_finished_run(Path(given), plain=False)
+    except (ConfigError, RunError) as error:
+        raise ConfigError(f"{key}: {error}") from error
+
+
+def distillation_methods(config: Config, dataset: DataSet, comm: Communicator) -> dict[str, Method]:
     """Return the run's ``distill`` with its loaded teacher, by its key; nothing if it has none. Collective.
 
     Raises:
         ConfigError: the teacher cannot be loaded, was trained for other data, or differs between the ranks.
     """
     found: dict[str, Method] = {}
-    for number, each in enumerate(config.regularizers):
-        if not isinstance(each, methods.distill):
-            continue
+    for number, each in _distillations(config):
         key, given = f"regularizers.{number}.teacher", str(each.teacher)
         with preserve_rng_state(current_device()):
             if names_function(given):
                 teacher = _from_function(key, given, dataset, config.seed)
             else:
-                teacher = _from_run(key, given, config, dataset, notify if comm.rank == 0 else None)
+                teacher = _from_run(key, given, dataset)
         others = find_differing_ranks(comm, state_checksum(teacher.state_dict().values()), "compare the teachers")
         if others:
             raise ConfigError(
@@ -89,22 +116,12 @@ def _from_function(key: str, given: str, dataset: DataSet, seed: int) -> nn.Modu
     return _adapted(teacher, None, _target_conversion(None, dataset.scaler))
 
 
-def _from_run(
-    key: str, given: str, config: Config, dataset: DataSet, notify: Callable[[str], None] | None
-) -> nn.Module:
+def _from_run(key: str, given: str, dataset: DataSet) -> nn.Module:
     """Return the selected model of a run, as that run evaluated it, for this run's scaling of inputs and targets."""
-    try:
-        finished = load_finished_run(Path(given), plain=False)
-    except (ConfigError, RunError) as error:
-        raise ConfigError(f"{key}: {error}") from error
+    finished = _load_run(key, given)
     if mismatch := _data_mismatch(finished, dataset):
         raise ConfigError(f"{key}: {given} {mismatch}; give a teacher that was trained on data like this run's")
     inputs = _conversion(_input_scaling(dataset.metadata()), _input_scaling(finished.data))
-    if notify is not None and (seen := _held_out_seen(Path(given), finished, config, dataset)):
-        notify(
-            f"{key}: {given} was trained on {seen} samples of this run, whose scores may therefore be too good; give "
-            f"both runs the same seed and split"
-        )
     _forget_class_names(finished.model)
     return _adapted(finished.model, inputs, _target_conversion(finished.scaler, dataset.scaler))
 
@@ -170,26 +187,6 @@ def _first_difference(theirs: list[Any], ours: list[Any]) -> str:
     return next(
         f"{one!r} where this run has {other!r}" for one, other in zip(theirs, ours, strict=True) if one != other
     )
-
-
-def _held_out_seen(run_dir: Path, finished: FinishedRun, config: Config, dataset: DataSet) -> str:
-    """Return how many validation and test samples a run has trained on, in words; empty if none, or not known."""
-    if (
-        dataset.split is None
-        or dataset.train.is_large
-        or fingerprints_match(finished.fingerprint, dataset.fingerprint())
-    ):
-        return ""
-    history = sample_history(run_dir, finished.data, finished.config, config.data)
-    if history is None or not history.identifies_samples:
-        return ""
-    ours = SampleHistory.from_dataset(dataset)
-    trained = history.roles_of(ours.keys) == SampleRole.TRAIN
-    counts = {
-        name: np.count_nonzero(trained & (ours.roles == role))
-        for name, role in (("validation", SampleRole.VALID), ("test", SampleRole.TEST))
-    }
-    return " and ".join(f"{count:,} {name}" for name, count in counts.items() if count)
 
 
 # --- other scalings of inputs and targets ------------------------------------------------------------------

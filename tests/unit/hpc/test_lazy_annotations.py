@@ -48,7 +48,8 @@ class Descent(torch.optim.SGD):
 
 def data(samples: Real = 64) -> dict[str, Tensor]:
     x = torch.linspace(-1, 1, 4 * samples).view(samples, 4)
-    return dict.fromkeys(("train", "valid", "test"), torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long()))
+    parts = {"train": x, "valid": 2 * x, "test": 3 * x}
+    return {name: torch.utils.data.TensorDataset(inputs, (x[:, 0] > 0).long()) for name, inputs in parts.items()}
 
 def factory(evaluated: torch.nn.Module, quoted: "nn.Module", forward: nn.Module, number: float, other: Real): ...
 """

@@ -145,11 +145,39 @@ def test_trained_rows_are_left_out_of_a_test_file(fit, tmp_path):
     assert f"{sum(value > 140 for value in first.train)} of the 60 test samples; they are left out" in said
 
 
-def test_it_is_said_if_only_trained_samples_are_left_to_test_on(fit):
+def test_a_run_is_refused_if_only_trained_samples_are_left_to_test_on(fit):
     data = table("rows.csv", rows(200))
     fit("first", data | {"test": 0, "validation": 0})
-    said = fit("second", data, "first")
-    assert "first was trained on the inputs of 40 of the 40 test samples; the test scores may be too good" in said
+    with pytest.raises(ConfigError, match="first was trained on the inputs of 16 of the 16 validation samples"):
+        build_components(configure("second", data, "first"), SingleProcess(), StopRequest(), print)
+    fit("second", data | {"overlap": "allow"}, "first")
+    assert len(split_of("second").test) == 40
+
+
+def taught_by(teacher):
+    return {"regularizers": [{"name": "distill", "teacher": teacher}], "seed": 1}
+
+
+def test_a_student_has_the_split_of_its_teacher_also_once_that_is_gone(fit):
+    data = table("rows.csv", rows(200).assign(shop=["a", "b", "c", "d"] * 50), target="label")
+    fit("first", data)
+    said = fit("student", data, **taught_by("first"))
+    expected = split_of("first")
+    shutil.rmtree("first")
+    assert split_of("student") == expected
+    assert "matched by position" not in said
+
+
+def test_weights_and_a_teacher_of_different_splits_are_refused(fit):
+    data = table("rows.csv", rows(200))
+    fit("first", data)
+    fit("teacher", data, seed=2)
+    with pytest.raises(ConfigError, match=r"teacher was trained on .* samples of first"):
+        build_components(
+            configure("second", data, "first", **taught_by("teacher")), SingleProcess(), StopRequest(), print
+        )
+    fit("second", data | {"overlap": "allow"}, "first", **taught_by("teacher"))
+    assert split_of("second").test == split_of("first").test - split_of("teacher").train
 
 
 def test_it_is_said_if_the_trained_samples_are_not_known(fit, tmp_path):

@@ -33,7 +33,7 @@ class Run:
     def build(self, samples, model, *, test=None, task=None, collate=None, data=None, comm=None, **sections):
         parts = {"train": samples, "test": samples if test is None else test}
         vars(self.module).update(load=lambda: parts, model=lambda: model, task=lambda: task, collate=collate)
-        data = {"name": "forms:load", "batch_size": 8, "validation": 0, **(data or {})}
+        data = {"name": "forms:load", "batch_size": 8, "validation": 0, "overlap": "allow", **(data or {})}
         sections |= {"data": data | ({"collate": "forms:collate"} if collate else {}), "model": {"name": "forms:model"}}
         sections |= {"task": {"name": "forms:task"}} if task else {}
         config = resolve_with_sgd({"epochs": 2, "answer": "last", "run_dir": "run", **sections})
@@ -86,7 +86,6 @@ class Lenient(nn.Linear):
     ("samples", "model", "note"),
     [
         ({"x": X, "labels": (X[:, 0] > 0).float()}, nn.Linear(4, 1), "are scored as numbers"),
-        ({"x": TOKENS, "labels": TOKENS}, nn.Embedding(7, 7), "it learns to copy"),
         ({"x": X, "masks": X, "labels": Y}, Lenient(4, 4), "no parameter for masks of the batch"),
         (Stream(X.view(12, 2, 4), Y.view(12, 2)), nn.Linear(4, 4), "if the items are batches already"),
     ],
@@ -94,6 +93,27 @@ class Lenient(nn.Linear):
 def test_a_likely_mistake_gets_a_note(run, samples, model, note):
     run.build(samples, model)
     assert sum(note in each for each in run.notes) == 1
+
+
+class Bottleneck(nn.Embedding):
+    def forward(self, x):
+        return super().forward(x).mean(1, keepdim=True).expand(-1, x.shape[1], -1)
+
+
+class Shifting(nn.Embedding):
+    def forward(self, x):
+        return super().forward(functional.pad(x, (1, -1)))
+
+
+@pytest.mark.parametrize("samples", [{"x": TOKENS, "labels": TOKENS}, (TOKENS, TOKENS)], ids=["dicts", "pairs"])
+def test_a_causal_model_that_would_copy_its_inputs_is_refused(run, samples):
+    with pytest.raises(ConfigError, match="would learn to copy"):
+        run.build(samples, nn.Embedding(7, 7))
+
+
+@pytest.mark.parametrize("model", [Bottleneck, Shifting])
+def test_an_autoencoder_and_a_model_that_shifts_may_have_their_inputs_as_targets(run, model):
+    run.build((TOKENS, TOKENS), model(7, 7))
 
 
 def test_a_custom_loss_is_told_of_unknown_labels(run):

@@ -82,12 +82,12 @@ def test_tasks_and_types(load_custom: Loaded, one: Any, task: str, shape: Any, o
 
 def test_targets_that_are_known_are_not_read(load_custom: Loaded) -> None:
     told = Samples(plain, targets=CLASSES.tolist(), classes=["cat", "dog", "bird"])
-    made = load_custom({"train": told, "test": Subset(told, range(5, 50))})  # type: ignore[arg-type]
+    made = load_custom({"train": told, "test": Subset(told, range(5, 30))})  # type: ignore[arg-type]
     assert made.labels == ("cat", "dog", "bird")
-    assert made.test.strata.tolist() == CLASSES[5:50].tolist()  # type: ignore[union-attr]
+    assert made.test.strata.tolist() == CLASSES[5:30].tolist()  # type: ignore[union-attr]
     many = Samples(lambda number: plain(number % N), 10 * N, targets=np.tile(CLASSES, 10).tolist())
     load_custom({"train": many, "test": Subset(many, range(5, 50))})  # type: ignore[arg-type]
-    assert len(many.read) < len(many) / 8
+    assert len(many.read) < len(many) / 8 + 64  # 32 test samples are read twice, to see an augmentation
     untrue = Samples(plain, targets=(CLASSES + 1).tolist())
     assert load_custom(untrue).train.strata is not None  # type: ignore[union-attr]
     assert len(untrue.read) == N, "the object changes its targets: they are read"

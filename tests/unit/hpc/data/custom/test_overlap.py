@@ -9,9 +9,10 @@ from devices import DEVICE
 from torch.utils.data import IterableDataset, Subset, random_split
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data import ReadLimits, build_loader, load_dataset
+from structlearn.hpc.data import PriorTraining, ReadLimits, build_loader, load_dataset
+from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
-from structlearn.hpc.data.split_overlap import overlap_warnings
+from structlearn.hpc.runtime.errors import ConfigError
 
 N = 120
 X, Y = torch.arange(float(N))[:, None], torch.arange(N) % 2
@@ -135,12 +136,14 @@ STREAMS = {
 def test_a_stream_is_reshuffled_but_never_trains_on_held_out_samples(load_custom, name):
     dataset = load_custom(STREAMS[name])
     held, trained = held_and_trained(dataset)
-    assert len(held) >= 30
+    if name.startswith("one stream") and name.endswith("augmented"):
+        assert (len(held), len(dataset.test)) == (10, 0)
+    else:
+        assert len(held) >= 30
     assert held.isdisjoint(trained)
     assert len(set(trained)) >= 40
     again = trained.index(trained[0], 1)
     assert trained[:10] != trained[again : again + 10]
-    assert ("If it also changes their order" in "".join(dataset.notes)) == (name == "one stream, set_epoch, augmented")
 
 
 def test_changed_copies_of_held_out_samples_are_skipped_by_their_index(load_custom):
@@ -224,16 +227,37 @@ def test_a_stream_with_other_samples_in_each_epoch_keeps_them(load_custom, with_
     "make",
     [
         lambda: dict.fromkeys(["train", "valid"], Cut(by_epoch=True)),
-        lambda: cuts(always, by_epoch=False),
         lambda: Cut(by_epoch=False, noise=always),
         lambda: Cut(by_epoch=False, noise=sometimes),
         lambda: dict.fromkeys(["train", "valid"], (X, Y)),
         lambda: dict.fromkeys(["train", "valid"], Pairs()),
-        lambda: {"train": Subset(Pairs(), range(90)), "valid": Subset(Pairs(), range(80, N))},
+        lambda: {"train": Pairs(), "valid": Pairs()},
     ],
 )
-def test_a_leak_that_cannot_be_prevented_is_reported(load_custom, make):
-    assert "the scores are too good" in "".join(load_custom(make).notes)
+def test_a_leak_that_cannot_be_prevented_is_refused_unless_it_is_allowed_or_the_run_has_begun(load_custom, make):
+    with pytest.raises(ConfigError, match=r"data\.overlap: allow"):
+        load_custom(make)
+    allowed = load_custom(make, overlap="allow")
+    resumed = load_dataset(CustomData(name="mine:load"), 0, PriorTraining(resumed=True, recorded=allowed.metadata()))
+    assert resumed.fingerprint() == allowed.fingerprint()
+
+
+def test_a_leak_that_cannot_be_seen_is_reported(load_custom):
+    assert "the scores are too good" in "".join(load_custom(cuts(always, by_epoch=False)).notes)
+
+
+def test_parts_with_the_same_inputs_and_other_targets_are_trained_on(load_custom):
+    assert len(load_custom({"train": (X, Y), "test": (X, 1 - Y)}, validation=0.0).train) == N
+
+
+def test_a_stream_holds_out_what_its_teacher_did_and_no_more(load_custom):
+    first = load_custom(Unshuffled(by_epoch=False))
+    about = first.metadata()
+    about["split"]["settings"] = {"test": 0.2, "validation": 0.1}
+    prior = PriorTraining(teachers=(PretrainedData("first", about, SampleHistory.from_dataset(first)),))
+    assert held_and_trained(load_dataset(CustomData(name="mine:load"), 1, prior))[0] == held_and_trained(first)[0]
+    with pytest.raises(ConfigError, match="first was trained on samples"):
+        load_dataset(CustomData(name="mine:load", test=0.4), 1, prior)
 
 
 class Pairs:
@@ -251,6 +275,10 @@ def as_dict(index):
     return {"x": X[index], "labels": Y[index]}
 
 
+def flipped(index):
+    return X[index] + torch.randint(2, ()) / 2, Y[index]
+
+
 def overlapping(cut):
     return {"train": cut(range(100)), "valid": cut(range(80, 110)), "test": cut(range(110, N))}
 
@@ -259,6 +287,10 @@ PAIRS, DICTS = Pairs(), Pairs(sample=as_dict)
 CUTS = {
     "Subsets of pairs": lambda rows: Subset(PAIRS, rows),
     "Subsets of dicts": lambda rows: Subset(DICTS, rows),
+    "Subsets of two copies": lambda rows: Subset(Pairs(), rows),
+    "Subsets of two copies, one augmented": lambda rows: Subset(Pairs() if rows[0] else Pairs(sample=flipped), rows),
+    "datasets of their own": Pairs,
+    "datasets of dicts": lambda rows: Pairs(rows, as_dict),
     "arrays": lambda rows: (X[rows], Y[rows]),
     "columns": as_dict,
 }
@@ -271,15 +303,38 @@ def test_overlapping_parts_train_on_the_other_samples(load_custom, name):
     assert "20 of the 100 training samples are also in 'valid'; they are not trained on" in dataset.notes[0]
 
 
-def test_overlapping_datasets_that_are_read_on_demand_are_reported(load_custom):
-    def warnings(parts):
-        dataset = load_custom(parts)
-        return overlap_warnings(dataset, SampleHistory.from_dataset(dataset))
+def test_generated_and_disjoint_datasets_lose_no_sample(load_custom):
+    generated = overlapping(lambda rows: Pairs(rows, lambda index: {"x": torch.rand(2), "labels": index % 2}))
+    assert len(load_custom(generated).train) == 100
+    others = Pairs(sample=lambda index: (X[index] + N, Y[index]))
+    parts = {"train": Subset(Pairs(), range(90)), "test": Subset(others, range(30))}
+    assert len(load_custom(parts, validation=0.0).train) == 90
 
-    (warning,) = warnings(overlapping(Pairs))
-    assert "20 of the 100 training samples are also in 'valid', so the scores are too good" in warning
-    assert not warnings(overlapping(lambda rows: Pairs(rows, lambda index: {"x": torch.rand(2), "labels": index % 2})))
-    assert not warnings({"train": Pairs(range(90)), "valid": Pairs(range(90, N))})
+
+def augmented_subsets():
+    whole = Pairs(sample=flipped)
+    return {"train": Subset(whole, range(100)), "test": Subset(whole, range(100, N))}
+
+
+@pytest.mark.parametrize(
+    ("make", "now", "before"),
+    [
+        (lambda: overlapping(Pairs), [80, 30, 10], [100, 30, 10]),
+        (lambda: Pairs(sample=flipped), [108, 12, 0], [86, 10, 24]),
+        (augmented_subsets, [90, 10, 0], [90, 10, 20]),
+        (lambda: Unshuffled(by_epoch=False, noise=always), [110, 10, 0], [86, 10, 24]),
+        (lambda: {"train": Pairs(range(100), flipped), "test": Pairs(range(100, N))}, [90, 10, 20], [90, 10, 20]),
+    ],
+    ids=["overlap", "one augmented Dataset", "its Subsets", "one augmented stream", "a plain test split"],
+)
+def test_a_begun_run_keeps_the_splits_that_it_has_recorded(load_custom, make, now, before):
+    def sizes(recorded):
+        dataset = load_dataset(CustomData(name="mine:load"), 0, PriorTraining(resumed=True, recorded=recorded))
+        return list(map(len, dataset.parts().values()))
+
+    new = load_custom(make)
+    assert list(map(len, new.parts().values())) == sizes(new.metadata()) == now
+    assert sizes({}) == before
 
 
 def test_inputs_that_are_equal_by_chance_are_trained_on(load_custom):

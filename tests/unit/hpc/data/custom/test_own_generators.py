@@ -118,8 +118,8 @@ def test_other_inputs_are_noticed_if_only_one_side_varies(load_custom, before, a
 def test_two_runs_agree_on_the_fingerprint_and_on_the_keys_of_the_samples(load_custom):
     first, other = load_custom(Photos(100)), load_custom(Photos(100))
     assert first.fingerprint() == other.fingerprint()
-    assert np.array_equal(first.test.sample_keys(), other.test.sample_keys())
-    assert not np.isin(first.test.sample_keys(), first.train.sample_keys()).any()
+    assert np.array_equal(first.valid.sample_keys(), other.valid.sample_keys())
+    assert not np.isin(first.valid.sample_keys(), first.train.sample_keys()).any()
 
 
 def test_a_later_job_takes_the_scaling_of_the_first(load_custom):

@@ -41,7 +41,7 @@ class Sentences:
 
 def read(samples: Any, limits: ReadLimits | None = None, **keys: Any) -> tuple[Any, Any]:
     """Return the dataset of some samples, and their batch."""
-    config = CustomData(name=DATA_NAME, batch_size=N, validation=0, **keys)
+    config = CustomData(name=DATA_NAME, batch_size=N, validation=0, overlap="allow", **keys)
     with using_objects({DATA_NAME: lambda: {"train": samples, "test": samples}}):
         dataset = load_dataset(config, 0, limits=limits or ReadLimits(sizes_model=False))
     loader = build_loader(dataset, config, torch.device("cpu"), seed=0, rank=0, world_size=1)

@@ -126,17 +126,22 @@ def test_random_numbers_follow_from_the_position(load_stream: Loaded, user_modul
 
 
 @pytest.mark.parametrize(
-    "order",
-    [lambda _: range(50), shuffled, lambda _: cycle(range(50)), lambda _: (i + random.random() / 2 for i in range(50))],
+    ("order", "tested"),
+    [
+        (lambda _: range(50), 10),
+        (shuffled, 10),
+        (lambda _: cycle(range(50)), 10),
+        (lambda _: (i + random.random() / 2 for i in range(50)), 0),
+    ],
     ids=["fixed", "shuffled", "cyclic", "augmented"],
 )
-def test_held_out_samples_are_never_trained_on(load_stream: Loaded, order: Any) -> None:
+def test_held_out_samples_are_never_trained_on(load_stream: Loaded, order: Any, tested: int) -> None:
     batches = loader(load_stream(Stream(order)), 4)
     valid, test = (list(map(int, numbers(batches.evaluation_batches(part)))) for part in ("valid", "test"))
-    train = list(map(int, numbers(batches.training_batches(0), 27)))
-    assert (len(valid), len(test)) == (4, 10)
-    for start in (0, 36, 72):
-        assert sorted(train[start : start + 36] + valid + test) == list(range(50))
+    train, length = list(map(int, numbers(batches.training_batches(0), 35))), 46 - tested
+    assert (len(valid), len(test)) == (4, tested)
+    for start in (0, length, 2 * length):
+        assert sorted(train[start : start + length] + valid + test) == list(range(50))
 
 
 def test_the_length_is_found_only_for_epochs(load_stream: Loaded) -> None:

@@ -260,12 +260,12 @@ def test_hugging_face_datasets(load_custom: Loaded) -> None:
     data = load_custom(parts, collate="pad")
     assert (data.task, data.labels, len(data.valid)) == ("classification", ("a", "b", "c"), 9)
     assert np.bincount(data.test.strata).tolist() == [60, 60]  # type: ignore[union-attr, arg-type]
-    probed = sum(decoded)
-    assert probed < len(table) / 4
+    probed = sum(decoded) - len(table)  # one pass hashes them, for the overlap and for the run's history
+    assert probed < len(table) / 2
     decoded.clear()
     longer = datasets.concatenate_datasets([table] * 10).with_transform(transform)
     load_custom(datasets.DatasetDict(parts | {"train": longer}), collate="pad")
-    assert sum(decoded) == probed  # the labels come from their column, so only a fixed number of samples is decoded
+    assert sum(decoded) - len(longer) == probed  # the labels come from their column, which takes no other pass
     decoded.clear()
     assert len(list(loader(data).epoch_batches(0))) == 60
     assert decoded == [8] * 60

@@ -69,10 +69,10 @@ def trained(tmp_path: Path, user_module: Any) -> Any:
         (IMAGES / 255, CLASSES, "mlp", (5, 3)),
         (LINES[:, 0], LINES[:, 1, :2], "mlp", (5, 2)),
         (LINES, LINES * 2, "mine:linear", (5, 4, 5)),
-        (TOKENS, TOKENS, "lstm", (5, 6, 7)),
+        (TOKENS, (TOKENS + 1) % 7, "lstm", (5, 6, 7)),
         (IMAGES, CLASSES, "vit", (5, 3)),
-        (TOKENS, TOKENS, "gpt", (5, 6, 7)),
-        (TOKENS, TOKENS, "llama", (5, 6, 7)),
+        (TOKENS, (TOKENS + 1) % 7, "gpt", (5, 6, 7)),
+        (TOKENS, (TOKENS + 1) % 7, "llama", (5, 6, 7)),
         (TOKENS, CLASSES, "mine:embedded", (5, 3)),
     ],
 )

@@ -117,20 +117,18 @@ def test_a_changed_teacher_is_refused_on_resume(big, tmp_path):
         engine_of(tmp_path / "student", teacher)
 
 
-def test_a_teacher_of_another_split_gets_its_own_scaling_and_its_samples_are_reported(tmp_path):
+def test_a_teacher_of_other_training_samples_gets_its_own_scaling(tmp_path):
     rows = np.random.default_rng(0).normal(5, 3, (200, 3))
     np.savez(tmp_path / "table.npz", x=rows, y=rows.sum(1) * 10)
     table = {"name": "tabular", "root": str(tmp_path / "table.npz"), "task": "regression", "batch_size": 20}
     table["standardize_targets"] = True
     trained(tmp_path / "teacher", data=table, seed=1)
-    notes = []
-    engine = engine_of(tmp_path / "student", tmp_path / "teacher", notes.append, data=table, seed=2)
-    ours, finished = data.load_dataset(engine.components.config.data, 2), load_finished_run(tmp_path / "teacher")
+    engine = engine_of(tmp_path / "student", tmp_path / "teacher", data=table | {"train_size": 60}, seed=2)
+    ours, finished = data.load_dataset(engine.components.config.data, 1), load_finished_run(tmp_path / "teacher")
     x = torch.tensor(rows).float()
     expected = finished.model((x - torch.tensor(finished.data["mean"])) / torch.tensor(finished.data["std"]))
     found = teacher_of(engine)((x - ours.mean) / ours.std)
     torch.testing.assert_close(found, ours.scaler.apply(expected), atol=1e-4, rtol=1e-4)
-    assert any("validation" in note and "may therefore be too good" in note for note in notes)
     with pytest.raises(ConfigError, match="trained for a regression task, and this is a classification task"):
         engine_of(tmp_path / "digits", tmp_path / "teacher")
 

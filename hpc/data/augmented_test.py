@@ -1,0 +1,38 @@
+"""Give a run no test score if its test samples would go through the augmentation of its training samples.
+
+Such a score can be far below the model's, and the augmentation cannot be taken out of the user's code. The validation
+samples stay, since they only choose among models that all get them alike.
+"""
+
+from dataclasses import replace
+from typing import Final
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data.dataset import RawDataset
+from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.split_overlap import share_dataset
+
+AUGMENTED_TEST_KEY: Final = "has_augmented_test"
+"""Key in a dataset's metadata: the run has no test samples for this reason."""
+AUGMENTED_TEST_NOTE: Final = (
+    "data: the run has no test score, because its test samples would be augmented at random like those of training, as "
+    "are any validation samples from the same source; return data sets for valid and test without the augmentation"
+)
+
+
+def without_augmented_test(
+    source: RawDataset, config: CustomData, prior: PriorTraining, comm: Communicator | None
+) -> tuple[RawDataset, CustomData]:
+    """Return samples by index and their section, without a test split if it would be augmented. Collective."""
+    is_from_training = bool(config.test) if source.test is None else share_dataset(source.train, source.test)
+    if not is_from_training or source.train.in_memory or prior.has_begun_without(AUGMENTED_TEST_KEY):
+        return source, config
+    if AUGMENTED_TEST_KEY not in (prior.recorded or {}):
+        draws = (source.test or source.train).draws_at_random()
+        # A generator that the run cannot seed may show a rare augmentation to some ranks only.
+        if not any([draws] if comm is None else comm.all_gather(draws, "look for an augmentation")):
+            return source, config
+    keys = None if source.test else source.keys
+    notes, details = (*source.notes, AUGMENTED_TEST_NOTE), {**source.details, AUGMENTED_TEST_KEY: True}
+    return replace(source, test=None, notes=notes, details=details, keys=keys), replace(config, test=0.0)
