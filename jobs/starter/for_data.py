@@ -161,8 +161,6 @@ def table_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
     data["task"] = (guess.task, "classification, regression or multilabel")
     if guess.has_unlabelled:
         data["unlabelled"] = ("drop", "some rows have no target")
-    if guess.row_counter and "columns" not in given:
-        data["columns"] = ({"ignore": [guess.row_counter]}, "it only counts the rows")
     classes = f" into {len(guess.classes):,} classes ({_format_some(guess.classes)})" if guess.classes else ""
     rows = f"{'' if guess.is_whole else 'more than '}{len(inputs):,} rows"
     found = f"a table of {rows}; {guess.task} of {', '.join(targets)}{classes}"

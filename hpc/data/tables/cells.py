@@ -16,8 +16,6 @@ _MISSING: Final = frozenset(
     for text in ("", "NA", "N/A", "#N/A", "<NA>", "NaN", "-NaN", "null", "?", r"\N")
     for form in (str, str.lower, str.upper)
 )
-NA_WORDS: Final = frozenset({"NA", "na", "N/A", "n/a", "NULL", "null"})
-"""The marks of a missing cell that may also name a class, such as North America."""
 _MISSING_AMONG_NUMBERS: Final = _MISSING | {
     "none", "nat", "n.a.", "-", "--", "\u2013", "\u2014", ".", "..", "#div/0!", "#value!", "#ref!", "#null!", "#num!",
     "#name?",

@@ -20,6 +20,9 @@ from structlearn.hpc.runtime.errors import RunError
 UNLABELLED: Final = "without a target"
 """The end of the note about rows that `data.unlabelled: drop` skips."""
 _TOTAL: Final = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal):?", re.IGNORECASE)
+_ID: Final = re.compile(r"(?i:(.*[ _.-])?id|index|idx|row|no\.?|nr\.?)|.*[a-z](Id|ID)")
+_MIN_NUMBERED_ROWS: Final = 11
+_NUMBERS_ROWS: Final = "it numbers the rows"
 _FINITE: Final = "where a finite number is needed; fix it or remove the row"
 _BLOCK: Final = (4000, 64)
 """Rows and columns that are transposed at once, so that they fit into the CPU's cache."""
@@ -43,16 +46,14 @@ class TableOptions(NamedTuple):
     """Use the inputs as numbers without any encoding, for a trained model whose columns are unknown."""
     every_row: bool = False
     """Keep empty rows and totals rows, so that each input row gets a prediction."""
-    na_classes: frozenset[str] = frozenset()
-    """Marks of a missing cell that are classes in a target of words."""
     trained_marks: frozenset[str] = frozenset()
     """The marks that the model has as classes. They stay classes in any target."""
+    keep: Sequence[str] = ()
 
     @property
     def missing_in_targets(self) -> Sequence[str] | None:
         """The strings that mean "missing" in a target; None: the defaults."""
-        classes = self.na_classes | self.trained_marks
-        return sorted(cells.missing_cells(self.missing) - classes) if classes else self.missing
+        return sorted(cells.missing_cells(self.missing) - self.trained_marks) if self.trained_marks else self.missing
 
     @classmethod
     def from_config(cls, config: DataConfig, trained: Mapping[str, Any] | None = None) -> TableOptions:
@@ -62,16 +63,8 @@ class TableOptions(NamedTuple):
         return cls(
             config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
             config.unlabelled, config.header, config.encoding, (trained or {}).get("default_decimal"),
+            keep=config.columns.keep,
         )  # fmt: skip
-
-
-def row_counter_note(column: str) -> str:
-    """Return the note on an input that only numbers the rows."""
-    return f"the input {column} only counts the rows (data.columns.ignore leaves it out)"
-
-
-class UnlabelledError(RunError):
-    """Raised for a row without a target."""
 
 
 class FrameConverter:
@@ -87,6 +80,7 @@ class FrameConverter:
         self.notes = list(frame.notes)
         self._types = {number: each.kind for number, each in frame.cells.dtypes.items()}
         self._cells = self._read_cells()
+        self._cells_of_all_rows = self._cells
         if not options.every_row:
             self._check_no_totals_row()
         absent = {i: _missing_targets(self._cells[i], options, numeric=numeric) for i in roles.targets}
@@ -147,17 +141,34 @@ class FrameConverter:
             column: Column | str
             if number in self._roles.categories:
                 column = column_encoding.categorical_column(name, cells.as_text_column(content).uniques)
-            elif name.startswith(f"{UNNAMED}0") and _is_index(content):
-                column = "it numbers the rows"
+            elif name.startswith(f"{UNNAMED}0") and name not in self._options.keep and _is_index(content):
+                column = _NUMBERS_ROWS
             else:
                 column = Column(name) if self._options.plain else self._infer_column(number)
             if isinstance(column, Column):
                 found[number] = column
             elif column != "empty" or not name.startswith(UNNAMED):
                 left.setdefault(column, []).append(name)
+        for number in self._find_row_numbers(found):
+            left.setdefault(f"{_NUMBERS_ROWS}; data.columns.keep makes it an input", []).append(found.pop(number).name)
         self.notes += [f"left out {format_names(names)} ({reason})" for reason, names in left.items()]
-        if 0 in found and _is_row_counter(self._cells[0]):
-            self.notes.append(row_counter_note(found[0].name))
+        return found
+
+    def _find_row_numbers(self, inputs: Mapping[int, Column]) -> list[int]:
+        """Return the inputs that identify the rows, and so would betray the target by which these were sorted.
+
+        A sole input that counts under another name than that of an id, such as a time, is what the table is about.
+        """
+        if self._options.plain:
+            return []
+        kept, found = set(map(cells.fold_spelling, self._options.keep)), []
+        for number, column in inputs.items():
+            if column.kind != "number" or cells.fold_spelling(column.name) in kept:
+                continue
+            content = self._cells_of_all_rows[number]  # rows without a target leave gaps
+            is_id = _ID.fullmatch(column.name) is not None and _are_distinct_integers(content)
+            if is_id or (len(inputs) > 1 and _is_row_counter(content)):
+                found.append(number)
         return found
 
     def _infer_column(self, number: int) -> Column | str:
@@ -201,7 +212,7 @@ class FrameConverter:
         advice = "set data.unlabelled: drop, which leaves out all such rows"
         if self._options.unlabelled == "drop":
             line, advice = "every row", "name another data.target"
-        raise UnlabelledError(
+        raise RunError(
             f"{self._path}: the target {self._frame.names[number]!r} is missing{shown} in {line}; fill it in, or "
             f"{advice}{other}"
         )
@@ -239,10 +250,17 @@ def _is_index(content: ColumnCells) -> bool:
 def _is_row_counter(content: ColumnCells) -> bool:
     return (
         not isinstance(content, TextColumn)
-        and len(content) > 10
+        and len(content) >= _MIN_NUMBERED_ROWS
         and content[0] in {0, 1}
+        and content[-1] == content[0] + len(content) - 1
         and bool((np.diff(content) == 1).all())
     )
+
+
+def _are_distinct_integers(content: ColumnCells) -> bool:
+    if isinstance(content, TextColumn) or len(content) < _MIN_NUMBERED_ROWS:
+        return False
+    return bool((content == np.floor(content)).all()) and len(np.unique(content)) == len(content)
 
 
 def _as_rows(values: Sequence[Floats], count: int) -> Rows:

@@ -19,17 +19,16 @@ from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
-from structlearn.hpc.data.tables.cells import NA_WORDS, fold_spelling, is_missing, quote_short
+from structlearn.hpc.data.tables.cells import fold_spelling, is_missing, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
-from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError
+from structlearn.hpc.data.tables.frame_converter import TableOptions
 from structlearn.hpc.data.tables.header_detection import NO_HEADER
 from structlearn.hpc.data.tables.table_file import Table, read_table
 from structlearn.hpc.data.tables.target_classes import (
     check_classes,
     class_indices,
     distinct_classes,
-    na_class_notes,
     spell_as_trained,
 )
 from structlearn.hpc.runtime.console import format_count, print_notice
@@ -50,8 +49,8 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     Args:
         config: the ``data`` section.
         files: the path of each part's file.
-        prior: the model's prior training. If the table has the input columns of pretrained weights, they get the same
-            order, categories and fill values.
+        prior: the model's prior training. If the table has the input columns of its weights or its teacher, they get
+            the same order, categories and fill values.
 
     Raises:
         ConfigError: the target column does not exist, or a file is ambiguous.
@@ -61,9 +60,10 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     options = TableOptions.from_config(config, prior.evaluated or prior.recorded)
     options = options._replace(plain=prior.evaluated is not None and known is None)
     if config.task == "classification" and config.missing is None and config.unlabelled == "refuse":
-        allowed = NA_WORDS.intersection(prior.evaluated["labels"]) if prior.evaluated else NA_WORDS
-        options = options._replace(na_classes=allowed, trained_marks=frozenset(filter(is_missing, prior.classes)))
-    pretrained = TableSchema.from_metadata(prior.pretrained_metadata)
+        options = options._replace(trained_marks=frozenset(filter(is_missing, prior.classes)))
+    if begun := TableSchema.from_metadata(prior.recorded or {}):
+        options = options._replace(keep=[*options.keep, *(column.name for column in begun.columns)])
+    pretrained = TableSchema.from_metadata(prior.sources[0].metadata) if prior.sources else None
     inherited = _read_tables_like(config, files, pretrained, options) if pretrained else None
     tables = inherited or _read_tables(config, files, known, options)
     first, main = next(iter(tables.items()))
@@ -79,15 +79,14 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
         encodings = {part: encode_rows(table.inputs, table.columns, table.columns) for part, table in tables.items()}
         inputs = {part: rows for part, (rows, _) in encodings.items()}
         if unknown := sum((Counter(each) for _, each in encodings.values()), Counter[str]()):
-            notes.append(f"model.weights has no inputs for some categories in {_format_row_counts(unknown)}")
-        notes += _unused_columns(main.layout, options)
+            notes.append(f"{prior.sources[0].key} has no inputs for some categories in {_format_row_counts(unknown)}")
+        notes += _unused_columns(main.layout, options, prior.sources[0].key)
     parts = {part: TensorSamples(torch.from_numpy(inputs[part]), torch.from_numpy(targets[part])) for part in tables}
     path = main.path if first == "all" else main.path.parent
     finish = partial(_encode_parts, path, main.layout, labels, notes, learn=not inherited)
-    doubts = tuple(na_class_notes(main)) if options.na_classes else ()
     valid, test, chosen = parts.get("valid"), parts.get("test"), _detected_options(main)
     details = {"default_decimal": options.default_decimal} if options.default_decimal else {}
-    return RawDataset(parts[first], valid, test, labels, config.task, doubts, details, finish=finish, chosen=chosen)
+    return RawDataset(parts[first], valid, test, labels, config.task, (), details, finish=finish, chosen=chosen)
 
 
 def _detected_options(table: Table) -> dict[str, Any]:
@@ -140,11 +139,11 @@ def _label_columns(config: Tabular, tables: Mapping[str, Table], *, scoring: boo
     return found
 
 
-def _unused_columns(layout: TableSchema, options: TableOptions) -> list[str]:
-    """Return a note on the columns that are left out because the weights were trained without them."""
+def _unused_columns(layout: TableSchema, options: TableOptions, key: str) -> list[str]:
+    """Return a note on the columns that are left out because the model under `key` was trained without them."""
     named = set(map(fold_spelling, (*(column.name for column in layout.columns), *layout.targets, *options.ignore)))
     unused = [name for name in layout.names if fold_spelling(name) not in named]
-    return [f"left out {_format_first(unused)} (model.weights has no inputs for them)"] if unused else []
+    return [f"left out {_format_first(unused)} ({key} has no inputs for them)"] if unused else []
 
 
 def encode_table(table: Table) -> npt.NDArray[Any]:
@@ -163,8 +162,6 @@ def _read_tables(
     """Read the table of each part, the training table first."""
     first = "train" if "train" in files else "all"
     main = _read_part(config, files[first], known, options)
-    if options.na_classes and known is None:
-        options = options._replace(na_classes=options.na_classes.intersection(distinct_classes(main)))
     tables = {first: main}
     for part, path in files.items():
         if part != first:
@@ -174,15 +171,8 @@ def _read_tables(
 
 
 def _read_part(config: Tabular, path: Path, known: TableSchema | None, options: TableOptions) -> Table:
-    """Read one table. NA stays text only if a target has it, because the parser then keeps it in all columns."""
     targets = (config.target,) if isinstance(config.target, str) else config.target or None
-    read = partial(read_table, path, targets, numeric=config.task != "classification", known=known)
-    try:
-        return read(options=options._replace(na_classes=frozenset()))
-    except UnlabelledError:
-        if not options.na_classes:
-            raise
-    return read(options=options)
+    return read_table(path, targets, numeric=config.task != "classification", known=known, options=options)
 
 
 def _read_tables_like(

@@ -12,7 +12,6 @@ from structlearn.hpc.data.tables import cells
 from structlearn.hpc.data.tables.cells import TextColumn
 from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
 from structlearn.hpc.data.tables.table_file import Table
-from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import RunError
 
 _CLASS: Final = re.compile(r"class|label|categor", re.IGNORECASE)
@@ -44,19 +43,6 @@ def check_classes(table: Table, names: Sequence[str], *, sure: bool) -> None:
         raise RunError(
             f"{many}: too many for classes; name another column as data.target, or this one in data.columns.categorical"
         )
-
-
-def na_class_notes(table: Table) -> list[str]:
-    """Return a note for each class whose name could also mean that the target is missing."""
-    assert isinstance(table.targets, TextColumn)
-    codes, names = table.targets
-    return [
-        f"data.missing: {name!r} is taken for a class of {table.target_names[0]!r}, in "
-        f"{format_count(int((codes == code).sum()), 'row')} of {table.path}. If it means that the target is missing, "
-        f"set data.unlabelled: drop; if it is a class, set data.missing: []"
-        for code, name in enumerate(names)
-        if name in cells.NA_WORDS
-    ]
 
 
 def spell_as_trained(names: Sequence[str], known: Sequence[str]) -> tuple[str, ...]:

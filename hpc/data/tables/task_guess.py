@@ -14,7 +14,7 @@ from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.data.tables.column_roles import UNNAMED
 from structlearn.hpc.data.tables.csv_dialect import open_binary
-from structlearn.hpc.data.tables.frame_converter import UNLABELLED, TableOptions, row_counter_note
+from structlearn.hpc.data.tables.frame_converter import UNLABELLED, TableOptions
 from structlearn.hpc.data.tables.table_file import Table, read_column_names, read_table
 from structlearn.hpc.data.tables.target_classes import check_classes, distinct_classes
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -38,7 +38,6 @@ class TableGuess:
         classes: those of a classification.
         alone: the training file, if it must be used without the test file, which has no targets.
         has_unlabelled: whether some rows have no target.
-        row_counter: the input that only numbers the rows; empty if there is none.
     """
 
     table: Table
@@ -49,7 +48,6 @@ class TableGuess:
     classes: tuple[str, ...]
     alone: Path | None
     has_unlabelled: bool
-    row_counter: str
 
 
 def guess_task(section: Tabular, task: str = "") -> TableGuess:
@@ -66,12 +64,8 @@ def guess_task(section: Tabular, task: str = "") -> TableGuess:
         only_in_training = [name for name in names if name not in tested]
         targets, why = _choose_targets(section, names, only_in_training)
         table, task, classes = _read_for_task(path, targets, task, options, whole=is_whole)
-    counters = [column.name for column in table.columns[:1] if row_counter_note(column.name) in table.notes]
-    return TableGuess(
-        table, is_whole, names, why, task, classes, first if only_in_training else None,
-        has_unlabelled=any(note.endswith(UNLABELLED) for note in table.notes),
-        row_counter=counters[0] if counters and len(table.columns) > 1 else "",
-    )  # fmt: skip
+    has_unlabelled = any(note.endswith(UNLABELLED) for note in table.notes)
+    return TableGuess(table, is_whole, names, why, task, classes, first if only_in_training else None, has_unlabelled)
 
 
 @contextlib.contextmanager

@@ -20,7 +20,6 @@ import yaml
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.data import Tabular
-from structlearn.hpc.data.tables.cells import NA_WORDS
 from structlearn.hpc.data.tables.frame_converter import TableOptions
 from structlearn.hpc.data.tables.table_file import read_table
 from structlearn.hpc.run import train_run
@@ -47,8 +46,6 @@ def differences(data: dict[str, Any], form: dict[str, Any]) -> str:
     assert isinstance(config, Tabular)
     targets = (data["target"],) if data["target"] else None
     options = TableOptions.from_config(config)
-    if config.task == "classification" and config.unlabelled == "refuse":
-        options = options._replace(na_classes=NA_WORDS)
     ours = read_table(Path(config.root), targets, numeric=config.task == "regression", options=options)
     theirs = pd.read_csv(config.root, na_values=["?"], skipinitialspace=True, **form).dropna(how="all")
     theirs = theirs.rename(columns=lambda name: str(name).strip())

@@ -196,10 +196,32 @@ def test_held_out_rows_add_no_category(monkeypatch: pytest.MonkeyPatch) -> None:
         data.load_dataset(config, 0)
 
 
-def test_counters_and_spellings_are_told() -> None:
-    write(Id=range(1, 22), y=["cat", "Cat", "dog"] * 7)
+@pytest.mark.parametrize(
+    ("columns", "keys", "inputs"),
+    [
+        ({"n": range(21), "x": [0.5, 1.5, 4.0] * 7}, {}, ["x"]),
+        ({"x": [0.5, 1.5, 4.0] * 7, "PatientId": range(900, 837, -3)}, {}, ["x"]),
+        ({"x": [0.5, 1.5, 4.0] * 7, "shop_id": [1, 2, 3] * 7, "grid": range(5, 26)}, {}, ["x", "shop_id", "grid"]),
+        ({"step": range(21)}, {}, ["step"]),
+        ({"step": range(21), "x": [0.5, 1.5, 4.0] * 7}, {"columns": {"keep": ["step"]}}, ["step", "x"]),
+        ({"n": range(21), "x": [0.5, 1.5, 4.0] * 7, "y": ["a", "", "b"] * 7}, {"unlabelled": "drop"}, ["x"]),
+    ],
+)
+def test_row_numbers_are_no_input_unless_they_are_kept(columns: dict, keys: dict, inputs: list[str]) -> None:
+    write(**(columns if "y" in columns else columns | {"y": ["a", "c", "b"] * 7}))
+    assert data.load_dataset(section(**keys), 0).metadata()["columns"] == inputs
+
+
+def test_a_begun_run_keeps_its_row_numbers() -> None:
+    write(Id=range(1, 22), x=[0.5, 1.5, 4.0] * 7, y=["a", "c", "b"] * 7)
+    begun = data.load_dataset(section(columns={"keep": ["Id"]}), 0)
+    prior = data.PriorTraining(resumed=True, recorded=begun.metadata())
+    assert data.load_dataset(section(), 0, prior).fingerprint() == begun.fingerprint()
+
+
+def test_spellings_are_told() -> None:
+    write(x=range(1, 22), y=["cat", "Cat", "dog"] * 7)
     (note,) = data.load_dataset(section(), 0).notes
-    assert "Id only counts the rows" in note
     assert "'Cat' and 'cat' count as two values" in note
 
 
@@ -218,7 +240,8 @@ def test_new_rows_are_read_as_those_of_the_training(capsys: pytest.CaptureFixtur
 
 def test_columns_without_names_keep_their_places_without_the_target() -> None:
     rows = "".join(f"{i % 2},{i}.5,{i},car {i}\n" for i in range(20))
-    trained = folder({"cars.data": rows, "cars.test": "|1x3 Cross validator\n" + rows}, target=0)
+    keys = {"target": 0, "overlap": "allow", "columns": {"keep": ["2"]}}
+    trained = folder({"cars.data": rows, "cars.test": "|1x3 Cross validator\n" + rows}, **keys)
     for given in ("1,2.5,3,car\n", "2.5,3,car\n", "2.5,3\n"):
         assert predicted(trained, given) == [[2.5, 3]]
 
@@ -265,4 +288,5 @@ def test_statistics_of_many_rows_are_those_of_all_at_once() -> None:
 def test_samples_and_identity_are_those_of_earlier_versions(row: str, task: str, samples: str, identity: str) -> None:
     Path("t.csv").write_text("".join(row.format(i=i, x=i * 37 % 50 / 7, y=i % 3) + "\n" for i in range(50)))
     config = validate_config({"data": {"name": "tabular", "root": "t.csv", "task": task}})
-    assert (data.load_dataset(config.data, 0).fingerprint(), compute_run_id(config)) == (samples, identity)
+    begun = data.PriorTraining(resumed=True, recorded={"encoding": [{"name": name} for name in "012"]})
+    assert (data.load_dataset(config.data, 0, begun).fingerprint(), compute_run_id(config)) == (samples, identity)

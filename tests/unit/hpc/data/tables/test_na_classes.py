@@ -1,4 +1,4 @@
-"""NA in a target is a class among words, and is missing everywhere else."""
+"""NA in a target is missing, unless a key or a trained model has it as a class."""
 
 import pandas as pd
 import pytest
@@ -27,11 +27,13 @@ def write(path, regions, **keys):
 
 
 @pytest.mark.parametrize("name", WRITERS)
-def test_na_among_words_is_a_class_with_a_warning_and_stays_missing_in_inputs(tmp_path, name):
+def test_na_among_words_is_refused_but_stays_the_class_of_a_begun_run(tmp_path, name):
     plain = load_dataset(write(tmp_path / name, ["EU", "NB", "SA"]), 0)
-    dataset = load_dataset(write(tmp_path / name, ["EU", "NA", "SA"]), 0)
+    section = write(tmp_path / name, ["EU", "NA", "SA"])
+    with pytest.raises(RunError, match=r"data\.unlabelled: drop.*data\.missing: \[\]"):
+        load_dataset(section, 0)
+    dataset = load_dataset(section, 0, PriorTraining(resumed=True, classes=("EU", "NA", "SA")))
     assert dataset.labels == ("EU", "NA", "SA")
-    assert "'NA' is taken for a class of 'region', in 20 rows" in "".join(dataset.notes)
     assert dataset.metadata()["columns"] == plain.metadata()["columns"]
     assert torch.equal(dataset.train.inputs[:], plain.train.inputs[:])
 
@@ -39,13 +41,12 @@ def test_na_among_words_is_a_class_with_a_warning_and_stays_missing_in_inputs(tm
 @pytest.mark.parametrize(
     ("keys", "labels"), [({"missing": ()}, ("EU", "NA", "SA")), ({"unlabelled": "drop"}, ("EU", "SA"))]
 )
-def test_the_keys_that_the_warning_names_settle_it(tmp_path, keys, labels):
+def test_the_keys_that_the_error_names_settle_it(tmp_path, keys, labels):
     dataset = load_dataset(write(tmp_path / "t.csv", ["EU", "NA", "SA"], **keys), 0)
     assert dataset.labels == labels
-    assert "taken for a class" not in "".join(dataset.notes)
 
 
-@pytest.mark.parametrize("regions", [["EU", "NA", ""], ["EU", "SA", "NaN"], ["EU", "SA", "?"], ["0", "1", "NA"]])
+@pytest.mark.parametrize("regions", [["EU", "SA", ""], ["EU", "SA", "NaN"], ["EU", "SA", "?"], ["0", "1", "NA"]])
 def test_a_target_that_is_certainly_missing_is_refused(tmp_path, regions):
     with pytest.raises(RunError, match=r"'region' is missing.* in line 4"):
         load_dataset(write(tmp_path / "t.csv", regions), 0)
@@ -54,7 +55,7 @@ def test_a_target_that_is_certainly_missing_is_refused(tmp_path, regions):
 def test_held_out_rows_have_the_class_only_if_training_had_it(tmp_path):
     without = load_dataset(write(tmp_path / "train.csv", ["EU", "AF", "SA"]), 0)
     section = write(tmp_path / "test.csv", ["EU", "NA", "SA"])
-    with_na = load_dataset(section, 0)
+    with_na = load_dataset(section, 0, PriorTraining(resumed=True, classes=("EU", "NA", "SA")))
     assert read_dataset(section, 0, PriorTraining.for_evaluation(with_na.metadata())).labels == with_na.labels
     with pytest.raises(RunError, match="'region' is missing"):
         read_dataset(section, 0, PriorTraining.for_evaluation(without.metadata()))
