@@ -13,7 +13,7 @@ from structlearn.analysis.load import Records
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import CUSTOM_METHODS, NOTES, WARNINGS
 from structlearn.analysis.records.sweep_files import Study, TunedCell
-from structlearn.arguments.secrets import hide_in_text, hide_in_values, hide_known_secrets
+from structlearn.arguments.secrets import hide_in_text, hide_in_values, hide_known_secrets, stand_in
 
 HIDDEN: Final = "hidden"
 
@@ -50,9 +50,12 @@ class _Hider:
         self.names: dict[str, str] = {}
 
     def _name(self, secret: str) -> str:
-        if re.fullmatch(rf"{HIDDEN}(-\d+)?", secret):
+        """A record has a stand-in where the sweep's files have the secret itself. Both get the same name."""
+        if re.fullmatch(rf"{HIDDEN}(-\d{{1,4}})?", secret):
             return secret
-        return self.names.setdefault(secret, f"{HIDDEN}-{len(self.names) + 1}" if self.names else HIDDEN)
+        count = len(set(self.names.values()))
+        name = self.names.setdefault(stand_in(secret), f"{HIDDEN}-{count + 1}" if count else HIDDEN)
+        return self.names.setdefault(secret, name)
 
     def _without_known(self, value: Any) -> Any:
         if isinstance(value, dict):

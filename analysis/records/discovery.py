@@ -32,9 +32,11 @@ from structlearn.analysis.records.record_schema import (
     WARNINGS_FILE,
     RecordError,
 )
+from structlearn.analysis.records.run_secrets import hide_run_secrets, read_known_secrets
 from structlearn.analysis.records.storage import PackedRecord, read_packed_copy, to_python_value, unpack_entries
 from structlearn.analysis.records.stored_scores import add_stored_scores
 from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, STAGE, ListedRow, one_line
+from structlearn.arguments.code_versions import HARMLESS_FILE
 from structlearn.arguments.ladder_file import LADDER_FILE
 from structlearn.arguments.tuning_file import TUNING_FILE
 
@@ -59,7 +61,8 @@ class FolderLocation:
     def read(self) -> RunRecord:
         """Return the content of the record, and the state in the status file. Raises RecordError."""
         if not self.file.exists():
-            raise _no_record_error(self.file, parse_status(self._read_sibling(STATUS_FILE)))
+            state, error = parse_status(self._read_sibling(STATUS_FILE))
+            raise _no_record_error(self.file, (state, read_known_secrets(self._read_sibling).hide(error)))
         return _add_sibling_files(read_record(self.file), self._read_sibling)
 
     def prefetch(self) -> None:
@@ -191,9 +194,9 @@ def scan_runs(path: Path) -> FoundRuns:
 
 
 def read_study_files(sweep: Path) -> dict[str, bytes]:
-    """Return a sweep's files on its tuning, published values and ladder, if any. An unreadable one is empty."""
+    """Return a sweep's files on its tuning, published values, ladder and edits. An unreadable one is empty."""
     files = {}
-    for name in (TUNING_FILE, PUBLISHED_FILE, LADDER_FILE):
+    for name in (TUNING_FILE, PUBLISHED_FILE, LADDER_FILE, HARMLESS_FILE):
         try:
             files[name] = _read_sweep_file(sweep, name)
         except FileNotFoundError:
@@ -300,7 +303,7 @@ def _add_sibling_files(run: RunRecord, text: Callable[[str], bytes]) -> RunRecor
         warnings=(*_lines(messages.get("attempt")), *_lines(messages.get("run"))),
         notes=_lines(messages.get("notes")),
     )
-    return add_stored_scores(run, text(SCORES_FILE))
+    return hide_run_secrets(add_stored_scores(run, text(SCORES_FILE)), text)
 
 
 def parse_variant(content: bytes) -> tuple[int, str] | None:

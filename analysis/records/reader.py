@@ -19,6 +19,7 @@ import yaml
 from structlearn.analysis.records.record_schema import (
     CODE_FILES,
     CUSTOM_METHODS,
+    DATA_FILES,
     DEVICES,
     DTYPES,
     EXCHANGE_CHOICE,
@@ -210,14 +211,15 @@ def _read_attributes(file: Path, record: StoredRecord) -> dict[str, Any]:
         if not isinstance(value, type(OPTIONAL_ATTRIBUTES[name])) or (isinstance(value, int | float) and value < 0):
             allowed = _ATTRIBUTE_TYPES[type(OPTIONAL_ATTRIBUTES[name])]
             raise _corrupt_record_error(file, f"attribute {name}: {value!r}", allowed)
-    if later[CODE_FILES] and parse_code_files(later[CODE_FILES]) is None:
-        raise _corrupt_record_error(file, f"attribute {CODE_FILES} does not parse", "JSON: lists of checksums by file")
+    for name in (CODE_FILES, DATA_FILES):
+        if later[name] and parse_code_files(later[name]) is None:
+            raise _corrupt_record_error(file, f"attribute {name} does not parse", "JSON: lists of checksums by file")
     return {name: found[name] for name in REQUIRED_ATTRIBUTES} | later
 
 
 @lru_cache(maxsize=256)
 def parse_code_files(text: str) -> dict[str, list[str]] | None:
-    """Return the checksums in the attribute `code_files`, which most runs share; None if it is invalid."""
+    """Return the checksums in the attribute `code_files` or `data_files`; None if it is invalid."""
     try:
         return {file: list(map(str, checksums)) for file, checksums in json.loads(text).items()}
     except ValueError, AttributeError, TypeError, RecursionError:

@@ -7,6 +7,7 @@ journal of the runs' outputs.
 
 import json
 import os
+import stat
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -24,7 +25,8 @@ from structlearn.hpc.code_copy.overlay.files import (
 )
 from structlearn.hpc.code_copy.overlay.journal import Journal
 from structlearn.hpc.code_copy.overlay.project import OUTPUTS_FILE
-from structlearn.hpc.locks.atomic_write import open_atomically, write_atomically
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.locks.private_files import allowed_mode_of_copy
 from structlearn.hpc.run_folder import SWEEP_DIR
 from structlearn.hpc.runtime.path_checks import path_exists
 
@@ -101,15 +103,16 @@ class CodeStore:
         copies = {}
         for name, content in contents.items():
             copies[name] = f"{short_hash(content)}/{os.path.basename(name)}"
-            copy = self.path / copies[name]
+            copy, original = self.path / copies[name], Path(snapshot.root, name)
+            allowed = allowed_mode_of_copy(original, self.path)
             with suppress(OSError):
-                if read_original(copy) == content:
+                if read_original(copy) == content and not stat.S_IMODE(copy.stat().st_mode) & ~allowed:
                     continue
+            mode = 0o444
+            with suppress(OSError):
+                mode = original.stat().st_mode & 0o555
             copy.parent.mkdir(exist_ok=True)
-            with open_atomically(copy, durable=name in snapshot.checksums) as stream:
-                with suppress(OSError):  # a private file stays private
-                    os.fchmod(stream.fileno(), Path(snapshot.root, name).stat().st_mode & 0o555)
-                stream.write(content)
+            write_atomically(copy, content, durable=name in snapshot.checksums, mode=mode & allowed)
         text = json.dumps(to_json(snapshot) | {"copies": copies}, sort_keys=True) + "\n"
         identifier = short_hash(text.encode())
         write_atomically(self.snapshot_file(identifier), text)

@@ -6,14 +6,22 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from structlearn.arguments.secrets import has_secrets
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.identity import compute_run_id, identity_differences
-from structlearn.hpc.config.loading import config_from_stored, config_to_yaml, resolve_config, resolve_for_resume
+from structlearn.hpc.config.loading import (
+    config_from_stored,
+    config_to_dict,
+    config_to_yaml,
+    resolve_config,
+    resolve_for_resume,
+)
 from structlearn.hpc.config.moved_inputs import find_original_path, follow_moved_inputs
 from structlearn.hpc.config.resume_rules import config_changes, describe_changes, is_changeable, resume_objection
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.finished_record import read_finished_record
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.locks.private_files import close_folder_to_others
 from structlearn.hpc.run_folder import (
     CHECKPOINTS_DIR,
     CONFIG_FILE,
@@ -178,6 +186,7 @@ def freeze_config(config: Config) -> Path:
     their new values. Checkpoints refer to the configuration they were written with, so that one is kept beside them.
 
     Raises:
+        ConfigError: it holds a secret, and the folder cannot be closed to other users.
         RunError: the folder cannot be written although :func:`check_run_folder` passed (a full disk, say).
     """
     run_dir = Path(config.run_dir)
@@ -185,6 +194,8 @@ def freeze_config(config: Config) -> Path:
         for folder in (run_dir, run_dir / CHECKPOINTS_DIR, run_dir / LOGS_DIR):
             folder.mkdir(parents=True, exist_ok=True)
         if (before := load_frozen_config(run_dir)) != config or not path_exists(run_dir / CONFIG_FILE):
+            if has_secrets(config_to_dict(config)):
+                close_folder_to_others(run_dir)
             if (
                 before is not None
                 and is_resumable(run_dir)

@@ -13,6 +13,7 @@ from dataclasses import MISSING, fields, is_dataclass
 from typing import Any, Final
 
 from structlearn.arguments.exchange_labels import respell_exchanges
+from structlearn.arguments.secrets import without_secrets
 from structlearn.hpc.config.default_sets import VERSION_KEY, first_change
 from structlearn.hpc.config.dotted_keys import FoundSection, flatten_keys, iter_sections
 from structlearn.hpc.config.identity_keys import ALWAYS_HASHED
@@ -103,10 +104,12 @@ def identity_differences(old: Config, new: Config, skip: Callable[[str], bool] =
         if "exchange.name" in identity:
             identity["exchange.name"] = respell_exchanges(identity["exchange.name"])
     missing = "(not set)"
+    shown_before, shown_after = without_secrets(before), without_secrets(after)
     return [
-        f"{key}: {before.get(key, missing)!r} in the folder, {after.get(key, missing)!r} given"
+        f"{key}: {shown_before.get(key, missing)!r} in the folder, {shown_after.get(key, missing)!r} given"
         for key in sorted(before.keys() | after.keys())
-        if before.get(key, missing) != after.get(key, missing) and not skip(key)
+        # The old one has stand-ins for its secrets if only the run's record is left.
+        if before.get(key, missing) not in (after.get(key, missing), shown_after.get(key, missing)) and not skip(key)
     ]
 
 

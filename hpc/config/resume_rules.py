@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 from structlearn.arguments.exchange_labels import respell_exchanges
+from structlearn.arguments.secrets import without_secrets
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 from structlearn.hpc.config.input_paths import with_original_paths
@@ -57,10 +58,13 @@ def config_changes(before: Config, now: Config) -> list[ConfigChange]:
     old, new = (flatten_keys(config_to_dict(with_original_paths(config))) for config in (before, now))
     if before.steps and now.steps:  # `epochs` follows from the steps
         del old["epochs"], new["epochs"]
+    shown_old, shown_new = without_secrets(old), without_secrets(new)
     return [
-        ConfigChange(key, _format_value(old, key), _format_value(new, key))
+        ConfigChange(key, _format_value(shown_old, key), _format_value(shown_new, key))
         for key in old | new
-        if is_changeable(key) and key not in NON_IDENTITY_KEYS and old.get(key, ...) != new.get(key, ...)
+        if is_changeable(key)
+        and key not in NON_IDENTITY_KEYS
+        and old.get(key, ...) not in (new.get(key, ...), shown_new.get(key, ...))  # it may be from a record
     ]
 
 

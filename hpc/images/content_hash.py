@@ -155,7 +155,7 @@ class _KeyCache:
         content = rows[np.unique(rows[:, 0], return_index=True)[1]].T.astype("<u8").tobytes()
         with contextlib.suppress(OSError):
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(self._path, hashlib.sha256(content).digest() + content, durable=False)
+            write_atomically(self._path, hashlib.sha256(content).digest() + content, durable=False, mode=0o600)
 
     def _stamp(self, index: int) -> int:
         """Return an image's stamp; 0 if its key must not be cached."""

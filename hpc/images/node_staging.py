@@ -25,6 +25,7 @@ import numpy as np
 from structlearn.hpc.images.packed_file import PackedFile, is_same_file, read_at, write_at
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.flock import acquire_flock
+from structlearn.hpc.locks.private_files import allowed_mode_of_copy
 from structlearn.hpc.machine.job_memory import is_in_memory, job_memory_bytes
 from structlearn.hpc.runtime.console import format_bytes, format_count
 from structlearn.hpc.runtime.errors import RunError
@@ -150,7 +151,8 @@ def _copy_or_wait(packed: PackedFile, path: Path, on_progress: Callable[[float],
     """Copy a file, or wait while another process does."""
     size = packed.path.stat().st_size
     unfinished = path.with_name(f"{path.name}.part")
-    descriptor = os.open(unfinished, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    mode = 0o644 & allowed_mode_of_copy(packed.path, path.parent)
+    descriptor = os.open(unfinished, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mode)
     try:
         while not acquire_flock(descriptor, POLL_EVERY_S):
             on_progress(os.fstat(descriptor).st_size / size)

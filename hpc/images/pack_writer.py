@@ -58,10 +58,12 @@ class PreparedImage:
 
 
 @contextmanager
-def open_writer(out: Path, attributes: dict[str, Any], report: Callable[[str], None]) -> Iterator[PackWriter]:
-    """Open the unfinished file of `out`, locked against other processes."""
+def open_writer(
+    out: Path, attributes: dict[str, Any], report: Callable[[str], None], mode: int
+) -> Iterator[PackWriter]:
+    """Open the unfinished file of `out`, locked against other processes. The umask applies to a new one's `mode`."""
     path = out.with_name(out.name + PART_SUFFIX)
-    descriptors = [os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)]
+    descriptors = [os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mode)]
     try:
         if not acquire_flock(descriptors[0]) or not is_same_file(descriptors[0], path):
             raise ConfigError(f"{out}: another process is packing it; wait for it, or choose another name")
@@ -71,7 +73,7 @@ def open_writer(out: Path, attributes: dict[str, Any], report: Callable[[str], N
                 f"{out}: another process has packed it in this moment; look at it, or choose another name"
             )
         journal = path.with_name(path.name + JOURNAL_SUFFIX)
-        descriptors.append(os.open(journal, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666))
+        descriptors.append(os.open(journal, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mode))
         yield PackWriter(out, path, journal, descriptors[0], descriptors[1], attributes, report)
     except OSError as error:
         if error.errno in DISK_FULL_ERRNOS:

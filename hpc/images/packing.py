@@ -19,6 +19,7 @@ from structlearn.hpc.images.inspection import read_verified
 from structlearn.hpc.images.pack_writer import IMAGES_OFFSET, PreparedImage, open_writer
 from structlearn.hpc.images.packed_file import FORMAT, VERSION, PackedFile
 from structlearn.hpc.images.thread_map import map_in_threads
+from structlearn.hpc.locks.private_files import allowed_mode_of_copy
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.path_checks import path_exists
 
@@ -130,7 +131,8 @@ def pack_images(
     if path_exists(out):
         return _reuse_existing(out, attributes, source, recoding, report)
     out.parent.mkdir(parents=True, exist_ok=True)
-    with open_writer(out, attributes, report) as writer:
+    mode = 0o666 & allowed_mode_of_copy(Path(os.fsdecode(source.path_of(0))), out.parent)
+    with open_writer(out, attributes, report, mode) as writer:
         done = writer.resume(lambda index: _file_stamp(source, index), len(listing))
         if done:
             report(f"{out}: resuming after {done:,} of {len(listing):,} images")

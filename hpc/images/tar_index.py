@@ -84,7 +84,7 @@ def read_tar_index(path: Path, label_key: str | None = None, encoding: str | Non
         content = json.dumps(index).encode()
         with contextlib.suppress(OSError):  # losing the cache only costs time
             cache.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(cache, hashlib.sha256(stamp + content).digest() + content, durable=False)
+            write_atomically(cache, hashlib.sha256(stamp + content).digest() + content, durable=False, mode=0o600)
     return index
 
 

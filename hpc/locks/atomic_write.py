@@ -4,7 +4,7 @@ import errno
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -13,24 +13,31 @@ from structlearn.hpc.locks.lease import TAKEOVER_S, Lease
 from structlearn.hpc.runtime.errors import DISK_FULL_ERRNOS
 
 
-def write_atomically(path: Path, content: str | bytes, *, durable: bool = True) -> None:
+def write_atomically(path: Path, content: str | bytes, *, durable: bool = True, mode: int | None = None) -> None:
     """Replace the content of a file in one step, as :func:`open_atomically` does."""
-    with open_atomically(path, durable=durable) as file:
+    with open_atomically(path, durable=durable, mode=mode) as file:
         file.write(content.encode() if isinstance(content, str) else content)
 
 
 @contextmanager
-def open_atomically(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
+def open_atomically(path: Path, *, durable: bool = True, mode: int | None = None) -> Iterator[BinaryIO]:
     """Open a file that atomically replaces `path`: a reader sees the old content or the new, never a part of either.
 
-    ``durable`` also waits until the content is on disk; a heartbeat does not need that.
+    ``durable`` also waits until the content is on disk; a heartbeat does not need that. With a ``mode``, the file
+    has these permissions in place of the umask's, and never more for other users.
     """
     try:
-        with replacing_atomically(path, durable=durable) as temporary, temporary.open("wb") as file:
-            yield file
-            if durable:
-                file.flush()
-                os.fsync(file.fileno())
+        with replacing_atomically(path, durable=durable) as temporary:
+            if mode is not None:
+                temporary.touch(0o600)
+            with temporary.open("wb") as file:
+                if mode is not None:
+                    with suppress(OSError):  # not every file system has permissions
+                        os.fchmod(file.fileno(), mode)
+                yield file
+                if durable:
+                    file.flush()
+                    os.fsync(file.fileno())
     except OSError as error:
         if error.errno in DISK_FULL_ERRNOS:
             error.filename = error.filename or str(path)  # the error of a write names no file

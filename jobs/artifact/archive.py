@@ -11,9 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from structlearn.arguments.secrets import hide_in_source
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.jobs.artifact.anonymizer import ANONYMOUS
 from structlearn.jobs.artifact.code_folder import may_be_data
 from structlearn.jobs.artifact.contents import Contents
 from structlearn.jobs.artifact.packages import format_requirements, list_packages
@@ -33,7 +35,7 @@ class ArtifactSummary:
     """What the author should check. The field names are keys of ``collect --json``.
 
     Attributes:
-        own_files: the entries that are the author's files, unchanged.
+        own_files: the entries that are the author's files, unchanged except for credentials.
         code_bytes: their size.
         possible_data: those of them that are neither sources nor settings by their names.
         left_out: the reason for each submitted file that is left out.
@@ -88,7 +90,11 @@ def write_artifact(
                 raise ConfigError(f"--artifact: no run of {folder.path} has a record; collect when runs have ended")
             versions, in_records = anonymize_records(records, contents.anonymizer)
             texts = _format_texts(contents, folder, parts, versions)
-            _write_zip(file, {**texts, RECORDS_ENTRY: records, **contents.own_files})
+            own_entries = {
+                entry: _without_credentials(path, Path(scratch, str(number)))
+                for number, (entry, path) in enumerate(contents.own_files.items())
+            }
+            _write_zip(file, {**texts, RECORDS_ENTRY: records, **own_entries})
         mentions = {entry: contents.anonymizer.find_mentions(text) for entry, text in texts.items()}
         mentions[RECORDS_ENTRY] = in_records
         for entry, path in contents.own_files.items():
@@ -121,6 +127,20 @@ def _format_texts(
     )
     studies = {entry: study.text for entry, study in contents.studies.items()}
     return {"README.md": readme, REQUIREMENTS_ENTRY: format_requirements(packages), **studies}
+
+
+def _without_credentials(path: Path, copy: Path) -> Path:
+    """Return a file of the author's, or `copy` with its text if that had a credential."""
+    try:
+        text = path.read_bytes().decode()
+    except UnicodeDecodeError:
+        return path
+    hidden = hide_in_source(text, lambda _: ANONYMOUS)
+    if hidden == text:
+        return path
+    copy.write_bytes(hidden.encode())
+    shutil.copymode(path, copy)
+    return copy
 
 
 def _write_zip(file: Path, entries: Mapping[str, str | Path]) -> None:

@@ -116,7 +116,7 @@ def _print_artifact(file: Path, summary: ArtifactSummary) -> None:
     lines = []
     if summary.own_files:
         size = f"{format_count(len(summary.own_files), 'file')}, {format_bytes(summary.code_bytes)}"
-        lines.append(f"your own files are unchanged, and may name you; read them before you share it ({size}):")
+        lines.append(f"your own files may name you; read them before you share it ({size}):")
         lines += [f"  {entry}" for entry in summary.own_files]
     lines += [f"left out ({reason}): {entry}" for entry, reason in summary.left_out.items()]
     lines += [f"check {entry}: it mentions {', '.join(found[:5])}" for entry, found in summary.mentions.items()]

@@ -1,6 +1,5 @@
 """Let a script run the code that was submitted. Python reads the copies through an overlay; a shell gets the text."""
 
-import os
 import re
 import shlex
 from collections.abc import Iterator, Mapping
@@ -64,9 +63,12 @@ class ScriptCode:
         self._has_other_program = False
 
     def begin(self) -> None:
-        """Note the code before the script starts."""
+        """Note the code before the script starts. Raises RunError if an edited file has lost its copy."""
         clear_warnings(self._run_dir, "attempt")
-        begin_run_code(self._run_dir, script_names(self._launch, self._run_dir.name), resumes=self._has_checkpoint())
+        names = script_names(self._launch, self._run_dir.name)
+        words = [*self._launch.variables.values(), *self._launch.words[1:]]
+        arguments = dict.fromkeys(text for word in words for text in (word, word.partition("=")[2]))
+        begin_run_code(self._run_dir, names, resumes=self._has_checkpoint(), arguments=arguments)
 
     def apply(self, env: Mapping[str, str]) -> tuple[ScriptLaunch, dict[str, str]]:
         """Return the launch and the environment with which the script uses the copies, and note its start.
@@ -159,8 +161,7 @@ class ScriptCode:
         self._journal.add("copy" if _STARTS_ITSELF.search(_BASH_SOURCE.sub(rb"\g<1>0", text)) else "inline", file=name)
         if _BASH_SOURCE.search(text):  # after -c, only $0 has the script's path, by which it may find its folder
             mode, copy = copy.stat().st_mode, self._run_dir.absolute() / SHELL_SCRIPT_LOG
-            with open_atomically(copy, durable=False) as stream:
-                os.fchmod(stream.fileno(), mode & 0o444)  # a private file stays private
+            with open_atomically(copy, durable=False, mode=mode & 0o444) as stream:  # a private file stays private
                 stream.write(_BASH_SOURCE.sub(rb"\g<1>0", text))
         # The text itself is no argument, because `ps` would show its passwords, and `pkill -f` would match it.
         return name, [*shell, "-c", f'eval "$(cat {shlex.quote(str(copy))} || echo exit 127)"', *words[position:]]

@@ -1,4 +1,4 @@
-"""The rule for what is secret: in a paper, a report, an artifact and the copy of the code.
+"""The rule for what is secret: in a record, a paper, a report, an artifact and the copy of the code.
 
 A setting is judged by the words of its name, in any case and spelling, such as `HF_TOKEN`, `--hf-token` or `hfToken`:
 
@@ -12,6 +12,7 @@ Within a text, the same holds for `NAME=VALUE` and `--NAME VALUE`. The login in 
 token whose prefix shows its service. A file has a rule of its own, because only its name is known.
 """
 
+import hashlib
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
@@ -22,6 +23,7 @@ Replace = Callable[[str], str]
 
 SECRET_FOLDERS: Final = ("secret", "secrets", "credentials")
 _MIN_SEARCHED_CHARS: Final = 8
+_STAND_IN: Final = re.compile(r"hidden(-\d+)?")
 
 _ANYWHERE: Final = r"secret|credential|password|passwd|passphrase|api[-_]?key"
 _OWNERS: Final = (
@@ -60,10 +62,15 @@ _VALUE: Final = re.compile(r""""(?P<double>[^"]*)"|'(?P<single>[^']*)'|(?P<bare>
 _NUMBER: Final = re.compile(r"[-+]?[\d.]{1,9}(e[-+]?\d+)?[,}\]]*")
 _NO_VALUE: Final = re.compile(r"(true|false|null|none)[,}\]]*|--.*|-[a-z_-]*\d{0,2}(=.*)?", re.IGNORECASE)
 _URL_LOGIN: Final = re.compile(r"(?<=://)[^/@\s]+@")
-_KNOWN_FORM: Final = re.compile(
+_PREFIXED_TOKEN: Final = re.compile(
     r"(?<![\w-])(hf_[A-Za-z0-9]{30,}|gh[pousr]_[A-Za-z0-9]{30,}|github_pat_\w{30,}|glpat-[\w-]{20,}|sk-[\w-]{32,}"
-    r"|xox[abp]-[\w-]{20,}|AKIA[A-Z0-9]{16})|(?<=Bearer )[\w.~+/=-]{8,}"
+    r"|xox[abp]-[\w-]{20,}|AKIA[A-Z0-9]{16})"
 )
+_KNOWN_FORM: Final = re.compile(rf"{_PREFIXED_TOKEN.pattern}|(?<=Bearer )[\w.~+/=-]{{8,}}")
+_ASSIGNED_TEXT: Final = re.compile(
+    r"""(?<![\w-])(?P<name>[A-Za-z_][\w-]*+)["']?\]?(?:: *\w+)? *[=:] *(?P<quote>["'])(?P<value>[^"'\s]+)(?P=quote)"""
+)
+"""A quoted text that code or a settings file gives a name: `KEY = "x"`, `KEY: str = "x"`, `env["KEY"] = "x"`."""
 
 
 def is_secret(key: str, value: object) -> bool:
@@ -116,12 +123,105 @@ def hide_in_values(value: Any, replace: Replace, key: str = "") -> Any:
     return value if hidden == value else hidden  # a subclass of str keeps its type
 
 
+def hide_in_source(code: str, replace: Replace) -> str:
+    """Return source code without the texts that it assigns to a credential's name, and without prefixed tokens.
+
+    The code must still run, so whatever may be a word of a tokenizer or the name of a variable stays.
+    """
+
+    def hide(found: re.Match[str]) -> str:
+        name, value = found["name"], found["value"]
+        is_name = _snake_case(name) == "token" or re.fullmatch(r"[A-Z_]+", value) or _kind_of_key(value) != "ordinary"
+        if _kind_of_key(name) != "credential" or _is_placeholder(value):
+            return found[0]
+        if is_name and not _looks_like_credential(value):
+            return found[0]
+        return f"{code[found.start() : found.start('value')]}{replace(value)}{found['quote']}"
+
+    return _PREFIXED_TOKEN.sub(lambda found: replace(found[0]), _ASSIGNED_TEXT.sub(hide, code))
+
+
 def hide_known_secrets(text: str, stand_ins: Mapping[str, str]) -> str:
     """Replace secrets where they stand without their names, as in a warning. A short one may be an ordinary word."""
     for secret in sorted(stand_ins, key=len, reverse=True):
-        if len(secret) >= _MIN_SEARCHED_CHARS:
+        if len(secret) >= _MIN_SEARCHED_CHARS and secret in text:
             text = text.replace(secret, stand_ins[secret])
     return text
+
+
+def stand_in(secret: str) -> str:
+    """Return what a record holds in place of a secret: `hidden-` and five digits. A stand-in stays as it is.
+
+    The digits keep settings apart that differ only there, in records that know nothing of each other. They are too few
+    to give a secret away.
+    """
+    if _STAND_IN.fullmatch(secret):
+        return secret
+    digest = hashlib.blake2b(secret.encode(errors="replace"), digest_size=8).digest()
+    return f"hidden-{int.from_bytes(digest) % 100_000:05}"
+
+
+def has_secrets(settings: Any) -> bool:
+    """Return whether nested settings hold a secret."""
+    known = KnownSecrets()
+    known.learn_settings(settings)
+    return known.has_found
+
+
+def without_secrets(settings: Any) -> Any:
+    """Return nested settings as a record holds them."""
+    known = KnownSecrets()
+    known.learn_settings(settings)
+    return known.hide(settings) if known.has_found else settings
+
+
+class KnownSecrets:
+    """Finds secrets by their names, and then hides them wherever they stand.
+
+    Attributes:
+        has_found: Whether it has come upon a secret, other than a stand-in.
+    """
+
+    def __init__(self) -> None:
+        self.has_found = False
+        self._stand_ins: dict[str, str] = {}
+
+    def learn_settings(self, value: Any, key: str = "") -> None:
+        """Note the secrets among nested values that a user has named."""
+        if isinstance(value, Mapping):
+            for name, inner in value.items():
+                self.learn_settings(inner, f"{key}.{name}")
+        elif isinstance(value, list | tuple):
+            for name, item in _items_with_keys(value, key):
+                self.learn_settings(item, name)
+        elif isinstance(value, str | int) and _holds_secret(key, value):
+            self.has_found = True
+            hide_in_values(value, self._note, key)
+
+    def learn_messages(self, value: Any) -> None:
+        """Note the secrets within the texts among nested values, whose own names say nothing."""
+        _map_texts(value, self.learn_settings)
+
+    def hide(self, value: Any) -> Any:
+        """Return nested values with a stand-in for each known secret, and without the logins of addresses."""
+        by_name = hide_in_values(value, lambda secret: self._stand_ins.get(secret, secret))
+        return _map_texts(by_name, lambda text: hide_known_secrets(text, self._stand_ins))
+
+    def _note(self, secret: str) -> str:
+        return self._stand_ins.setdefault(secret, stand_in(secret))
+
+
+@lru_cache(maxsize=10_000, typed=True)
+def _holds_secret(key: str, value: str | int) -> bool:
+    return bool(hide_in_values(value, stand_in, key) != value)
+
+
+def _map_texts(value: Any, edit: Callable[[str], object]) -> Any:
+    if isinstance(value, Mapping):
+        return {name: _map_texts(inner, edit) for name, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [_map_texts(item, edit) for item in value]
+    return edit(value) if isinstance(value, str) else value
 
 
 def _items_with_keys(items: Sequence[Any], key: str) -> Iterator[tuple[str, Any]]:

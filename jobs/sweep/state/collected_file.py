@@ -17,6 +17,7 @@ login node would wait for it.
 | `/ID/variant.json`, `/ID/warnings.json`, `/ID/scores.json` | likewise |
 | `/sweep/runs` | a table of all runs, in order |
 | `/sweep/runs.json`, `/sweep/submissions.jsonl` | these files |
+| `/sweep/harmless.json` | the edits that were declared harmless, if any |
 | `/sweep/published.json`, `/sweep/ladder.json`, `/sweep/tuning.json`, `/sweep/files/` | those of the files that exist |
 
 The columns of `/sweep/runs` are `id`, `label`, `state`, `record`, `reason`, `epoch` (finished), `epochs` (planned),
@@ -38,25 +39,31 @@ A record is readable if HDF5 can read all of its numbers. One that is open in HD
 that moment, column by column.
 
 With `--strip-paths`, `folder` and each configuration's `run_dir` keep only their last part. In the files of `/sweep`,
-the paths of the working directory, the environment and the site preset are empty, and the submitted files have
-`hidden` in place of each secret. `sha256` and `bytes` still describe the original record. The file has no packed copy.
+the paths of the working directory, the environment and the site preset are empty.
+
+All texts have a stand-in for each [secret](../rules/sharing.md#what-counts-as-secret), as records do. If that or
+`--strip-paths` changes anything, the file has no packed copy. `sha256` and `bytes` still describe the original record.
 """
 
 import errno
 import hashlib
 import io
+import json
 import os
 import stat
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final, Literal
 
+from structlearn.arguments.code_versions import HARMLESS_FILE
 from structlearn.arguments.ladder_file import LADDER_FILE
+from structlearn.arguments.tuning_file import TUNING_FILE
+from structlearn.hpc.files.secret_hider import SecretHider
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, SCORES_FILE, STATUS_FILE, VARIANT_FILE, WARNINGS_FILE
@@ -124,7 +131,7 @@ def is_collected(path: Path) -> bool:
 def write_collected_file(
     out: Path, folder: SweepFolder, states: Sequence[RunStatus], *, strip_paths: bool = False
 ) -> list[CollectedRun]:
-    """Write the collected file atomically.
+    """Write the collected file atomically, without secrets.
 
     Args:
         out: the file; an existing one is replaced.
@@ -143,12 +150,20 @@ def write_collected_file(
 
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        # A copied object stays in the format in which it was written, which may be newer than that of our records.
-        with replacing_atomically(out) as temporary, tempfile.TemporaryFile(dir=out.parent) as packed:
-            with create_hdf5_file(temporary, "latest", packed) as file:
-                parts = _write_contents(file, packed, folder, states)
+        with (
+            replacing_atomically(out) as temporary,
+            tempfile.TemporaryDirectory(dir=out.parent, prefix=".collect-") as private,  # the draft may hold secrets
+            tempfile.TemporaryFile(dir=out.parent) as packed,
+        ):
+            draft, hider = Path(private, RECORD_FILE), SecretHider()
+            # A copied object stays in the format in which it was written, which may be newer than that of our records.
+            with create_hdf5_file(draft, "latest", packed) as file:
+                parts = _write_contents(file, packed, folder, states, hider)
+            if hider.has_found:
+                rewrite_texts(draft, draft, hider.edit, columns=True)
             if strip_paths:
-                rewrite_texts(temporary, temporary, strip_folders)
+                rewrite_texts(draft, draft, strip_folders)
+            draft.replace(temporary)
             return parts
     except OSError as error:
         raise RunError(
@@ -157,7 +172,7 @@ def write_collected_file(
 
 
 def _write_contents(
-    file: Any, packed: IO[bytes], folder: SweepFolder, states: Sequence[RunStatus]
+    file: Any, packed: IO[bytes], folder: SweepFolder, states: Sequence[RunStatus], hider: SecretHider
 ) -> list[CollectedRun]:
     file.attrs[VERSION_ATTRIBUTE] = VERSION
     file.attrs["folder"] = _encode_text(str(folder.path.absolute()))
@@ -168,18 +183,39 @@ def _write_contents(
             some = states[start : start + _READ_AHEAD]
             found = pool.map(lambda state: _read_run_files(folder.run_dir(state.id)), some)
             parts += [
-                _write_run(file, packed, folder.run_dir(state.id), state, each)
+                _write_run(file, packed, folder.run_dir(state.id), state, each, hider)
                 for state, each in zip(some, found, strict=True)
             ]
     sweep_group = file.create_group(METADATA_DIR)
     stored = sorted(str(path.relative_to(folder.metadata)) for path in folder.stored_files.glob("*.json"))
-    for name in (RUNS_FILE, SUBMISSIONS_FILE, PUBLISHED_FILE, LADDER_FILE, folder.tuning_file.name, *stored):
+    names = (RUNS_FILE, SUBMISSIONS_FILE, PUBLISHED_FILE, LADDER_FILE, HARMLESS_FILE, folder.tuning_file.name)
+    for name in (*names, *stored):
         try:
-            _write_lines(sweep_group, name, _read_regular_file(folder.metadata / name))
+            content = _read_regular_file(folder.metadata / name)
         except OSError:  # never submitted, or the sweep has no such file
             continue
+        _write_lines(sweep_group, name, content)
+        _learn_secrets(hider, name, content, is_submitted=name in stored)
     _write_runs_table(sweep_group.create_group(RUNS_TABLE), parts)
     return parts
+
+
+def _learn_secrets(hider: SecretHider, name: str, content: bytes, *, is_submitted: bool = False) -> None:
+    """Note the secrets in a text file. A submitted sweep file may have some in a variant that has no run."""
+    text = content.decode(errors="replace")
+    if name == CONFIG_FILE:
+        hider.learn_config(text)
+        return
+    for document in text.splitlines() if name.endswith(".jsonl") else [text]:
+        values: Any = document
+        with suppress(ValueError):
+            values = json.loads(document)
+        if is_submitted:
+            hider.learn_settings(values)
+        else:
+            hider.learn_messages(values)
+        if name == TUNING_FILE and isinstance(values, dict):
+            hider.learn_settings(values.get("files"))
 
 
 def _read_run_files(run_dir: Path) -> _RunFiles:
@@ -206,7 +242,9 @@ def _read_regular_file(path: Path) -> bytes:
         return file.read()
 
 
-def _write_run(file: Any, packed: IO[bytes], run_dir: Path, state: RunStatus, found: _RunFiles) -> CollectedRun:
+def _write_run(
+    file: Any, packed: IO[bytes], run_dir: Path, state: RunStatus, found: _RunFiles, hider: SecretHider
+) -> CollectedRun:
     """Write the group of one run, and its entry in the packed copy."""
     import numpy as np
 
@@ -215,12 +253,15 @@ def _write_run(file: Any, packed: IO[bytes], run_dir: Path, state: RunStatus, fo
     group, problem, content = file.create_group(state.id), found.problem, found.record or b""
     for name, text in found.texts.items():
         _write_lines(group, name, text)
+        _learn_secrets(hider, name, text)
+    hider.learn_messages([state.label, state.error])
     if found.record is not None:
         try:
             with _open_snapshot(run_dir / RECORD_FILE, found.record) as (record, content):
                 # The copy's checksum covers the whole record.
                 copy = extract_packed_copy(content) or _verify_record(record)
                 record.file.copy(record, group, name=RECORD_FILE)
+                hider.learn_record(record.attrs, record.get("changes", {}))
         except _HDF5_ERRORS as error:
             problem = f"{RECORD_FILE} cannot be read ({' '.join(str(error).split())})"
             if RECORD_FILE in group:  # what was copied before the copy failed

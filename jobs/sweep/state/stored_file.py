@@ -7,10 +7,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple, Self
 
+from structlearn.arguments.secrets import has_secrets
 from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.locks.private_files import close_folder_to_others
 from structlearn.hpc.runtime.path_checks import is_existing_folder, path_exists
 from structlearn.jobs.sweep.file.expansion import SweepSource, parse_sweep
 from structlearn.jobs.sweep.file.resources import Resources
@@ -65,10 +67,12 @@ class StoredFile(NamedTuple):
         return hash_identity({"file": self._text()})
 
     def save(self, folder: SweepFolder) -> str:
-        """Keep it in the sweep's folder, once for each content, and return its hash."""
+        """Keep it in the sweep's folder, once for each content, and return its hash. A secret closes the folder."""
         path = folder.stored_files / f"{self.hash}.json"
         if not path_exists(path):
             folder.stored_files.mkdir(parents=True, exist_ok=True)
+            if has_secrets([self.values, self.kept_draws]):
+                close_folder_to_others(folder.path)
             write_atomically(path, self._text())
         return path.stem
 

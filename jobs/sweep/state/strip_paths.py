@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import yaml
 
-from structlearn.arguments.secrets import hide_in_values
 from structlearn.arguments.tuning_file import TUNING_FILE
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
@@ -58,12 +57,11 @@ def _strip_stored_files(name: str, text: bytes) -> bytes:
 
 
 def _strip_stored_file(stored: dict[str, Any]) -> dict[str, Any]:
-    """Also hide its secrets, which may be in a variant that has no run."""
     from structlearn.jobs.sweep.state.stored_file import StoredFile  # loads the sweep's parser
 
     file = StoredFile.decode(stored)
     run_dir = Path(file.run_dir).name
-    values = hide_in_values(file.values, lambda _: "hidden") | {"run_dir": run_dir}
+    values = file.values | {"run_dir": run_dir}
     return file._replace(run_dir=run_dir, values=values, site="", directory="").encode()
 
 

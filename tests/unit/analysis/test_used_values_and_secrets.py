@@ -12,6 +12,7 @@ from structlearn.analysis.paper import table
 from structlearn.analysis.paper.appendix.section import appendix_text
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.report import report
+from structlearn.arguments.secrets import stand_in
 
 OFF = {"reason": "off"}
 IMAGES = {"name": "images", "batch_size": 8, "augment": {"flip": False, "mixup": 0.0}}
@@ -75,11 +76,13 @@ def test_hidden_records_have_no_secret_and_keep_their_settings_apart(write_run, 
     assert all(word in exported for word in (b"--eos-token end", b"key_dim", b"has expired"))
     assert hidden.runs["config.wandb_key"].nunique() == 2
     assert hidden.runs["config.max_tokens"].tolist() == [5, 5]
-    assert loaded.runs["config.wandb_key"].tolist() == ["INVENTED0", "INVENTED1"]
+    assert loaded.runs["config.wandb_key"].tolist() == [stand_in("INVENTED0"), stand_in("INVENTED1")]
 
 
-def test_the_error_of_a_failed_run_has_no_secret(write_run, config_of, tmp_path) -> None:
-    write_run(tmp_path / "run", config=config_of(wandb_key="INVENTEDone"), state="running")
+@pytest.mark.parametrize("recorded", ["INVENTEDone", stand_in("INVENTEDone")])
+def test_the_error_of_a_failed_run_has_no_secret(recorded, write_run, config_of, tmp_path) -> None:
+    write_run(tmp_path / "run", config=config_of(wandb_key=recorded), state="running")
+    (tmp_path / "run" / "config.yaml").write_text("wandb_key: INVENTEDone")
     (tmp_path / "run" / "status.json").write_text(json.dumps({"state": "failed", "error": "INVENTEDone refused"}))
     assert hide_secrets(load(tmp_path)).runs["error"].tolist() == ["hidden refused"]
 

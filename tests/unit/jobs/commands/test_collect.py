@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import yaml
 
+from structlearn.arguments.secrets import stand_in
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import config_to_yaml, validate_config
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -190,7 +191,7 @@ def test_a_stripped_sweep_file_names_no_directory_preset_or_secret(folder, tmp_p
     with h5py.File(tmp_path / "all.h5") as file:
         copies = [json.loads(file[f"sweep/files/{name}.json"][0]), *json.loads(file["sweep/tuning.json"][0])["files"]]
         assert file["sweep/files/damaged.json"][0] == b""
-    expected = StoredFile(True, "a", values | {"run_dir": "a", "api_key": "hidden"}, "", "", {})
+    expected = StoredFile(True, "a", values | {"run_dir": "a", "api_key": stand_in(values["api_key"])}, "", "", {})
     assert [StoredFile(**copy) for copy in copies] == [expected] * 2
 
 
