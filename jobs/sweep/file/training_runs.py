@@ -16,6 +16,7 @@ from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings, single_rank_warnings
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
+from structlearn.hpc.config.checks.worker_checks import check_workers_fit
 from structlearn.hpc.config.data_files.copies import are_copies
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.frozen_config import check_run_folder, freeze_config, load_frozen_config
@@ -168,6 +169,11 @@ class SweepRun:
         freeze_config(self._config_to_freeze())
 
 
+def _check_memory(config: Config, resources: Resources) -> None:
+    if resources.mem_mb and getattr(config.data, "workers", None) and not has_finished(Path(config.run_dir)):
+        check_workers_fit(config.data, max(1, resources.ranks // resources.nodes), resources.mem_mb * 2**20)
+
+
 def _without_folder(config: Config) -> Config:
     """Return a configuration for a folder of its sweep that no run has."""
     return replace(config, run_dir=str(Path(config.run_dir).with_name("0" * 12)))
@@ -243,6 +249,7 @@ class _Setting:
         No check reads the seed, so one run stands for the others. The plan checks a run together with its folder only
         if it has to resume.
         """
+        _check_memory(config, resources)
         case = resources.ranks, resources.python is None, inputs
         try:
             if case not in self.passed:
