@@ -5,16 +5,17 @@ starts later inherits that core: the readers, the progress thread and local rank
 loaded, so each of our programs unsets them first. The cores that a scheduler or a launcher has given stay as they are.
 """
 
+import ctypes
 import os
+import re
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
-
 BINDING_VARIABLES: Final = ("OMP_PLACES", "OMP_PROC_BIND", "GOMP_CPU_AFFINITY", "KMP_AFFINITY")
-_NO_BINDING: Final = frozenset({"", "false", "none", "disabled"})
+_OPENMP_LIBRARY: Final = re.compile(rb" (/(?:.*/)?lib[gi]?omp5?[-.][^/ \n]*)$", re.MULTILINE)
 
 
 def unset_binding_variables() -> None:
@@ -34,13 +35,30 @@ def without_binding_variables() -> Iterator[None]:
         os.environ.update(given)
 
 
-def describe_binding() -> str:
-    """Return a warning if the caller's program has loaded torch under such a variable and lacks cores; otherwise ""."""
-    names = [name for name in BINDING_VARIABLES if os.environ.get(name, "").strip().lower() not in _NO_BINDING]
-    cores, total = count_cpu_cores(), os.cpu_count() or 1
-    if not names or "torch" not in sys.modules or cores >= total:
-        return ""
-    return (
-        f"this program has imported torch with {' and '.join(names)} set, so the run and its readers may use only "
-        f"{cores} of the machine's {total} cores; before you start Python, run: unset {' '.join(names)}"
-    )
+def restore_cores() -> None:
+    """Give this thread its cores back, if an OpenMP runtime that the caller's program has loaded has bound it.
+
+    Libraries such as torch and scikit-learn each bring a runtime. The first has noted all cores as its places.
+    """
+    if sys.platform != "linux" or os.environ.keys().isdisjoint(BINDING_VARIABLES):
+        return
+    cores = os.sched_getaffinity(0)  # before the queries, at which LLVM's and Intel's runtimes may bind
+    bound_to = set(cores)
+    with suppress(OSError):
+        for path in set(_OPENMP_LIBRARY.findall(Path("/proc/self/maps").read_bytes())):
+            places = _read_places(ctypes.CDLL(os.fsdecode(path)))
+            if bound_to in places:  # otherwise the program has chosen its cores
+                cores = cores.union(*places)
+        os.sched_setaffinity(0, cores)
+
+
+def _read_places(runtime: ctypes.CDLL) -> list[set[int]]:
+    """Return the cores of each of a runtime's places; none for one before OpenMP 4.5."""
+    if not hasattr(runtime, "omp_get_num_places"):
+        return []
+    places = []
+    for place in range(runtime.omp_get_num_places()):
+        cores = (ctypes.c_int * runtime.omp_get_place_num_procs(place))()
+        runtime.omp_get_place_proc_ids(place, cores)
+        places.append(set(cores))
+    return places

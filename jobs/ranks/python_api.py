@@ -20,14 +20,14 @@ from structlearn.hpc.code_copy.overlay.programs import OVERLAY_VARIABLE, STARTUP
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, resolve_run_config
-from structlearn.hpc.config.implied_sgd import implied_sgd_warnings
 from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.overrides import check_one_length, set_dotted_key
 from structlearn.hpc.config.python_values import convert_argument, find_objects
+from structlearn.hpc.config.required_keys import check_required_keys
 from structlearn.hpc.config.run_config import Config, ProgressMode
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.machine.launcher import RANKS_VARIABLE, detect_launch
-from structlearn.hpc.machine.thread_binding import describe_binding, unset_binding_variables, without_binding_variables
+from structlearn.hpc.machine.thread_binding import restore_cores, unset_binding_variables, without_binding_variables
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, is_resumable, read_status
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, ConfigError, RunError
@@ -81,7 +81,8 @@ def train(
         ranks: number of MPI ranks on this machine.
         progress: what to show while training: auto (a bar on a terminal and lines elsewhere), bar, plain or none.
         **keys: configuration keys, possibly dotted, that override those in `config`. As on the command line, a section
-            is replaced as a whole. `batch_size` and `lr` are short for `data.batch_size` and `optimizer.lr`.
+            is replaced as a whole. `batch_size` and `lr` are short for `data.batch_size` and `optimizer.lr`. A
+            rate needs the name of its optimizer: `optimizer="adamw", lr=1e-3`.
 
     Returns:
         The JSON object of ``structlearn train --json``: `state`, `test_accuracy`, `run_dir` and more; and `record`, the
@@ -95,7 +96,7 @@ def train(
 
     Example:
         >>> import structlearn
-        >>> summary = structlearn.train({"run_dir": "runs/digits"}, epochs=3, progress="none", **{"optimizer.lr": 0.05})
+        >>> summary = structlearn.train({"run_dir": "runs/digits"}, epochs=3, batch_size=64, progress="none")
         >>> summary["state"], summary["test_accuracy"] > 0.8
         ('done', True)
         >>> scores = structlearn.evaluate("runs/digits")
@@ -115,8 +116,7 @@ def train(
         raise ConfigError(f"progress: got {progress!r}; give one of {', '.join(get_args(ProgressMode))}")
     has_objects = _check_objects(values, ranks)
     _check_not_a_rank()
-    if binding := describe_binding():
-        print_notice(binding)
+    restore_cores()
     if has_objects:
         with without_binding_variables():
             from structlearn.hpc.in_process.object_run import train_objects
@@ -124,7 +124,8 @@ def train(
         return _summary(train_objects(values, progress, _check_start))
     settled = resolve_run_config(values)
     check_config(settled, ranks, ranks)
-    for warning in (*compression_warnings(settled, values), *implied_sgd_warnings(settled, values)):
+    check_required_keys(settled, values)
+    for warning in compression_warnings(settled, values):
         print_notice(warning)
     if not is_done_without_checkpoint(Path(settled.run_dir)):
         check_can_resume(settled)

@@ -58,6 +58,9 @@ def test_a_rank_has_all_its_cores(start):
     assert "OMP_PLACES" not in said
 
 
-def test_a_program_that_torch_has_bound_is_told_the_variables():
-    said = python("-c", "import torch, structlearn; structlearn.train('run.yaml')")
-    assert ("unset OMP_PLACES OMP_PROC_BIND" in said) == (int(Path("seen.txt").read_text()) < count_cpu_cores())
+@pytest.mark.parametrize(
+    "program", [f"import torch; {ARRAYS}", "import torch; " + STARTS["function"][0][1]], ids=["arrays", "file"]
+)
+def test_a_program_that_torch_has_bound_gets_its_cores_back(program):
+    python("-c", program)
+    assert int(Path("seen.txt").read_text()) == count_cpu_cores()
