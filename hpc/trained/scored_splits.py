@@ -1,7 +1,7 @@
 """The samples that a trained model is scored on, the run's held-out ones or other data, and its scores on them."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc import data as datasets
-from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.data_files.plain_text import EncodingError
 from structlearn.hpc.config.loading import config_to_dict, validate_config
 from structlearn.hpc.config.overrides import set_dotted_key
@@ -36,11 +35,11 @@ from structlearn.hpc.images.file_scan import format_some
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import DATA_NAME, using_objects
-from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.metrics.metric_set import build_metrics
 from structlearn.hpc.task.plain_loss import RowLossTask, TreeLossTask
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
+from structlearn.hpc.trained.scoring_progress import ScoringProgress
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, split_batch, with_targets
@@ -98,18 +97,12 @@ class ScoredSplit:
             )
             return network.task(next(self.batches()) if needs_batch else None)
 
-    def score(self, model: ForwardFn, task: Task, before_batch: Callable[[], object] = lambda: None) -> dict[str, Any]:
+    def score(self, model: ForwardFn, task: Task, progress: ScoringProgress | None = None) -> dict[str, Any]:
         """Return the scores of the model, or of a function in its place, under keys such as `test_loss`."""
         network = self.network
-
-        def batches() -> Iterator[Batch]:
-            for batch in self.batches():
-                before_batch()
-                yield batch
-
         with self._evaluating():
             metrics = build_metrics(network.config, task, network.scaler)
-            score = evaluate_model(model, batches(), task, SingleProcess(), self.name, metrics)
+            score = (progress or ScoringProgress()).evaluate(model, self.batches(), task, self.name, metrics)
         network.metric_modes.update(metrics.modes)
         network.metric_origins.update(metrics.origins)
         numbers = {"samples": len(self.samples), **score.by_name()}

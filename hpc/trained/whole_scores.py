@@ -3,70 +3,63 @@
 A run does at its end what ``structlearn evaluate`` does: it loads the models from its last checkpoint, and stores their
 scores beside the record. So the training's state stays as it is, and both give the same numbers.
 
-Rank 0 scores alone, so that an error cannot fail a finished training. Before each batch, and once after the last, all
-ranks gather whether it continues and whether anyone must stop. That keeps their wait within the deadline.
+Rank 0 scores alone, so that an error cannot fail a finished training. Between batches, and once after the last, all
+ranks gather whether it continues and whether anyone must stop. That keeps their wait within the deadline. At a stop,
+rank 0 saves its progress, and one more gather tells the others whether the run is done.
 """
 
 import json
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, Literal
 
 import torch
 
 from structlearn.hpc.config.derived_defaults import limit_evaluation_of_text
+from structlearn.hpc.config.identity import hash_identity
+from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.evaluation import MAX_SCORED_TOKENS, SAMPLES_KEY
 from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.files.stored_results import read_stored_results
 from structlearn.hpc.finished_record import read_finished_record
 from structlearn.hpc.reporting.reporter import Reporter
-from structlearn.hpc.run_folder import DEFAULTS_FILE, RECORD_FILE, VARIANT_FILE, read_status
+from structlearn.hpc.run_folder import DEFAULTS_FILE, RECORD_FILE, SCORING_PROGRESS_FILE, VARIANT_FILE, read_status
 from structlearn.hpc.runtime.errors import RankTimeoutError
 from structlearn.hpc.task.metrics.score_code import find_score_code
 from structlearn.hpc.trained.scored_splits import splits_to_score
+from structlearn.hpc.trained.scoring_progress import ScoringProgress, ScoringStoppedError
 from structlearn.hpc.trained.stored_scores import DataName, store_scores
 from structlearn.hpc.trained.trained_model import TrainedModel
 
 _MAX_ADDED_WORK: Final = 1 / 20
 _FORWARD_PASSES_PER_TRAINED_SAMPLE: Final = 3
-
-
-class _StopRequestedError(BaseException):
-    """A rank must stop. It is no `Exception`, which scoring would report as an error of the user's model."""
+_State = Literal["scoring", "stopped", "done"]
 
 
 def score_result(reporter: Reporter) -> bool:
     """Store the whole scores of a run that has written its last checkpoint, if they are due. Collective.
 
     Returns:
-        False if the ranks have agreed to stop first. The resumed run then scores again.
+        False if the ranks have agreed to stop first. The resumed run then continues the scoring.
     """
     if reporter.state.progress.ended_by == "diverged" or not _is_cheap(reporter):
         return True
-    try:
-        if reporter.components.comm.rank == 0 and _is_due(reporter):
-            _score_run(reporter)
-        while _gather_progress(reporter, is_scoring=False):
-            pass
-    except _StopRequestedError:
-        return False
-    return True
+    state: _State = "done"
+    if reporter.components.comm.rank == 0 and _is_due(reporter):
+        state = _score_run(reporter)
+    while (agreed := _gather_progress(reporter, state)[0]) == "scoring":
+        pass
+    return agreed == "done"
 
 
-def _gather_progress(reporter: Reporter, *, is_scoring: bool) -> bool:
-    """Return whether rank 0 is still scoring. If so, a request to stop raises on all ranks. Collective."""
+def _gather_progress(reporter: Reporter, state: _State) -> tuple[_State, bool]:
+    """Return the state of rank 0, and whether any rank must stop. Collective."""
     components = reporter.components
-    answers = components.comm.all_gather([is_scoring, components.stop.requested], "score the whole splits")
-    if not any(scores for scores, _ in answers):
-        return False
-    if any(stops for _, stops in answers):
-        raise _StopRequestedError
-    if components.heartbeat.is_due():
+    answers = components.comm.all_gather([state, components.stop.requested], "score the whole splits")
+    if answers[0][0] == "scoring" and components.heartbeat.is_due():
         reporter.write_heartbeat("evaluating")
-    return True
+    return answers[0][0], any(stops for _, stops in answers)
 
 
 def _is_due(reporter: Reporter) -> bool:
@@ -77,19 +70,28 @@ def _is_due(reporter: Reporter) -> bool:
     return not was_done and not _is_trial(run_dir) and _has_default_samples(reporter.components.given_config, run_dir)
 
 
-def _score_run(reporter: Reporter) -> None:
+def _score_run(reporter: Reporter) -> _State:
     components, record = reporter.components, reporter.state.record
     components.record_file.write(record, "running", "")  # stored scores refer to its rows
-    before_batch = partial(_gather_progress, reporter, is_scoring=True)
     pairs = zip(budget_sizes(components.config.pruning), record["sizes"].columns["answer_epoch"], strict=False)
     sizes: list[float | str | None] = [size.as_option for size, epoch in pairs if epoch]
+    path = Path(components.config.run_dir, SCORING_PROGRESS_FILE)
+    key = hash_identity({"config": config_to_dict(components.given_config), "step": reporter.state.progress.step})
+    progress = ScoringProgress.load(path, key, lambda: _gather_progress(reporter, "scoring")[1])
     try:
-        for size in sizes or [None]:
-            _score_model(Path(components.config.run_dir), size, components.device, before_batch)
+        for size in (sizes or [None])[progress.models :]:
+            _score_model(Path(components.config.run_dir), size, components.device, progress)
+            progress.models, progress.scores = progress.models + 1, {}
+    except ScoringStoppedError:
+        with suppress(OSError):  # the next job then begins where this one has begun
+            progress.save(path, key)
+        return "stopped"
     except Exception as error:  # such as a lack of memory, or a metric that cannot keep all outputs
         if isinstance(error, RankTimeoutError) or components.comm.is_rank_failure(error):
             raise
         reporter.warn(f"the result stays that of evaluation.samples, as scoring all samples failed: {error}", "run")
+    path.unlink(missing_ok=True)
+    return "done"
 
 
 def score_other_models(run_dir: Path) -> list[str]:
@@ -106,20 +108,22 @@ def score_other_models(run_dir: Path) -> list[str]:
     names = []
     for size, epoch in models:
         if not {"valid_loss", "test_loss"} & scored.get(epoch, {}).keys():
-            names += _score_model(run_dir, size, None, lambda: None)
+            names += _score_model(run_dir, size, None, ScoringProgress())
     return names
 
 
 def _score_model(
-    run_dir: Path, size: float | str | None, device: torch.device | None, before_batch: Callable[[], object]
+    run_dir: Path, size: float | str | None, device: torch.device | None, progress: ScoringProgress
 ) -> list[str]:
     model = TrainedModel(run_dir, device, size)
-    splits, scores, task = splits_to_score(model), dict[str, Any](), None
+    splits, task = splits_to_score(model), None
     for split in splits:
         task = task or split.task()
-        scores |= split.score(model.model, task, before_batch)
+        if f"{split.name}_samples" not in progress.scores:
+            progress.scores |= split.score(model.model, task, progress)
+    code = find_score_code(model.config, model.metric_origins)
     checksums = {str(split.name): split.checksum() for split in splits}
-    return store_scores(model, scores, DataName(), checksums, find_score_code(model.config, model.metric_origins))
+    return store_scores(model, progress.scores, DataName(), checksums, code)
 
 
 def _is_cheap(reporter: Reporter) -> bool:

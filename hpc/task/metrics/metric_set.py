@@ -19,7 +19,7 @@ from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
-from structlearn.hpc.task.metrics.accumulators import Accumulator, gather_states, pack_state
+from structlearn.hpc.task.metrics.accumulators import Accumulator, gather_states, pack_state, unpack_state
 from structlearn.hpc.task.metrics.entries import MetricEntry, configured_entry, default_regression_entry, task_entries
 from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetricError
 from structlearn.hpc.task.score import Score
@@ -99,6 +99,18 @@ class MetricSet:
         self._has_samples = True
         if (kept := ranks * sum(metric.kept_bytes for metric in self.accumulators)) > MAX_STATE_BYTES:
             self._error = too_large_message(kept)
+
+    def pack_states(self) -> list[bytes]:
+        """Return each metric's state of the batches so far. Raises MetricError."""
+        if self._error:
+            raise MetricError(self._error)
+        return [pack_state(metric.state()) for metric in self.accumulators]
+
+    def merge_packed(self, earlier: Sequence[bytes]) -> None:
+        """Add the batches behind a result of :meth:`pack_states`. This set must have had a batch."""
+        if earlier and not self._error:
+            for metric, packed in zip(self.accumulators, earlier, strict=True):
+                metric.merge([unpack_state(packed), metric.state()])
 
     def finish(self, score: Score, comm: Communicator, what: str, *, strict: bool = False) -> Score:
         """Return the task's score with the values of all metrics, the same on all ranks. Collective.

@@ -117,10 +117,34 @@ def test_a_run_that_is_stopped_while_it_scores_resumes_to_the_same_result(monkey
 
     monkeypatch.setattr(whole_scores, "TrainedModel", load_and_stop)
     assert train(stop=stop) == 75
+    monkeypatch.setattr(whole_scores, "TrainedModel", load)
     assert summary_from_status(RUN)["ended_by"] == "signal"
     assert train() == 0
     assert shown() == shown("whole")
     assert not differences(RUN, Path("whole"))
+
+
+@pytest.mark.parametrize(
+    ("model", "jobs"),
+    [(TEXT["model"], [True, True]), ({"name": "lstm", "embedding": 8, "hidden": 8}, [True, True, False])],
+    ids=["one batch a split", "carried state"],
+)
+def test_a_stopped_scoring_continues_to_the_same_scores(model, jobs, monkeypatch):
+    """`jobs` says whether each is told to stop as it begins to score. It still scores one batch."""
+    load, stop, codes = whole_scores.TrainedModel, StopRequest(), []
+
+    def load_and_stop(*arguments):
+        stop.requested = jobs[len(codes)]
+        return load(*arguments)
+
+    monkeypatch.setattr(whole_scores, "TrainedModel", load_and_stop)
+    for _ in jobs:
+        stop.requested = False
+        codes.append(train(stop=stop, model=model, metrics=["f1"]))
+    assert codes == [75] * (len(jobs) - 1) + [0]
+    runs, whole = analysis.load(RUN).runs, evaluate(RUN)
+    for name in ("valid_loss", "test_loss", "test_accuracy", "test_f1"):
+        assert runs[name].item() == pytest.approx(whole[name], rel=1e-6)
 
 
 def test_a_run_whose_scoring_fails_is_done_with_its_subset_and_stays_so(monkeypatch):
