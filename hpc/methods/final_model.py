@@ -16,6 +16,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer
 from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, load_preprocessing
@@ -53,6 +54,8 @@ from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 from structlearn.training.core import TrainingCore
 from structlearn.training.plain import export_verified
 
+STEPS_FROM_SCRATCH_KEY: Final = "steps_from_scratch"
+"""In `FinishedRun.data`, the steps of a run that is known to have started from random weights."""
 _DOMINANT_HEAD_POSTERIOR: Final = 0.999
 """Posterior above which Alrao's best head is considered equivalent to the mixture of all heads."""
 
@@ -167,6 +170,8 @@ def load_finished_run(
     epoch = shared["place"]["epoch"] if last_epoch else reported_epoch
     shared |= earlier
     data = {**shared["data"], "split": _split_settings(config, shared), "order": _order_positions(config, shared)}
+    if not isinstance(config.model, CustomModel) and config.model.weights is None:  # a user's code may load weights
+        data[STEPS_FROM_SCRATCH_KEY] = shared["place"]["step"]
 
     objects, owners = _find_objects(config, run_dir, like), dict[str, object]()
     with using_objects(objects):

@@ -147,8 +147,9 @@ class Adam(OptimizerSection):
     """Adam (torch.optim.Adam; AdamW where the decay is decoupled)."""
 
     name: Literal["adam"] = "adam"
-    lr: NonNegative = 1e-3
-    """Learning rate."""
+    lr: NonNegative | None = 1e-3
+    """Learning rate. null, the default beside `scala` and `scalp`: for scaled layers 0.01, falling to a tenth of that
+    as the model's outputs rise from ten to 1,000."""
     betas: tuple[Fraction, Fraction] = defaults.ADAM_BETAS
     """Decay rates of the two running averages."""
     eps: Positive = defaults.ADAM_EPS
@@ -165,8 +166,9 @@ class Adagrad(OptimizerSection):
     """Adagrad (torch.optim.Adagrad)."""
 
     name: Literal["adagrad"] = "adagrad"
-    lr: NonNegative = 0.01
-    """Learning rate."""
+    lr: NonNegative | None = 0.01
+    """Learning rate. null, the default beside `scala` and `scalp`: for scaled layers 0.1, falling to a tenth of that
+    as the model's outputs rise from ten to 1,000."""
     eps: Positive = 1e-10
     """Small number added to the denominator of the step."""
 
@@ -179,8 +181,9 @@ class RmsProp(OptimizerSection):
     """RMSProp (torch.optim.RMSprop)."""
 
     name: Literal["rmsprop"] = "rmsprop"
-    lr: NonNegative = 1e-3
-    """Learning rate."""
+    lr: NonNegative | None = 1e-3
+    """Learning rate. null, the default beside `scala` and `scalp`: for scaled layers 0.01, falling to a tenth of that
+    as the model's outputs rise from ten to 1,000."""
     alpha: Fraction = 0.99
     """Decay rate of the running average of squares."""
     momentum: Fraction = 0.0
@@ -267,7 +270,8 @@ class Auto(methods.auto, OptimizerSection):
     first step. The record's `lr` holds the rate of the trained layers, or that of new biases if none is trained.
 
     Each layer is judged as trained or new by its weights. In a built-in model without `model.weights`, all layers are
-    new. With `model.weights`, at least some count as trained. The option `pretrained` replaces these decisions.
+    new. With `model.weights`, at least some count as trained, unless they come from a built-in model that has trained
+    from scratch for fewer than 100 steps. The option `pretrained` replaces these decisions.
 
     - `lr` and `record.smoothness_every` are refused. So are proximal steps, by which a penalty with `proximal: true`
       shrinks the weights after each optimizer step.
