@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from structlearn import methods
 from structlearn.arguments.option_error import OptionError
+from structlearn.budget import StepPruner
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
@@ -254,6 +255,11 @@ def begin_training(
         if target is None or not isinstance(cause, OptionError) or error.method is not training.unit_removal:
             raise
         problem = f"{section}.{cause.option}: {cause.reason}"
+    if isinstance(training.pruner, StepPruner) and not is_resumable(Path(config.run_dir)):
+        try:
+            training.pruner.limit.check_other_uses()
+        except OptionError as error:
+            problem = f"{section}.{error.option}: {error.reason}"
     if target is not None:
         for of_rank in training.replicas.to("ask whether the size can be reached").all_gather(problem):
             if of_rank:

@@ -4,6 +4,7 @@ import math
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 
 from torch import nn
@@ -22,7 +23,11 @@ from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.tasks.batch_tree import Batch
-from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
+from structlearn.torch_utils.batch_norm_statistics import (
+    pool_batch_norm_statistics,
+    recompute_batch_norm_statistics,
+    tracking_batch_norms,
+)
 from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
 from structlearn.torch_utils.restore_state import preserve_values
 from structlearn.training.core import TrainingCore
@@ -83,10 +88,13 @@ class RunInputs:
         self, model: nn.Module, samples: int, frozen: Collection[str], replicas: Replicas
     ) -> None:
         batches = self._first_batches(math.ceil(samples / (self.config.data.batch_size * self.exchange.num_workers)))
+        recompute = partial(recompute_batch_norm_statistics, model, batches, frozen=frozen, forward=self.task.run_model)
         with self.exchange.batch_norms.synchronizing(model):
-            recompute_batch_norm_statistics(
-                model, batches, frozen=frozen, total=replicas.all_reduce, forward=self.task.run_model
-            )
+            if self.config.data.partition is None:
+                recompute(total=replicas.all_reduce)
+            else:  # the means of the ranks' shares differ
+                recompute()
+                pool_batch_norm_statistics(model, replicas.all_reduce, has_data=self.exchange.is_worker)
 
     def _first_batches(self, count: int) -> Iterator[Batch]:
         if not self.exchange.is_worker:

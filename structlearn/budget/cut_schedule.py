@@ -17,7 +17,7 @@ PRUNING_SHARE: Final = 0.4
 On a ResNet pruned to a tenth, 0.45 was 1.4 points more accurate than 0.25, and took a fifth more time.
 """
 STEPS_IF_UNKNOWN: Final = 400
-"""The number of steps that is assumed for each size if the length of the training is not known."""
+"""The steps of each size until the length of the training is given."""
 MAX_CUTS: Final = 20
 MIN_INTERVAL: Final = 4
 """Steps between two cuts, at least."""

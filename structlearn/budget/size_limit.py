@@ -133,7 +133,7 @@ class SizeLimit:
     def _protect_what_fits(self, ranks: Collectives) -> float:
         """Protect only the sets with which the last size can be reached, and return the smallest size that is left.
 
-        Unreached layers may be dead, so a budget that they stand in the way of is no error.
+        A begun training may have cut the others. :meth:`check_other_uses` refuses a new one that would break the model.
         """
         structure, wanted = self.structure, by_priority(self.structure.protections)
         structure.protected = frozenset(wanted)
@@ -152,6 +152,20 @@ class SizeLimit:
             else:
                 structure.protected -= {name}
         return smallest
+
+    def check_other_uses(self) -> None:
+        """Raise OptionError if the last size needs a cut of units that the model's code uses beyond the example."""
+        structure, last = self.structure, self.sizes[-1]
+        used = [protection for protection in structure.protections if protection.evidence >= Evidence.LIKELY]
+        broken = [protection for protection in used if not structure.protected.issuperset(protection.names)]
+        if broken:
+            needed = listed(name for protection in broken for name in protection.names)
+            raise OptionError(
+                last.measure,
+                f"{last} cannot be reached without a cut of {needed}, after which "
+                f"{listed(protection.user for protection in broken)} would fail; give a larger budget"
+                f"{_unreached_note(structure)}",
+            )
 
     def describe(self, amount: float) -> str:
         """Return a size with its unit, and as a fraction of the uncut model."""

@@ -81,7 +81,7 @@ class budget(UnitRemoval, SizeTarget):
 
     With `prepare`:
 
-    - It needs an `example`, and the number of `steps`; without it, 400 are assumed.
+    - It needs an `example`, and the number of `steps`.
     - Before the last cut, `export_model()` prunes its copy to the budget at once and warns, and `state_dict()` holds
       the latest training inputs if units are merged.
     - Give `multiple_of=8` if you are warned about narrow convolutions. On a CPU, torch 2.16 can crash in the backward
@@ -159,6 +159,7 @@ class budget(UnitRemoval, SizeTarget):
     turns that search off.
 
     If no call reaches a layer, the units whose number fits its sizes stay whole. So does an autoencoder's latent.
+    A budget that needs them is refused too, unless no method of the model names that layer.
     A mixture of experts is traced with a larger batch, to reach its experts."""
 
     can_shard = True

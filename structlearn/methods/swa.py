@@ -32,7 +32,7 @@ class swa(SwaOptions, Method):
 
     Each export recomputes the BatchNorm statistics in one pass over the `batches` of :func:`structlearn.prepare`,
     without dropout or noise. BatchNorms that train in evaluation mode keep theirs. Under torch.distributed, each
-    process uses its own batches.
+    process uses its own batches. With an exchange, the consensus gets the statistics of all ranks' batches.
     """
 
     name: Literal["swa"] = "swa"
@@ -103,13 +103,22 @@ class UniformAverage(MovingAverage):
             self.after_restart()
 
     def finalize(self, model: "nn.Module") -> None:
-        """Load the mean into a copy of the model and recompute its statistics. Do nothing before averaging starts."""
-        from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics
+        """Load the mean into the model or a copy, unless averaging has not started. A copy also gets its statistics.
 
+        Those of the model itself are left to :meth:`fit_statistics`, because the ranks' means are merged first.
+        """
         if self.steps and not self.is_outdated:
             super().finalize(model)
-            if self._batches is not None:
-                recompute_batch_norm_statistics(model, (inputs for inputs, _ in self._batches), frozen=self.frozen)
+            if model is not self.model:
+                self.fit_statistics(model)
+
+    def fit_statistics(self, model: "nn.Module") -> bool:
+        """Recompute the BatchNorm statistics of a model that holds the mean. Return whether there are batches."""
+        from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics
+
+        if self._batches is not None and self.steps and not self.is_outdated:
+            recompute_batch_norm_statistics(model, (inputs for inputs, _ in self._batches), frozen=self.frozen)
+        return self._batches is not None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mean, the number of steps in it, and the number of steps until averaging starts."""

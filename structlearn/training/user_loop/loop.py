@@ -12,12 +12,13 @@ from torch.optim import Optimizer
 from structlearn.interfaces.replicas import Replicas
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.exchange import ExchangeMethod
+from structlearn.methods.swa import UniformAverage
 from structlearn.rebuild.stock_saving import override_save_pretrained
 from structlearn.regularizers import Regularizers
 from structlearn.sparse.weight_scores import Criterion
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.structure.unit_merging import MERGING_SAMPLES
-from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.batch_norm_statistics import pool_batch_norm_statistics
 from structlearn.torch_utils.fsdp_modules import fsdp_modules, is_under_fsdp, reshard
 from structlearn.torch_utils.model_hooks import ModelHooks
 from structlearn.torch_utils.model_traits import model_traits
@@ -26,6 +27,7 @@ from structlearn.torch_utils.shards import total_norm
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_until_optimizer
 from structlearn.training.compatibility import methods_needing_optimizer
 from structlearn.training.core import TrainingCore
+from structlearn.training.saved_options import keep_published_scaling
 from structlearn.training.training_inputs import ScoringData
 from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
 from structlearn.training.user_loop.compiled_calls import CompiledCalls
@@ -240,16 +242,13 @@ class UserLoop:
         return 0 if self.recorder is None else self.recorder.run(model)
 
     def fit_statistics(self, average: WeightAverage, replicas: Replicas) -> None:
-        """Fit the BatchNorm statistics to each rank's latest inputs, and average them over the ranks."""
-        if self.evaluation is None:
+        """Fit the BatchNorm statistics of the merged average to each rank's inputs, and pool them over the ranks."""
+        if self.evaluation is not None:
+            self.evaluation.finalize(self.model)
+        elif not (isinstance(average, UniformAverage) and average.fit_statistics(self.model)):
             return
-        self.evaluation.finalize(self.model)
-        norms = tracking_batch_norms(self.model).values()
-        values = [buffer for norm in norms for buffer in (norm.running_mean, norm.running_var)]
-        if values and replicas.size > 1:
-            means = replicas.all_reduce(torch.cat(values).cpu().double()) / replicas.size
-            for value, mean in zip(values, means.split(list(map(len, values))), strict=True):
-                value.copy_(mean)
+        if replicas.size > 1:
+            pool_batch_norm_statistics(self.model, replicas.all_reduce)
 
     def scoring_data(self, replicas: Replicas) -> ScoringData:
         """Return the batches that the user has given this rank."""
@@ -413,6 +412,7 @@ class UserLoop:
         self.restore_training_weights()
 
     def _after_load(self, is_new: bool) -> None:
+        keep_published_scaling(self.model)
         if self.evaluation is not None:
             self.evaluation.after_restart()
             self.evaluation.has_loaded_weights = is_new and self.loads.has_stepped

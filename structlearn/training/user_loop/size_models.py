@@ -50,16 +50,19 @@ class SizeModels:
         return self._cuts.pruner
 
     def check_first_step(self, optimizer: Optimizer) -> None:
-        """After the first step, say what the schedule assumes, and raise ValueError if the optimizer cannot be cut."""
+        """After the first step, raise ValueError if the cuts cannot be made or planned.
+
+        Until then, `set_steps` may give the length, and a state may be loaded whose training has begun otherwise.
+        """
         collect_optimizer_state(optimizer, dict(self._core.model.named_parameters()))  # there is none before a step
         schedule = self.pruner.schedule
         needs_length = self._cuts.target.until_step is None or schedule.stages > 1
         if needs_length and self._core.setting.steps is None and self._cuts.is_above_size:
-            self._core.warn(
-                f"the length of the training is not known, so {schedule.stages * schedule.stage_steps} steps are "
-                f"assumed, and the model reaches its {'budget' if schedule.stages == 1 else 'first size'} at step "
-                f"{schedule.until_step}; give prepare(..., steps=N)"
+            raise ValueError(
+                "pruning to a size spreads its cuts over the training, so it needs the number of optimizer steps; give "
+                "prepare(..., steps=epochs * len(loader))"
             )
+        self.pruner.limit.check_other_uses()
 
     @property
     def next_step(self) -> int | None:
@@ -129,7 +132,7 @@ class SizeModels:
         if tracking_batch_norms(model).keys() <= set(frozen):
             return True
         evaluation = next((hook for hook in self._core.acting if isinstance(hook, AveragedEvaluation)), None)
-        if evaluation is not None and self.pruner.steps:
+        if evaluation is not None and self.pruner.steps and evaluation.inputs.has_calls:
             evaluation.finalize(model)  # it keeps the latest training inputs
         elif batches is not None:
             first_inputs = (inputs for inputs, _ in islice(batches, STATISTICS_BATCHES))

@@ -7,6 +7,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import structlearn
 from structlearn import methods as m
+from structlearn.interfaces.replicas import SingleReplica
 from structlearn.methods.method import Setting
 
 pytestmark = pytest.mark.device_ci
@@ -45,6 +46,31 @@ def test_alone_it_trains_as_without_the_method(exchange, others):
         run.finish()
         results.append([run.export_model(size).state_dict() for size in ([0.7, None] if run.pruner else [None])])
     torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+def test_swa_fits_its_statistics_to_the_merged_mean_and_to_the_data_of_all_ranks():
+    batches = [(x, None) for x in INPUTS[:1]]
+    run = prepared(m.swa(steps=4, start=0.0), batches=batches)
+    train(run, run.optimizer(), INPUTS[:4])
+    linear, norm = run.model[:2]
+
+    class TwoRanks(SingleReplica):
+        """The other rank has another mean of the weights, and inputs whose outputs are 2 higher."""
+
+        size = 2
+
+        def merge_averages(self):
+            linear.weight.data *= 3
+
+        def all_reduce(self, own):
+            count, mean, variance, _ = own
+            return own + torch.stack([count, mean + 2, variance, (mean + 2) ** 2])
+
+    run.replicas = TwoRanks()
+    with run.evaluation_weights(), torch.no_grad():
+        outputs = linear(INPUTS[0])
+        torch.testing.assert_close(norm.running_mean, outputs.mean(0) + 1)
+        torch.testing.assert_close(norm.running_var, outputs.var(0) + 1)
 
 
 def test_the_state_of_a_finished_training_continues_from_its_result():

@@ -1,7 +1,6 @@
 """`budget` in a user's loop: the exported model has the size, whatever the model, the optimizer and the methods."""
 
 import copy
-import logging
 import re
 
 import pytest
@@ -205,6 +204,7 @@ def test_alraos_heads_can_be_dropped_between_two_cuts():
 
 
 @pytest.mark.parametrize("others", ["auto", "alrao_adam", "ema", "scala"])
+@pytest.mark.usefixtures("last_batch_only")
 def test_a_training_resumed_after_any_step_ends_with_the_same_bits(others):
     task = problem("normalized mlp")
     whole = prepared(task, THIRD, *OTHERS[others])
@@ -230,7 +230,7 @@ def test_any_pretrained_model_meets_the_budget_and_is_exported_without_hooks(kin
     model = train(run, optimizer, task, range(3, 7)).export_model()
     assert_within(0.4, fraction("flops", model, task))
     assert all(each.isfinite().all() for each in model.parameters())
-    assert not run.state_dict()["step_cuts"]["inputs"]
+    assert not run.inputs.replay(run.model)
 
 
 def test_merging_keeps_the_function_of_a_pretrained_model():
@@ -264,6 +264,7 @@ def test_merging_ignores_evaluation_and_autocast(monkeypatch):
 
 
 @pytest.mark.parametrize("others", ["auto", "ema"])
+@pytest.mark.usefixtures("last_batch_only")
 def test_a_pretrained_model_resumes_with_the_same_bits_from_random_weights(others):
     task = problem("normalized mlp")
     whole = prepared(task, THIRD, *OTHERS[others], trained=True)
@@ -323,13 +324,12 @@ def test_an_early_export_without_data_says_that_its_statistics_are_stale():
         run.export_model()
 
 
-@pytest.mark.parametrize(("steps", "until_step", "notices"), [(None, None, 1), (100, None, 0), (None, 50, 0)])
-def test_a_loop_of_unknown_length_is_told_once_what_is_assumed(steps, until_step, notices, caplog):
+def test_a_loop_of_unknown_length_is_refused_in_its_first_step_unless_it_says_when_pruning_ends():
     task = problem()
-    run = prepared(task, m.budget(flops=0.5, until_step=until_step), steps=steps)
-    with caplog.at_level(logging.WARNING):
-        train(run, run.optimizer(), task, range(3))
-    assert [f"step {run.pruner.schedule.until_step}" in each for each in caplog.messages] == [True] * notices
+    unknown, ending = (prepared(task, m.budget(flops=0.5, until_step=step), steps=None) for step in (None, 50))
+    train(ending, ending.optimizer(), task, range(3))
+    with pytest.raises(ValueError, match="steps="):
+        train(unknown, unknown.optimizer(), task, range(1))
 
 
 def test_the_number_of_steps_can_be_given_until_the_first_step(caplog):

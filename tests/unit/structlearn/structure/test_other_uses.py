@@ -124,14 +124,23 @@ def test_a_dead_head_among_equal_widths_costs_one_set():
     assert Structure(Flat(spare=nn.Linear(WIDTH, 4)), X[:2]).protected == {"c"}
 
 
-@pytest.mark.parametrize("build", [TwoHeads, lambda: Flat(spare=nn.Linear(WIDTH, 4))])
-def test_a_budget_that_needs_the_protected_sets_is_met_with_one_warning(build, caplog):
-    model = build()
+def test_a_budget_that_needs_the_sets_of_a_dead_layer_is_met_with_one_warning(caplog):
+    model = Flat(spare=nn.Linear(WIDTH, 4))
     full = count_flops(model, X)
     run = train(*prepared(model, m.budget(flops=0.05)), all_uses=False)
     assert count_flops(run.export_model(), X) <= 0.05 * full
     (message,) = caplog.messages
-    assert message.startswith(f"the example does not reach {'other' if build is TwoHeads else 'spare'}, which may fail")
+    assert message.startswith("the example does not reach spare, which may fail")
+
+
+def test_a_budget_that_would_break_a_second_head_is_refused_before_a_cut(tmp_path):
+    run, optimizer = prepared(TwoHeads(), m.budget(flops=0.05))
+    with pytest.raises(ValueError, match=r"other.* would fail; give a larger budget"):
+        train(run, optimizer, all_uses=False)
+    assert not run.plan
+    keys = {"model": TwoHeads(), "data": (X, Y), "pruning": {"name": "budget", "flops": 0.05}, "progress": "none"}
+    with pytest.raises(structlearn.ConfigError, match=r"pruning\.flops: .* would fail"):
+        structlearn.train(run_dir=str(tmp_path), **keys)
 
 
 def test_an_impossible_budget_names_the_unreached_layers():
