@@ -72,7 +72,7 @@ def sweep(folder: Path, runs: int, epochs: int) -> Path:
     if (made.metadata / RUNS_FILE).exists():
         return made.path
     if not (real / "record.h5").exists():
-        cost("train", "--run_dir", real, "--epochs", 1, "--optimizer.lr", 0.02, "--json")
+        cost("train", "--run_dir", real, "--epochs", 1, "--optimizer", "{name: sgd, lr: 0.02}", "--json")
     shutil.rmtree(made.path, ignore_errors=True)
     made.logs.mkdir(parents=True)
     record, config = stretched(real / "record.h5", epochs), (real / "config.yaml").read_text()

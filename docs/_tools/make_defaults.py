@@ -4,7 +4,7 @@ import inspect
 import json
 from collections.abc import Iterator
 
-from structlearn.hpc.config.default_sets import DEFAULT_SETS, Changed, Derived, latest_defaults_version
+from structlearn.hpc.config.default_sets import DEFAULT_SETS, Changed, Derived, Required, latest_defaults_version
 from structlearn.hpc.config.derived_defaults import RULES
 
 INTRODUCTION = f"""\
@@ -20,8 +20,10 @@ prints the values that a run gets.
 """
 
 
-def describe(entry: Changed | Derived) -> str:
+def describe(entry: Changed | Derived | Required) -> str:
     """Return one change as a sentence."""
+    if isinstance(entry, Required):
+        return f"`{entry.key}` must be given [where no default suits](configuration.md#defaults)."
     if isinstance(entry, Derived):
         return f"New in this set: {inspect.cleandoc(RULES[entry.rule].__doc__ or entry.rule)}"
     choices = f" of {', '.join(f'`{name}`' for name in entry.names)}" if entry.names else ""

@@ -14,7 +14,6 @@ from structlearn.hpc.config.checks.partition_checks import skewed_data_warnings
 from structlearn.hpc.config.checks.weak_choices import (
     random_mask_warnings,
     repeated_data_warnings,
-    single_pass_warnings,
     weak_choice_warnings,
 )
 from structlearn.hpc.config.default_optimizer import (
@@ -75,7 +74,6 @@ def show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigChan
         if "train" in components.split_counts:  # a stream may be endless
             loader = components.loader
             warnings += repeated_data_warnings(config, loader.steps_per_epoch, loader.skipped_steps)
-            warnings += single_pass_warnings(config, components.length.total_steps, loader.steps_per_epoch)
         if reason := explain_default_optimizer(config):
             display.message(reason)
             if not config.optimizer.is_sgd:  # SGD gets a warning where it does harm

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
-from structlearn.arguments.method_defaults import SGD_LR
+from structlearn.arguments.method_defaults import SCALED_ADAPTIVE_LRS, SGD_LR
+from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.lr_schedule import CustomSchedule
@@ -31,8 +32,6 @@ LR_TIMES_WIDTH: Final = 0.64
 MAX_ADAMW_LR: Final = 0.01
 FINE_TUNING_LR: Final = 1e-4
 """Its rate for a pretrained model of a library, which higher rates make forget."""
-SCALED_ADAM_LR: Final = 0.01
-"""Adam's rate for scaled layers."""
 
 
 def sets_section(given: Iterable[str], section: str) -> bool:
@@ -63,6 +62,13 @@ def keys_against_auto(config: Config) -> Iterator[str]:
 def keys_that_choose_sgd(given: Iterable[str]) -> list[str]:
     """Return the given keys of `optimizer` that mean SGD unless its `name` says otherwise."""
     return [key for key in given if key.startswith("optimizer.") and key not in CLIPPING_KEYS]
+
+
+def without_optional_proximal(config: Config) -> Config:
+    """Return the configuration without the proximal steps that a method takes only if it is given SGD."""
+    if config.pruning.prefers_auto and getattr(config.pruning, "proximal", False) is None:
+        config = replace_dotted_key(config, "pruning.proximal", value=False)
+    return config
 
 
 def keys_that_need_sgd(config: Config) -> Iterator[str]:
@@ -104,7 +110,7 @@ def _adamw_lr(config: Config) -> float:
     if _loads_own_weights(config):
         return FINE_TUNING_LR
     if isinstance(config.pruning, Scaled):
-        return SCALED_ADAM_LR
+        return SCALED_ADAPTIVE_LRS["adam"]
     if isinstance(model, Lstm | TransformerModel):
         width = model.width * (model.hidden if isinstance(model, Lstm) else model.embedding)
         return min(MAX_ADAMW_LR, float(f"{LR_TIMES_WIDTH / width:.1g}"))
@@ -124,11 +130,13 @@ def is_default_adamw(config: Config) -> bool:
     """Return whether a run's optimizer is the AdamW that stands in for `auto`, with any clipping."""
     optimizer = config.optimizer
     unclipped = replace(optimizer, clip_norm=None, clip_proximal=False)
-    return unclipped == default_adamw(config)
+    default = default_adamw(config)
+    return unclipped in (default, replace(default, lr=None))
 
 
 def reasons_for_optimizer(config: Config) -> list[str]:
     """Return the keys that make the run's optimizer its default in place of `auto`; empty if it is no such default."""
+    config = without_optional_proximal(config)
     need_sgd = list(keys_that_need_sgd(config))
     if config.optimizer.is_sgd:
         return need_sgd
@@ -147,7 +155,8 @@ def explain_default_optimizer(config: Config) -> str:
     if not keys:
         return ""
     reason = "which auto and adamw do not suit" if config.optimizer.is_sgd else "which auto does not suit"
-    rate = "" if _peak_lr(config) is not None else f" at the rate {vars(config.optimizer)['lr']:g}"
+    lr = vars(config.optimizer)["lr"]
+    rate = "" if lr is None or _peak_lr(config) is not None else f" at the rate {lr:g}"
     return (
         f"optimizer: the default is {_name(config)}{rate} because of {keys}, {reason}; to choose for yourself, give "
         f"optimizer.name and optimizer.lr"

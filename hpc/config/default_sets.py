@@ -7,6 +7,7 @@ A resumed run, and a run that is added to a sweep, take the stored set, so their
   null, ``structlearn/arguments/used_values.py`` says what the record needs.
 - **To change a default**, change the field, and add a :class:`Changed` with the old value under a new number. The same
   goes for a new key whose default is a new behavior: ``before`` is the value that gives the old one.
+- **To remove a default**, add a :class:`Required` under a new number, and its check to ``required_keys.py``.
 - **To make a default depend on other keys**, write a rule in ``derived_defaults.py``, and add a :class:`Derived` under
   a new number. A later rule overrides an earlier one; do not edit a released rule.
 
@@ -57,6 +58,21 @@ class Derived:
     rule: str
 
 
+@dataclass(frozen=True)
+class Required:
+    """A key that must be given from this set on, where ``required_keys.py`` says so.
+
+    Attributes:
+        key: the dotted key.
+    """
+
+    key: str
+
+
+def _has_target(section: Any) -> bool:
+    return getattr(section, "target", None) is not None
+
+
 def _prunes_units(config: Any) -> bool:
     return isinstance(config.pruning, UnitPruning)
 
@@ -75,7 +91,7 @@ def _has_min_interval(section: Any) -> bool:
 
 _PENALTIES: Final = ("l1", "l2", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")
 
-DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
+DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Required, ...]]] = {
     1: (),  # 0.1.0
     2: (
         Changed("answer", before="last", unless=_prunes_units),
@@ -120,7 +136,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("exchange.tau", before=None, names=("persyn",)),
     ),
     10: (  # 0.1.3
-        Changed("pruning.init_std", before=1.0, names=("scalp",)),  # it is still that without a target
+        Changed("pruning.init_std", before=1.0, names=("scalp",)),
         Derived("auto_for_scalp_with_target"),
     ),
     11: (
@@ -152,6 +168,16 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("pass_targets_to_custom_loss"),
         Derived("standardize_only_for_built_in_code"),
         Derived("judge_by_custom_loss"),
+        Changed("pruning.init_std", before=1.0, names=("scala", "scalp"), unless=_has_target),
+        Changed("regularizers.rate", before=0.5, names=("dropout", "dropconnect")),
+        Changed("optimizer.lr_min", before=1e-5, names=("alrao",)),
+        Derived("auto_for_penalty_with_target"),
+        Derived("rates_as_in_own_loop"),
+        Derived("cosine_by_step_in_one_epoch"),
+        Changed("optimizer.rule", before=4, names=("auto",)),
+        Required("optimizer.name"),
+        Required("pruning.strength"),
+        Derived("model_of_pretrained_weights"),
     ),
 }
 """What each set changed from the one before."""
@@ -173,8 +199,16 @@ def check_defaults_version(version: int) -> int:
 
 def active_rules(version: int) -> list[str]:
     """Return the names of the rules that a set has, oldest first."""
-    entries = (entry for number in sorted(DEFAULT_SETS) if number <= version for entry in DEFAULT_SETS[number])
-    return [entry.rule for entry in entries if isinstance(entry, Derived)]
+    return [entry.rule for entry in _entries_up_to(version) if isinstance(entry, Derived)]
+
+
+def required_keys(version: int) -> set[str]:
+    """Return the keys that have lost their default in a set, or before it."""
+    return {entry.key for entry in _entries_up_to(version) if isinstance(entry, Required)}
+
+
+def _entries_up_to(version: int) -> Iterator[Changed | Derived | Required]:
+    return (entry for number in sorted(DEFAULT_SETS) if number <= version for entry in DEFAULT_SETS[number])
 
 
 def _changes_after(version: int) -> Iterator[Changed]:

@@ -18,13 +18,14 @@ from structlearn import methods
 from structlearn.arguments import method_defaults as defaults
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.default_optimizer import (
-    SCALED_ADAM_LR,
+    FINE_TUNING_LR,
     default_adamw,
     keys_against_auto,
     keys_that_choose_sgd,
     keys_that_need_sgd,
     keys_that_replace_auto,
     sets_section,
+    without_optional_proximal,
 )
 from structlearn.hpc.config.default_sets import active_rules, restore_earlier_defaults
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
@@ -38,6 +39,7 @@ from structlearn.hpc.config.sections.evaluation import (
     default_every_steps,
     default_text_samples,
 )
+from structlearn.hpc.config.sections.lr_schedule import CosineSchedule
 from structlearn.hpc.config.sections.metrics import Monitor
 from structlearn.hpc.config.sections.model import (
     IMAGENET_SIDE,
@@ -52,7 +54,8 @@ from structlearn.hpc.config.sections.model import (
     Vgg,
     effective_norm,
 )
-from structlearn.hpc.config.sections.optimizer import Auto
+from structlearn.hpc.config.sections.optimizer import Adam, Alrao, Auto
+from structlearn.hpc.config.source_model import follow_source_model, read_safetensors_header
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, MANIFEST_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.rules import defaults_to_auto
@@ -61,13 +64,12 @@ from structlearn.methods.unit_pruning import prunes_by_epochs
 
 STANDARDIZE_KEY: Final = "data.standardize_targets"
 UNTIL_EPOCH_KEY: Final = "pruning.until_epoch"
+INTERVAL_KEY: Final = "schedule.interval"
 
 SCALED_LAYER_LRS: Final[Mapping[str, Mapping[str, float]]] = {
     "sgd": {"optimizer.lr": defaults.SCALED_SGD_LR, "optimizer.momentum": defaults.SCALED_SGD_MOMENTUM},
-    "adam": {"optimizer.lr": SCALED_ADAM_LR},
-    "adagrad": {"optimizer.lr": 0.1},
-    "rmsprop": {"optimizer.lr": 0.01},
-    "alrao": {"optimizer.lr_min": 0.01},  # not a higher lr_max: BatchNorms are not scaled, and at 100 some runs fail
+    **{name: {"optimizer.lr": lr} for name, lr in defaults.SCALED_ADAPTIVE_LRS.items()},
+    "alrao": {"optimizer.lr_min": defaults.SCALED_ALRAO_LR_MIN},
     "alrao-adam": {},
 }
 """Learning rates, by optimizer, for scaled layers, whose weights are larger than those of plain layers."""
@@ -110,8 +112,6 @@ Rule = Callable[[Config, Collection[str]], Mapping[str, Any]]
 """Takes a configuration with the fields' defaults and the given dotted keys. Returns defaults by dotted key."""
 RULES: Final[dict[str, Rule]] = {}
 STEM_KEY: Final = "model.stem"
-MAX_HEADER_BYTES: Final = 100_000_000
-"""Limit of the format safetensors."""
 _VGG_POSITIONS: Final = 49
 _MOBILENET_V2_CONVOLUTIONS: Final = 53
 """The convolutions of ImageNet's form, with a head of `pooling: weldon`. The other also projects its shortcuts."""
@@ -127,7 +127,11 @@ def apply_derived_defaults(config: Config, given: Mapping[str, Any]) -> Config:
         given: the user's values by dotted key. They are kept, except that ``auto`` or an empty section leaves a key
             to the rules.
     """
-    for key, value in derive_defaults(config, given).items():
+    derived = derive_defaults(config, given)
+    if "model" in derived:  # the other rules depend on it
+        config = replace(config, model=derived["model"])
+        derived = derive_defaults(config, given)
+    for key, value in derived.items():
         if given.get(key, "auto") in ("auto", {}):
             config = replace_dotted_key(config, key, value)
     return config
@@ -157,7 +161,7 @@ def lr_for_scaled_layers(config: Config, given: Collection[str]) -> Mapping[str,
 
 @_rule
 def small_init_for_scaled_layers(config: Config, given: Collection[str]) -> Mapping[str, Any]:
-    """Lower `pruning.init_std` from 1 to 0.1, unless a learning rate is given: that was chosen for slower layers."""
+    """Where the default of `pruning.init_std` is 1, lower it to 0.1, unless a learning rate is given."""
     applies = config.optimizer.name in {"sgd", "adam", "auto"} and "optimizer.lr" not in given
     return {"pruning.init_std": defaults.SCALED_INIT_STD} if applies and init_std_has_effect(config) else {}
 
@@ -165,6 +169,8 @@ def small_init_for_scaled_layers(config: Config, given: Collection[str]) -> Mapp
 @_rule
 def auto_for_scalp_with_target(config: Config, given: Collection[str]) -> Mapping[str, Any]:
     """Train a new model under `scalp` with a `target` by `auto`, unless `optimizer` or `schedule` is given."""
+    if not isinstance(config.pruning, methods.scalp):
+        return {}
     if config.ema or config.swa or config.record.smoothness_every or getattr(config.model, "weights", None) is not None:
         return {}
     if any(key.partition(".")[0] in {"optimizer", "schedule"} for key in given):
@@ -305,6 +311,13 @@ def stem_of_pretrained_weights(config: Config, _given: Collection[str]) -> Mappi
 
 
 @_rule
+def model_of_pretrained_weights(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Take the omitted keys of a built-in `model` from the run that has trained `model.weights`, or from its export."""
+    model = follow_source_model(config.model, given)
+    return {} if model == config.model else {"model": model}
+
+
+@_rule
 def judge_language_models_by_loss(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Select a language model by its validation loss (`monitor`), and not by the accuracy of its likeliest token."""
     applies = config.monitor is None and config.data.validation > 0 and is_language_model(config)
@@ -401,6 +414,36 @@ def judge_by_custom_loss(config: Config, _given: Collection[str]) -> Mapping[str
     return {"monitor": Monitor(name="valid_loss")} if applies else {}
 
 
+@_rule
+def auto_for_penalty_with_target(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Give `norm` and `bn_lasso` with a `target` the usual default optimizer, unless `proximal` is true."""
+    return avoid_sgd_by_default(without_optional_proximal(config), given) if config.pruning.prefers_auto else {}
+
+
+@_rule
+def rates_as_in_own_loop(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Take the rates of Alrao and of scaled layers from the methods. Adam's then follows the outputs (`lr: null`)."""
+    is_scaled = config.pruning.adds_scaling
+    if isinstance(config.optimizer, Alrao):
+        return {"optimizer.lr_min": config.optimizer.lowest_rate(is_scaled=is_scaled)}
+    if not is_scaled or "optimizer.lr" in given:
+        return {}
+    default = avoid_sgd_by_default(without_optional_proximal(config), given).get("optimizer")
+    if default is not None:
+        is_raised = isinstance(default, Adam) and default.lr != FINE_TUNING_LR
+        return {"optimizer": replace(default, lr=None)} if is_raised else {}
+    if config.optimizer.name in defaults.SCALED_ADAPTIVE_LRS:
+        return {"optimizer.lr": None}
+    return SCALED_LAYER_LRS.get(config.optimizer.name, {})
+
+
+@_rule
+def cosine_by_step_in_one_epoch(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Let `cosine` fall after every step (`schedule.interval`) in a run of one epoch, where it would never fall."""
+    applies = isinstance(config.schedule, CosineSchedule) and config.length_key == "epochs" and config.epochs == 1
+    return {INTERVAL_KEY: "step"} if applies else {}
+
+
 def is_language_model(config: Config) -> bool:
     """Return whether the data or the model make it certain that a run trains a language model."""
     if config.data.facts.inputs == "tokens" or isinstance(config.model, Gpt | Llama):
@@ -464,8 +507,7 @@ def _stem_of_run(run_dir: Path, name: str) -> str | None:
 def _stem_of_file(path: Path, name: str) -> str | None:
     if not path.is_file():
         return None
-    with path.open("rb") as file:
-        header: dict[str, Any] = json.loads(file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER_BYTES)))
+    header = read_safetensors_header(path)
     if exported := (header.pop("__metadata__", None) or {}).get("structlearn"):
         about = json.loads(exported)
         stem = str(about["model"]["stem"])

@@ -19,6 +19,7 @@ from structlearn.hpc.config.default_sets import (
     restore_earlier_defaults,
 )
 from structlearn.hpc.config.derived_defaults import (
+    INTERVAL_KEY,
     STEM_KEY,
     UNTIL_EPOCH_KEY,
     apply_derived_defaults,
@@ -31,6 +32,7 @@ from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY, SAMPLES_KEY, SUBSET_KEY
 from structlearn.hpc.config.sections.optimizer import ParamGroup
 from structlearn.hpc.config.sections.record import DEFAULT_CONSENSUS_EVERY
+from structlearn.hpc.config.source_model import keys_to_follow
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.config.yaml_limits import verify_keys
 from structlearn.hpc.runtime.console import print_line
@@ -106,7 +108,7 @@ def _check_consensus_keys(config: Config, given: Mapping[str, Any], *, has_every
 
 def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
     """Resolve user input for a run that has begun: omitted keys get the defaults that it began with."""
-    values = upgrade_if_stored(values)
+    values = _with_model_of(begun, upgrade_if_stored(values))
     config = resolve_config(values, begun.defaults_version)
     given, stored = flatten_keys(normalize_input(values), into_lists=True), _flat_values(begun)
     if not keys_that_choose_sgd(given) and config.optimizer.name != begun.optimizer.name:
@@ -114,6 +116,8 @@ def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
         config = resolve_config(_with_optimizer_of(begun, normalize_input(values)), begun.defaults_version)
     # These defaults depend on what may change meanwhile: the run's length, and the file of weights, which may be gone.
     kept = {UNTIL_EPOCH_KEY} - given.keys()
+    if begun.epochs == 1 and config.schedule.name == begun.schedule.name == "cosine" and INTERVAL_KEY not in given:
+        kept.add(INTERVAL_KEY)
     if config.steps and begun.steps and given.get(EVERY_STEPS_KEY) is None:
         kept.add(EVERY_STEPS_KEY)
     if config.evaluation.samples is not None and SAMPLES_KEY not in given:
@@ -126,6 +130,19 @@ def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
         if stored[key] != current[key]:
             config = replace_dotted_key(config, key, stored[key])
     return config
+
+
+def _with_model_of(begun: Config, values: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the user's values with the keys that a begun run has taken from its weights, which may be gone."""
+    if getattr(begun.model, "weights", None) is None:
+        return values
+    plain = normalize_input(values)
+    section = plain.get("model")
+    if not isinstance(section, dict):
+        return values
+    given = flatten_keys({"model": section})
+    followed = keys_to_follow(config_to_dict(begun)["model"], section.get("name", ""), given)
+    return plain | {"model": followed | section}
 
 
 def _with_optimizer_of(begun: Config, values: dict[str, Any]) -> dict[str, Any]:

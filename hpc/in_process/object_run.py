@@ -15,7 +15,7 @@ from typing import Any, Final
 import torch
 
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.implied_sgd import implied_sgd_warnings
+from structlearn.hpc.config.required_keys import check_required_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.in_process.object_config import ObjectRun, resolve_objects
@@ -52,8 +52,7 @@ def train_objects(values: dict[str, Any], progress: str, check_start: Callable[[
         with using_objects(run.objects):
             if not check_start(run.config):
                 return run_dir
-            for warning in implied_sgd_warnings(run.config, values):
-                print_notice(warning)
+            check_required_keys(run.config, values)
             if run.config.evaluation.samples:  # the run may load its own model, to score the whole splits
                 remember_objects(run_dir, run.objects)
             with _preserve_torch_settings(run.config), _deferring_signals() as stop:

@@ -49,6 +49,7 @@ from structlearn.hpc.methods.optim.trait_checks import has_rate, trait_problems
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.methods.optimizer_method import OptimizerMethod, find_optimizer_method, mark_auto_decay
 from structlearn.methods.options import initial_decay
+from structlearn.scala.default_rates import scaled_lr
 from structlearn.tasks.batch_tree import iter_tensors
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
@@ -216,7 +217,7 @@ def _build_part(
     if isinstance(part.section, Prodigy):
         optimizer = _build_prodigy(part.section, groups)
     else:
-        optimizer = _build_builtin(part.section, groups)
+        optimizer = _build_builtin(part.section, groups, model)
         mark_auto_decay(optimizer, part.section.weight_decay)
     optimizer.register_step_pre_hook(_make_gradients_dense)
     return _apply_layer_decay(part, optimizer)
@@ -244,33 +245,35 @@ def _start_late_momentum(optimizer: Optimizer, *_: Any) -> None:
                 optimizer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
 
 
-def _build_builtin(config: OptimizerConfig, groups: list[dict[str, Any]]) -> Optimizer:
+def _build_builtin(config: OptimizerConfig, groups: list[dict[str, Any]], model: nn.Module) -> Optimizer:
     """Build an optimizer of torch in its fastest implementation.
 
     ``fused`` updates all parameters in one kernel, also on the CPU. Without a fused implementation (RMSprop; Adagrad on
     a CUDA device; complex parameters), ``foreach`` needs a few kernels.
     """
     assert isinstance(config, Sgd | Adam | Adagrad | RmsProp)
+    lr = config.lr if config.lr is not None else scaled_lr(model, config.name) or type(config)().lr
+    assert lr is not None
     trained = [each for group in groups for each in group["params"]]
     decay, device = initial_decay(config.weight_decay), trained[0].device
     kernel: dict[str, Any] = {"foreach": True} if any(each.is_complex() for each in trained) else {"fused": True}
     match config:
         case Sgd():
             sgd = torch.optim.SGD(
-                groups, lr=config.lr, momentum=config.momentum, nesterov=config.nesterov, weight_decay=decay,
+                groups, lr=lr, momentum=config.momentum, nesterov=config.nesterov, weight_decay=decay,
                 **kernel,
             )  # fmt: skip
             sgd.register_step_pre_hook(_start_late_momentum)
             return sgd
         case Adam():
             kind = torch.optim.AdamW if config.decoupled else torch.optim.Adam
-            return kind(groups, lr=config.lr, betas=config.betas, eps=config.eps, weight_decay=decay, **kernel)
+            return kind(groups, lr=lr, betas=config.betas, eps=config.eps, weight_decay=decay, **kernel)
         case Adagrad():
             fused = kernel if device.type == "cpu" else {"foreach": True}
-            return torch.optim.Adagrad(groups, lr=config.lr, eps=config.eps, weight_decay=decay, **fused)
+            return torch.optim.Adagrad(groups, lr=lr, eps=config.eps, weight_decay=decay, **fused)
         case RmsProp():
             return torch.optim.RMSprop(
-                groups, lr=config.lr, alpha=config.alpha, momentum=config.momentum, eps=config.eps,
+                groups, lr=lr, alpha=config.alpha, momentum=config.momentum, eps=config.eps,
                 weight_decay=decay, foreach=True,
             )  # fmt: skip
 

@@ -87,7 +87,7 @@ def _check_run(config: Config, run_dir: Path) -> tuple[float, float]:
                 f"{run_dir}: with {obstacle}, ablate cannot tell each unit's rate and initial weights; train without "
                 f"that, or call structlearn.alrao.narrow in your own loop"
             )
-    return optimizer.lr_min, optimizer.lr_max
+    return optimizer.lowest_rate(is_scaled=False), optimizer.lr_max
 
 
 def _read_hidden_rates(file: Path, model: Alrao) -> dict[str, Tensor]:

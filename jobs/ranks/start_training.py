@@ -15,8 +15,8 @@ from structlearn.hpc.config.checks.distributed_checks import launcher_problems
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, load_frozen_config, resolve_run_config
 from structlearn.hpc.config.halving_rung import paused_epoch
-from structlearn.hpc.config.implied_sgd import implied_sgd_warnings
 from structlearn.hpc.config.loading import config_to_yaml, load_raw_values
+from structlearn.hpc.config.required_keys import check_required_keys
 from structlearn.hpc.config.resume_rules import config_changes, describe_changes
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files.done_marker import has_valid_done_marker
@@ -60,11 +60,13 @@ def run_training(
 
 def print_run_config(path: Path | None, overrides: Sequence[str], ranks: int | None) -> None:
     """Print a configuration, and warn of what ``submit`` would refuse. Devices may be those of another machine."""
-    config = resolve_run_config(load_raw_values(path, overrides))
+    values = load_raw_values(path, overrides)
+    config = resolve_run_config(values)
     print(config_to_yaml(config), end="", flush=True)  # noqa: T201 - the output
     try:
         check_rank_count(ranks)
         check_config(config, None, ranks or 1)
+        check_required_keys(config, values)
         if not is_done_without_checkpoint(Path(config.run_dir)):
             check_can_resume(config)
     except ConfigError as error:
@@ -96,6 +98,7 @@ def _check_and_train(
         raise ConfigError(problems)
     # Only the ranks of a launcher see which devices each of them has: they compare the devices' identities.
     check_config(config, 1 if launched else ranks or 1, ranks or found)
+    check_required_keys(config, values)
     if is_done_without_checkpoint(Path(config.run_dir)):
         check_unchanged(config)
         if launcher is None or not launcher.rank:
@@ -110,7 +113,7 @@ def _check_and_train(
     _check_installed(config, 1 if torch_launcher or joins_srun else ranks or found)
     if progress != "none" and (launcher is None or not launcher.rank):
         _announce_start(config, ranks or found, message_stream(as_json), defaults=path is None and not overrides)
-        for warning in (*compression_warnings(config, values), *implied_sgd_warnings(config, values)):
+        for warning in compression_warnings(config, values):
             print_line(warning, message_stream(as_json))
     if ranks is not None and not launched and (ranks > 1 or found > 1):
         tolerant = config.compute.fault_tolerance == "shrink"

@@ -16,6 +16,8 @@ SGD_MOMENTUM: Final = 0.9
 SCALED_SGD_LR: Final = 1.0
 """With scaling layers (Wolinski 2020, section 3.2)."""
 SCALED_SGD_MOMENTUM: Final = 0.0
+SCALED_ADAPTIVE_LRS: Final = {"adam": 0.01, "adagrad": 0.1, "rmsprop": 0.01}
+"""Rates for scaled layers in a model with few outputs: ten times those of plain layers, whose weights are smaller."""
 
 # Adam, and Alrao-Adam.
 ADAM_BETAS: Final = (0.9, 0.999)
@@ -26,6 +28,8 @@ SCHEDULE_FREE_LR: Final = 0.0025
 
 # Alrao.
 ALRAO_LR_MIN: Final = 1e-5
+SCALED_ALRAO_LR_MIN: Final = 0.01
+"""With scaled layers. Rejected: a higher upper end; BatchNorms are not scaled, and at 100 some runs fail."""
 ALRAO_LR_MAX: Final = 10.0
 ALRAO_LR_LIMIT: Final = 1e9
 """The largest allowed rate: up to it, a diverging unit is detected before its weights overflow float32."""
@@ -67,6 +71,9 @@ MAXMIN_KEEP: Final = "width"
 # Regularizers.
 DISTILLATION_WEIGHT: Final = 1.0
 DISTILLATION_TEMPERATURE: Final = 2.0
+DROPOUT_RATE: Final = 0.5
+EMBEDDING_DROPOUT_RATE: Final = 0.1
+"""For a model with an embedding table. 0.5 cost a small GPT over ten points (``tests/stress/defaults``)."""
 LABEL_SMOOTHING_RATE: Final = 0.1
 TARGETED_DROPOUT_SHARE: Final = 0.5
 TARGETED_DROPOUT_RATE: Final = 0.5

@@ -6,6 +6,7 @@ from pydantic import Field, Strict, model_validator
 from pydantic_core import ArgsKwargs
 
 from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.used_values import IfNull
 from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Setting
 from structlearn.methods.optimizer_method import OptimizerMethod, nesterov_problems
@@ -31,8 +32,9 @@ class AllRates(OptimizerMethod):
     The optimizer's ``lr`` is a factor on all rates.
     """
 
-    lr_min: Positive = defaults.ALRAO_LR_MIN
-    """Lower end of the interval from which each unit's learning rate is drawn, log-uniformly."""
+    lr_min: Annotated[Positive | None, IfNull(rule="1e-5, or 0.01 with scaled layers")] = None
+    """Lower end of the interval from which each unit's learning rate is drawn, log-uniformly. null: 1e-5, or 0.01 for
+    a model with scaled layers and the default `lr_max`."""
     lr_max: MaxRate = defaults.ALRAO_LR_MAX
     """Upper end of the interval."""
     heads: Count = defaults.ALRAO_HEADS
@@ -82,11 +84,20 @@ class AllRates(OptimizerMethod):
             if getattr(self, option) != getattr(AllRates, option):
                 yield option, "it has no effect with heads: 1, where no copies are weighted; leave it out"
 
+    def lowest_rate(self, *, is_scaled: bool) -> float:
+        """Return `lr_min`, or its default for a model with or without scaled layers."""
+        if self.lr_min is not None:
+            return self.lr_min
+        if is_scaled and self.lr_max == defaults.ALRAO_LR_MAX:
+            return defaults.SCALED_ALRAO_LR_MIN
+        return defaults.ALRAO_LR_MIN
+
     def own_problems(self, context: Context) -> OptionProblems:
         """Refuse an empty interval of learning rates."""
-        if self.lr_min > self.lr_max:
+        lower = self.lowest_rate(is_scaled=False)
+        if lower > self.lr_max:
             upper = context.setting(self, "lr_max", self.lr_max)
-            yield "lr_min", f"got {self.lr_min:g}, above {upper}; rates are drawn from the interval between them"
+            yield "lr_min", f"got {lower:g}, above {upper}; rates are drawn from the interval between them"
 
     def check_task(self, setting: Setting) -> None:
         """Refuse a task whose likelihood the heads cannot mix."""
@@ -121,9 +132,12 @@ class AllRates(OptimizerMethod):
         """Whether each rank draws its own rates, which only a run offers."""
         return False
 
-    def _optimizer_options(self, seed: int) -> dict[str, Any]:
-        names = ("lr_min", "lr_max", "frozen", "weight_decay", "decay", "clip_units")
-        return {"seed": seed, **{name: getattr(self, name) for name in names}}
+    def _optimizer_options(self, model: "nn.Module", seed: int) -> dict[str, Any]:
+        from structlearn.scala.default_rates import has_scaled_layers
+
+        names = ("lr_max", "frozen", "weight_decay", "decay", "clip_units")
+        lr_min = self.lowest_rate(is_scaled=has_scaled_layers(model))
+        return {"seed": seed, "lr_min": lr_min, **{name: getattr(self, name) for name in names}}
 
 
 @section
@@ -149,7 +163,7 @@ class alrao(AllRates):
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         from structlearn.alrao import SGD
 
-        return SGD(model, momentum=self.momentum, nesterov=self.nesterov, **self._optimizer_options(seed))
+        return SGD(model, momentum=self.momentum, nesterov=self.nesterov, **self._optimizer_options(model, seed))
 
     def own_problems(self, context: Context) -> OptionProblems:
         """Also refuse Nesterov's momentum without a momentum."""
@@ -170,8 +184,7 @@ class alrao_adam(AllRates):
     given, it is 1e-5."""
     lr_max: MaxRate = 1e-2
     """Upper end of the interval. Adam's steps are about as long as the rate, however small the gradient is, so it is
-    lower than for Alrao-SGD. If only `lr_min` is given, it is 0.1; in a run with an `lr_min` of 0.1 or more it is 10.
-    """
+    lower than for Alrao-SGD. If only `lr_min` is given, it is 0.1, or 10 for an `lr_min` of 0.1 or more."""
     clip_units: Positive | None = 0.3
     """As for ``alrao``. Unless it is null, the rates of units and heads are upper limits."""
     betas: tuple[Fraction, Fraction] = defaults.ADAM_BETAS
@@ -187,10 +200,13 @@ class alrao_adam(AllRates):
         if not isinstance(given, dict) or not given.keys() & WIDE_ADAM_INTERVAL.keys():
             return values
         completed = WIDE_ADAM_INTERVAL | given
+        lower = completed["lr_min"]
+        if "lr_max" not in given and isinstance(lower, int | float) and lower >= completed["lr_max"]:
+            completed["lr_max"] = defaults.ALRAO_LR_MAX
         return ArgsKwargs(values.args, completed) if isinstance(values, ArgsKwargs) else completed
 
     def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":  # type: ignore[override]
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         from structlearn.alrao import Adam
 
-        return Adam(model, betas=self.betas, eps=self.eps, **self._optimizer_options(seed))
+        return Adam(model, betas=self.betas, eps=self.eps, **self._optimizer_options(model, seed))

@@ -7,7 +7,7 @@ from structlearn.arguments.used_values import OFF
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, NonNegative, section
 from structlearn.methods.scala import add_scaling
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import PlainPenaltyPruning
 
 if TYPE_CHECKING:
     from torch import nn
@@ -18,16 +18,18 @@ if TYPE_CHECKING:
 
 
 @section
-class bn_lasso(UnitPruning):
+class bn_lasso(PlainPenaltyPruning):
     """Network slimming: an L1 penalty on the scales of BatchNorms. Channels with a small scale are removed.
 
     The model needs BatchNorms, or `scaling`, which adds them. The scales start at 1, so AdamW needs a rate near 0.01 to
     reach a `target`.
+
+    Give a `target` or a `strength`. With a `target`, the default optimizer is `auto`, unless `proximal` is true.
     """
 
     name: Literal["bn_lasso"] = "bn_lasso"
     strength: NonNegative = 1e-3
-    """Factor of the penalty in the loss of a mini-batch."""
+    """Factor of the penalty in the loss of a mini-batch. It has its default only beside a `target`."""
     threshold: NonNegative = defaults.PRUNING_THRESHOLD
     """Remove a unit when the absolute value of its scale is below this."""
     proximal: Flag | None = None

@@ -24,8 +24,9 @@ class dropconnect(LayerRegularizer):
     """
 
     name: Literal["dropconnect"] = "dropconnect"
-    rate: Fraction = 0.5
-    """Probability that a weight is set to 0."""
+    rate: Fraction | None = None
+    """Probability that a weight is set to 0. null: 0.5, or 0.1 in a model with an embedding table (``nn.Embedding``),
+    such as a language model."""
     layers: Annotated[Layers, IfNull(rule="the linear layers")] = None
     """Names of the layers, linear or convolutions; null: all linear layers."""
     first_layer: Flag = False

@@ -21,8 +21,9 @@ class dropout(LayerRegularizer):
     """
 
     name: Literal["dropout"] = "dropout"
-    rate: Fraction | Literal["auto"] = 0.5
-    """Probability that an input is set to 0. `auto` sets it from the validation loss, up to 0.7."""
+    rate: Fraction | Literal["auto"] | None = None
+    """Probability that an input is set to 0. `auto` sets it from the validation loss, up to 0.7. null: 0.5, or 0.1 in a
+    model with an embedding table (``nn.Embedding``), such as a language model."""
     layers: Annotated[Layers, IfNull(rule="all linear layers but those that see the input")] = None
     """Names of the layers whose inputs are dropped; null: all linear layers except those that see the model's
     input."""

@@ -8,7 +8,7 @@ from structlearn.arguments.used_values import IfNull
 from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, Fraction, NonNegative, section
-from structlearn.methods.unit_pruning import UnitPruning, units_field
+from structlearn.methods.unit_pruning import PlainPenaltyPruning, units_field
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -18,11 +18,13 @@ if TYPE_CHECKING:
 
 
 @section
-class norm(UnitPruning):
+class norm(PlainPenaltyPruning):
     """Penalize the weights, and remove the units whose weights have a small norm.
 
     The weights of an attention head count as one group. With BatchNorms and without proximal steps, the penalty makes
     hardly any unit small; a `target` then removes units by their ranking.
+
+    Give a `target` or a `strength`. With a `target`, the default optimizer is `auto`, unless `proximal` is true.
     """
 
     name: Literal["norm"] = "norm"
@@ -32,7 +34,8 @@ class norm(UnitPruning):
     (group_lasso), a mixture of the last two (sparse_group_lasso), or of the 2-norms of each unit's outgoing weights
     (reversed_group_lasso)."""
     strength: NonNegative | None = 1e-3
-    """Factor of the penalty in the loss of a mini-batch; null: 1 over the number of training samples."""
+    """Factor of the penalty in the loss of a mini-batch; null: 1 over the number of training samples. It has its
+    default only beside a `target`."""
     factors: Literal["usual", "bayesian", "balanced"] = "balanced"
     """Factor of each layer, which multiplies `strength`. usual: 1, and for norms the square root of the number of
     weights in them; bayesian: by the layer's size, so that the penalty is a prior from which weights could be drawn.

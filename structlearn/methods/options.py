@@ -119,6 +119,9 @@ def _explain_errors(cls: Any, error: ValidationError) -> Iterator[str]:
     name = getattr(cls, "name", cls.__name__)
     known = [field.name for field in (*fields(cls), *object_options(cls)) if field.name != "name"]
     for problem in error.errors(include_url=False):
+        if not problem["loc"]:
+            yield f"{name}: {problem['msg']}"
+            continue
         option, given = str(problem["loc"][0]), problem["input"]
         match problem["type"]:
             case "unexpected_keyword_argument" if len(problem["loc"]) > 1 and (inner := _nested_section(cls, option)):

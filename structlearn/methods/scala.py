@@ -44,11 +44,12 @@ class Scaled(Method):
     falling as 1/k (inverse). In the first layer it is the same for all."""
     batch_norm: Flag = True
     """Add a BatchNorm after each layer that has none before the next layer; the scaling relies on it."""
-    init_std: Annotated[Positive | None, IfNull(rule="1 with up to ten outputs, and less with more")] = 1.0
+    init_std: Annotated[Positive | None, IfNull(rule="1 with up to ten outputs, and less with more")] = (
+        defaults.SCALED_INIT_STD
+    )
     """Standard deviation of the initial weights of layers that feed a BatchNorm. Their scaling is divided by it, so the
     model starts the same. With the published 1 these layers learn slowly; 0.1 makes SGD's steps in them 100 times as
-    long, and is the default of a run with `sgd`, `adam` or `auto` that gives no learning rate, and of `scalp` with a
-    `target`. null, the default of other runs, is 1 in a model with up to ten outputs.
+    long. null is 1 in a model with up to ten outputs.
 
     With more outputs, null or a value below 1 also selects our form for many outputs: the scaling falls more slowly,
     and these layers and the output layer learn faster, from 1,000 outputs on as fast as plain ones. 1 is always the
@@ -65,8 +66,8 @@ class Scaled(Method):
 
     @property
     def has_own_init_std(self) -> bool:
-        """Whether `init_std` is not a default of the method."""
-        return self.init_std not in (1, None)
+        """Whether `init_std` is neither the default nor the published value."""
+        return self.init_std not in (defaults.SCALED_INIT_STD, 1, None)
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `init_std` if no weights are drawn."""
@@ -114,8 +115,8 @@ class Scaled(Method):
 class scala(Scaled):
     """ScaLa: a fixed scaling before each layer, so that the learning rate 1 suits any width. Nothing is pruned.
 
-    Train with ``optimizer: {name: sgd, lr: 1, momentum: 0}``. For a short training of a CNN, use ``init_std: 0.1``, and
-    Adam or ``scaling: uniform``.
+    Train with ``optimizer: {name: sgd, lr: 1, momentum: 0}``. For a short training of a CNN, use Adam or
+    ``scaling: uniform``.
     """
 
     name: Literal["scala"] = "scala"

@@ -1,9 +1,6 @@
 """The `scalp` method: structured pruning with ScaLa's scaling layers."""
 
-from typing import TYPE_CHECKING, Annotated, Any, Literal
-
-from pydantic import model_validator
-from pydantic_core import ArgsKwargs
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import UnitKind
@@ -27,7 +24,7 @@ class scalp(UnitPruning, Scaled):
     Train with ``optimizer: {name: sgd, lr: 1, momentum: 0}``. In a transformer it removes hidden units and heads; heads
     stay if the model computes their size from the width.
 
-    With a `target`, keep the default `scaling`. `init_std` is then 0.1. Give AdamW a rate near 0.01.
+    With a `target`, keep the default `scaling`. Give AdamW a rate near 0.01.
 
     A run has its usual default optimizer. In your own loop, a `target` makes `auto` the default. There it stays SGD for
     a pretrained model, if an option of the optimizer is given, beside what `auto` refuses (`ema`, `swa`, proximal
@@ -53,21 +50,6 @@ class scalp(UnitPruning, Scaled):
     """With `penalty: group_lasso`, multiply each unit's norm by the square root of the number of its outgoing weights,
     as in section 3.5.3 of Wolinski 2020. His strengths, such as 1.38e-6 for VGG19, need it. Give a `strength` with it:
     from `init_std: 1`, plain SGD takes unused weights to zero in 1 / (lr x strength) steps."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _start_small_for_target(cls, given: Any) -> Any:
-        is_call = isinstance(given, ArgsKwargs)
-        options = given.kwargs if is_call else given
-        if not isinstance(options, dict) or options.get("target") is None:
-            return given
-        options = {"init_std": defaults.SCALED_INIT_STD, **options}
-        return ArgsKwargs(given.args, options) if is_call else options
-
-    @property
-    def has_own_init_std(self) -> bool:
-        """Whether `init_std` is not a default of the method."""
-        return super().has_own_init_std and (self.target is None or self.init_std != defaults.SCALED_INIT_STD)
 
     @property
     def prefers_auto(self) -> bool:

@@ -4,8 +4,8 @@ from dataclasses import replace
 from itertools import combinations
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeGuard
 
-from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
-from pydantic_core import PydanticCustomError
+from pydantic import PlainSerializer, PlainValidator, WithJsonSchema, model_validator
+from pydantic_core import ArgsKwargs, PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import ALL_UNITS, Size, UnitKind
@@ -28,6 +28,7 @@ MIN_LR = 1e-7
 """Learning rate below which pruning without fine-tuning ends by default (ShrinkNets draft, section 4.1.1)."""
 EPOCH_OPTIONS: Final = ("patience", "fine_tuning", "min_lr", "every_epochs", "until_epoch", "patience_from_epoch")
 """The options that schedule pruning by epochs, which a `target` does by steps."""
+NO_SIZE: Final = "nothing says how much to prune, and no strength suits all models; give a target"
 
 
 def units_field(*supported: UnitKind) -> tuple[Any, ...]:
@@ -219,6 +220,26 @@ class UnitPruning(UnitRemoval):
             return {"patience": self.patience}
         first = max(float(group["lr"]) for group in optimizer.param_groups)
         return {"patience": self.patience, "min_factor": self.lowest_lr / first}
+
+
+@section
+class PlainPenaltyPruning(UnitPruning):
+    """Structured pruning by a penalty on unscaled layers, for which no `strength` suits most models."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _require_size_in_call(cls, given: Any) -> Any:
+        """Refuse a call in Python that leaves the size open. A configuration is checked by its set of defaults."""
+        if isinstance(given, ArgsKwargs):
+            options = given.kwargs or {}
+            if options.get("target") is None and "strength" not in options:
+                raise PydanticCustomError("no_size", f'{NO_SIZE}, such as target={{"parameters": 0.1}}, or a strength')
+        return given
+
+    @property
+    def prefers_auto(self) -> bool:
+        """Whether there is a `target`. On 1,000 classes, proximal SGD scored 39 % at a size where `auto` had 80."""
+        return self.target is not None
 
 
 def prunes_by_epochs(method: object) -> TypeGuard[UnitPruning]:

@@ -8,6 +8,8 @@ from typing import Any
 def upgrade_loop_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state with its progress and its options.
 
-    A training that names no `units` has pruned channels, and one that names no `attention` has left it alone.
+    A training that names no `units` has pruned channels, and one that names no `attention` has left it alone. One
+    that names no `dropout_rate` had 0.5 by default.
     """
-    return {"best": -math.inf, "has_stepped": True, "units": ["channels"], "attention": [], **state}
+    options = {"units": ["channels"], "attention": [], "dropout_rate": 0.5}
+    return {"best": -math.inf, "has_stepped": True, **options, **state}

@@ -28,6 +28,12 @@ from structlearn.torch_utils.model_traits import model_traits, user_layer_name
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 
+def default_rate(model: nn.Module) -> float:
+    """Return the rate of dropout or DropConnect for a model: a lower one if it embeds tokens."""
+    embeds_tokens = any(isinstance(module, nn.Embedding) for module in model.modules())
+    return defaults.EMBEDDING_DROPOUT_RATE if embeds_tokens else defaults.DROPOUT_RATE
+
+
 class Dropout(Regularizer):
     """Dropout on the input of layers: each entry is 0 with probability `rate`, and otherwise divided by 1 - rate.
 
@@ -36,7 +42,7 @@ class Dropout(Regularizer):
 
     Args:
         model: The model.
-        rate: The probability that an entry drops out.
+        rate: The probability that an entry drops out; None: 0.5, or 0.1 in a model with an `nn.Embedding`.
         layers: Names of layers, of any kind that takes floating-point numbers. By default all linear layers, Alrao's
             heads included, except those that get the model's own input, which is data.
 
@@ -44,9 +50,10 @@ class Dropout(Regularizer):
         ValueError: the rate is not in [0, 1), there is no such layer, or a layer has dropout before it already.
     """
 
-    def __init__(self, model: nn.Module, rate: float, *, layers: Iterable[str] | None = None) -> None:
+    def __init__(self, model: nn.Module, rate: float | None, *, layers: Iterable[str] | None = None) -> None:
         super().__init__(model)
-        self.rate = check_share("rate", rate, zero=True)
+        self.has_default_rate = rate is None
+        self.rate = default_rate(model) if rate is None else check_share("rate", rate, zero=True)
         self.layers = _check_layer_names(model, layers) if layers is not None else hidden_linear_layers(model)
         if not self.layers:
             raise ValueError(
@@ -144,7 +151,7 @@ class DropConnect(Shadowed):
 
     Args:
         model: The model.
-        rate: The probability that a connection drops out.
+        rate: The probability that a connection drops out; None: 0.5, or 0.1 in a model with an `nn.Embedding`.
         layers: Names of linear layers, convolutions, or Alrao's heads; by default all linear layers and heads.
         first: Whether the first of these is among them by default, where there are others. Without connections from the
             inputs much is lost that no other unit has.
@@ -154,23 +161,29 @@ class DropConnect(Shadowed):
     """
 
     def __init__(
-        self, model: nn.Module, rate: float, *, layers: Iterable[str] | None = None, first: bool = True
+        self, model: nn.Module, rate: float | None, *, layers: Iterable[str] | None = None, first: bool = True
     ) -> None:
-        self.rate = check_share("rate", rate, zero=True)
+        self.has_default_rate = rate is None
+        self.rate = default_rate(model) if rate is None else check_share("rate", rate, zero=True)
         names = chosen(model, layers, FULLY_CONNECTED_LAYERS, "DropConnect")
         if layers is None and not first:
             names = names[1:] or names
-        super().__init__(model, names, _DropConnectHooks(self.rate))
+        self._hooks = _DropConnectHooks(self.rate)
+        super().__init__(model, names, self._hooks)
+
+    def set_rate(self, rate: float) -> None:
+        """Change the rate."""
+        self.rate = self._hooks.rate = check_share("rate", rate, zero=True)
 
 
 class _DropConnectHooks(Shadow):
     def __init__(self, rate: float) -> None:
         super().__init__()
-        self._rate = rate
+        self.rate = rate
 
     def changed(self, layer: nn.Module, weight: Tensor) -> Tensor:
         """Return the weight with a random mask."""
-        return torch.nn.functional.dropout(weight, self._rate)
+        return torch.nn.functional.dropout(weight, self.rate)
 
 
 class TargetedDropout(Shadowed):

@@ -30,6 +30,8 @@ MIN_INITIAL_WEIGHT: Final = 3 * PRUNING_THRESHOLD
 """That factor takes no input's weights below this size, or a wide layer would lose units before they have learned."""
 FULL_STRENGTH_SCALE: Final = 0.1
 """The factor on a fixed strength with `MANY_OUTPUTS`."""
+FULL_RATE_SCALE: Final = 0.1
+"""The factor on the default rate of Adam and its like with `MANY_OUTPUTS`. Without it, an MLP lost ten points."""
 FULL_PRESSURE: Final = 0.03
 """The highest ratio of the penalty's gradient to the loss's with `MANY_OUTPUTS`."""
 
@@ -58,6 +60,11 @@ def sequence_shift(outputs: int) -> int:
 def strength_scale(outputs: int) -> float:
     """Return the factor on a strength that no `target` steers."""
     return float(FULL_STRENGTH_SCALE ** _progress(outputs))
+
+
+def rate_scale(outputs: int) -> float:
+    """Return the factor on the default rate of an optimizer whose steps are about as long as its rate."""
+    return float(FULL_RATE_SCALE ** _progress(outputs))
 
 
 def max_pressure(outputs: int) -> float:

@@ -1,17 +1,21 @@
 """Construction of a prepared model's optimizer: a method's own, the user's choice, or SGD by default."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from torch import nn
-from torch.optim import SGD, Optimizer
+from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.inspection.weight_decay import Decay, make_param_groups, no_decay_parameters
 from structlearn.methods.method import Method
 from structlearn.methods.optimizer_method import find_optimizer_method, mark_auto_decay
 from structlearn.methods.options import initial_decay
+from structlearn.scala.default_rates import scaled_lr
 from structlearn.training.compatibility import is_scaled
+
+_UPDATE_RULES: Final = ((SGD, "sgd"), (Adam, "adam"), (AdamW, "adam"), (Adagrad, "adagrad"), (RMSprop, "rmsprop"))
+"""The classes of torch that get the rate for scaled layers, with their names in a run."""
 
 
 def create_optimizer(
@@ -41,6 +45,9 @@ def create_optimizer(
         lr = defaults.SCALED_SGD_LR if scaled else defaults.SGD_LR
         momentum = defaults.SCALED_SGD_MOMENTUM if scaled else defaults.SGD_MOMENTUM
         factory, options = SGD, {"lr": lr, "momentum": momentum, **options}
+    for kind, name in _UPDATE_RULES:
+        if factory is kind and (rate := scaled_lr(model, name)) is not None:
+            options = {"lr": rate, **options}
     weight_decay = options.get("weight_decay")
     if weight_decay is not None:
         options = {**options, "weight_decay": initial_decay(weight_decay)}

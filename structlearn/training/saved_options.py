@@ -13,6 +13,7 @@ from structlearn.methods.method import Method, Setting, unwrap_alrao
 from structlearn.methods.scala import Scaled as ScalingMethod
 from structlearn.methods.shrinknets import shrinknets
 from structlearn.methods.sparsity import Sparsity
+from structlearn.regularizers import DropConnect, Dropout, Regularizers
 from structlearn.scala import Scaled, has_attention
 from structlearn.scala.layer_conversion import fold
 from structlearn.shrinknets.switch_layer import (
@@ -28,6 +29,12 @@ from structlearn.torch_utils.attention import resize_attention
 def methods_with_attention(methods: Sequence[Method]) -> list[str]:
     """Return the names of the methods whose option `attention` is true."""
     return [each.name for each in methods if getattr(each, "attention", False)]
+
+
+def default_dropouts(regularizers: Regularizers) -> list[Dropout | DropConnect]:
+    """Return the regularizers whose rate of dropout was not given."""
+    dropouts = [regularizer for regularizer in regularizers.each if isinstance(regularizer, Dropout | DropConnect)]
+    return [dropout for dropout in dropouts if dropout.has_default_rate]
 
 
 def method_of_state(method: Method, state: Mapping[str, Any], model: nn.Module, setting: Setting) -> Method:

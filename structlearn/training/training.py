@@ -117,8 +117,9 @@ class Training(TrainingCore):
 
         Args:
             make: An optimizer class or factory, called with the parameters and `options`. The default is that of a
-                method (`auto`, Alrao), and `auto` for `scalp` with a `target`; otherwise SGD, with the learning rate 1
-                for scaled layers (:mod:`structlearn.scala`), or else 0.02 with the momentum 0.9.
+                method (`auto`, Alrao), and `auto` for `scalp`, `norm` or `bn_lasso` with a `target`; otherwise SGD, at
+                0.02 with the momentum 0.9. Scaled layers (:mod:`structlearn.scala`) get SGD at the rate 1. They also
+                get the default rate of a run from torch's SGD, Adam, AdamW, Adagrad and RMSprop.
             decay: Parameters that the option `weight_decay` applies to: "all", or "weights", which excludes biases and
                 normalization layers.
             **options: Options of the optimizer. `weight_decay` may be "auto": see :meth:`end_epoch`.

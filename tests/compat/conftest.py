@@ -15,6 +15,7 @@ from tests.compat.archive import relocate, unpack
 UPGRADE_STEPS = {
     ".regularise(": ".before_step(",
     ".plain(": ".export_model(",
+    "methods.norm()": "methods.norm(strength=0.001)",
     "\nimport analysis\n": "\nfrom structlearn import analysis\n",
 }
 """What the changelog tells users to replace in the programs that load their stored files."""

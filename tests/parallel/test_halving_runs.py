@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.parallel, pytest.mark.slow]
 RUN = {
     "run_dir": "halved",
     "epochs": 5,
+    "optimizer": {"name": "sgd"},
     "data": {"name": "digits", "train_size": 256},
     "model": {"name": "mlp", "dropout": 0.1},
     "schedule": {"name": "cosine"},

@@ -19,7 +19,7 @@ METHODS = {
     "scalp": {"pruning": {"name": "scalp", "threshold": 0.1, "strength": 0.01}, "optimizer": SGD},
     "shrinknets": {"pruning": {"name": "shrinknets", "rule": "threshold", "threshold": 0.1, "strength": 0.01}},
     "norm, absorbed": {
-        "pruning": {"name": "norm", "threshold": 1.3, "absorb": True},
+        "pruning": {"name": "norm", "strength": 0.001, "threshold": 1.3, "absorb": True},
         "optimizer": {"name": "alrao", "lr_max": 0.1, "rates": "per_rank"},
     },
 }

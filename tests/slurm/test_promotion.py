@@ -15,6 +15,7 @@ SWEEP = {
     "epochs": 30,
     "data": {"name": "digits", "batch_size": 128},
     "model": {"name": "unhurried:build"},
+    "optimizer": {"name": "sgd"},
     "schedule": {"name": "cosine"},
     "sweep": {"grid": {"optimizer.lr": [0.05, 1e-6]}, "halving": {"factor": 30}},
     "resources": {"ranks": 2, "nodes": 2, "timeout_min": 10, "signal_s": 20, "partition": "low", "parallel": 1},

@@ -52,7 +52,7 @@ PRUNERS = [
     {"pruning": {"name": "scalp", "batch_norm": False, "target": {"parameters": 0.7}}},
     {"pruning": {"name": "scala", "batch_norm": False}},
     {"pruning": {"name": "shrinknets", "strength": 0.1}},
-    {"pruning": {"name": "norm", "threshold": 0.55, "absorb": True}},
+    {"pruning": {"name": "norm", "strength": 0.001, "threshold": 0.55, "absorb": True}},
     *({"sparsity": {"name": name, "share": 0.5}} for name in ("snip", "magnitude")),
     {"sparsity": {"name": "ticket", "share": 0.5, "rounds": 1}},
 ]
@@ -171,7 +171,9 @@ MORE_SCHEDULES = [
     {"name": "torch.optim.lr_scheduler:OneCycleLR", "max_lr": 0.02},
 ]
 MORE_PRUNERS = [
-    *({"pruning": {"name": name}} for name in ("scala", "scalp", "norm", "bn_lasso", "shrinknets")),
+    *({"pruning": {"name": name}} for name in ("scala", "scalp")),
+    *({"pruning": {"name": name, "strength": 0.001}} for name in ("norm", "bn_lasso")),
+    {"pruning": {"name": "shrinknets"}},
     *({"pruning": {"name": name, "target": {"parameters": 0.6}}} for name in ("scalp", "bn_lasso", "shrinknets")),
     {"pruning": {"name": "budget", "sizes": [0.7, 0.4]}},
     {"pruning": {"name": "budget", "parameters": 0.6, "uniform": True}},

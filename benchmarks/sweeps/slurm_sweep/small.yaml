@@ -20,7 +20,7 @@ sweep:
       - {name: sgd, lr: 0.02}
       - {name: alrao, clip_units: null}
       - {name: sgd, lr: 1.0, momentum: 0.0}
-    pruning: [null, null, null, {name: scalp, patience: 3}]
+    pruning: [null, null, null, {name: scalp, init_std: null, patience: 3}]
     model:
       - {name: mlp, widths: [200, 200, 10]}
       - {name: mlp, widths: [200, 200, 10]}

@@ -16,21 +16,15 @@ from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_n
 from structlearn.hpc.config.sections.optimizer import CustomOptimizer, Sgd
 from structlearn.hpc.config.sections.pruning import has_phases
 from structlearn.hpc.runtime.console import format_count
-from structlearn.methods.dropconnect import dropconnect
-from structlearn.methods.dropout import dropout
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 
 FEW_STEPS: Final = 1000
 """With fewer steps than this, SGD trains scaled layers with `init_std: 1` less far than plain ones
 (``tests/stress/defaults``)."""
-FAST_FROM_OUTPUTS: Final = 100
-"""From here on, adapted layers are too fast for the raised default rates. With 1,000, Adam's cost an MLP 20 points."""
 RANDOM_MASK_OUTPUTS: Final = 100
 """From here on, a regression with `random` sparsity gets a warning. With 1,000 outputs, half of the weights cost it
 seven points of R², and `snip` less than three (``tests/stress/defaults``)."""
-HIGH_DROPOUT_RATE: Final = 0.3
-"""In a single pass, the default rate of 0.5 cost a small GPT over ten points (``tests/stress/defaults``)."""
 FEW_EVALUATIONS: Final = 5
 """With fewer, a strength that is `auto` keeps its first value, often 0, for much of the run."""
 DEEP_LAYER_COUNT: Final = 6
@@ -55,7 +49,6 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int, adapted_outputs
     yield from _schedule_warnings(config)
     yield from optimizer.weak_choices()
     yield from _scaled_layer_warnings(config, steps, adapted_outputs)
-    yield from _fast_layer_warnings(config, adapted_outputs)
     yield from _auto_strength_warnings(config, steps)
     if isinstance(config.pruning, UnitPruning) and config.penalties:
         yield (
@@ -88,18 +81,6 @@ def repeated_data_warnings(config: Config, steps_per_pass: int, earlier_steps: i
             f"{config.length_key}: {who} makes {passes:,g} passes over its training data, so it repeats tokens; one "
             f"pass has {format_count(steps_per_pass, 'step')}. If that is not meant, give more data or a shorter run"
         )
-
-
-def single_pass_warnings(config: Config, steps: int, steps_per_pass: int) -> Iterator[str]:
-    """Yield a warning for strong dropout in a run that sees no sample twice, and so has little to overfit."""
-    if steps > steps_per_pass:
-        return
-    for number, each in enumerate(config.regularizers):
-        if isinstance(each, dropout | dropconnect) and each.rate != "auto" and each.rate >= HIGH_DROPOUT_RATE:
-            yield (
-                f"regularizers.{number}.rate: {each.rate:g} mostly slows down a run that sees no sample twice; leave "
-                f"{each.name} out, or give a rate such as 0.1"
-            )
 
 
 def random_mask_warnings(config: Config, task: str, outputs: int) -> Iterator[str]:
@@ -150,19 +131,6 @@ def _scaled_layer_warnings(config: Config, steps: int, adapted_outputs: int) -> 
         yield (
             f"optimizer.lr: the default of {optimizer.name} may be too low for {layers}; "
             f"{SCALED_LAYER_LRS['adam']['optimizer.lr']:g} suits them with adam"
-        )
-
-
-def _fast_layer_warnings(config: Config, adapted_outputs: int) -> Iterator[str]:
-    """Yield a warning if layers that have adapted to many outputs get the raised rate of slow ones."""
-    name = config.optimizer.name
-    if adapted_outputs < FAST_FROM_OUTPUTS or name not in {"adam", "rmsprop", "adagrad"}:
-        return
-    lr, raised = vars(config.optimizer)["lr"], SCALED_LAYER_LRS[name]["optimizer.lr"]
-    if lr >= raised:
-        yield (
-            f"optimizer.lr: {lr:g} is high for the scaled layers of pruning.name: {config.pruning.name}, which learn "
-            f"fast with {adapted_outputs:,} outputs; give the rate of a plain model, such as {raised / 10:g}"
         )
 
 

@@ -66,7 +66,7 @@ class CosineSchedule(ScheduleSection):
     """Factor on the learning rate that is approached at the end of the run."""
     interval: Interval | None = None
     """``step``: the rate falls after every step, from the end of the warm-up on. ``epoch``: it falls after every epoch.
-    null: by step if the run has the key ``steps``, else by epoch.
+    null: by step if the run has the key ``steps``, else by epoch. A run of one epoch has ``step`` by default.
     """
 
 

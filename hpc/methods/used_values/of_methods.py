@@ -13,6 +13,7 @@ from structlearn.methods.penalties import LayerPenalty
 from structlearn.methods.sparsity import Sparsity, ticket
 from structlearn.methods.unit_pruning import EPOCH_OPTIONS, UnitPruning
 from structlearn.training.core import TrainingCore
+from structlearn.training.saved_options import default_dropouts
 
 
 def method_choices(config: Config, training: TrainingCore) -> dict[str, UsedValue]:
@@ -33,6 +34,8 @@ def _chosen_options(method: object, training: TrainingCore) -> dict[str, Any]:
     values: dict[str, Any] = {}
     if isinstance(method, LayerPenalty | methods.variational) and method.strength is None:
         values["strength"] = training.setting.share(None, method.share)
+    if isinstance(method, methods.dropout | methods.dropconnect) and method.rate is None:
+        values["rate"] = default_dropouts(training.regularizers)[0].rate
     if isinstance(method, methods.label_noise):
         option, amount = method.amount(training.setting)
         values[option] = amount

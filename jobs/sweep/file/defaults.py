@@ -15,7 +15,6 @@ from structlearn.hpc.config.default_sets import VERSION_KEY, check_defaults_vers
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
-from structlearn.hpc.config.implied_sgd import implied_sgd_warnings
 from structlearn.hpc.config.loading import resolve_for_resume
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.evaluation import SAMPLES_KEY
@@ -82,7 +81,7 @@ def changed_optimizer_warnings(config: Config, values: Mapping[str, Any]) -> lis
     """Return the reason if the user's values for a run name no optimizer, and it gets another than `auto`."""
     if _names_optimizer(values):
         return []
-    return list(implied_sgd_warnings(config, values)) or list(filter(None, [explain_default_optimizer(config)]))
+    return list(filter(None, [explain_default_optimizer(config)]))
 
 
 def _names_optimizer(values: Mapping[str, Any]) -> bool:

@@ -16,6 +16,7 @@ from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.loading import load_raw_values, validate_section
 from structlearn.hpc.config.overrides import check_one_length, set_dotted_key
+from structlearn.hpc.config.required_keys import missing_key_problems
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, Code, script_has_code_key
@@ -206,10 +207,23 @@ def expand_sweep(source: SweepSource) -> ExpandedSweep:
     """Return the runs of a sweep file. Raises ConfigError."""
     sweep = source.file.sweep
     expanded = _expand_as_begun(partial(_expand_runs, source, source.combinations()), source.folder)
+    _check_required_keys(source, expanded.runs)
     if sweep.halving is None:
         return expanded
     halving, runs = source.kind.apply_halving(sweep.halving, expanded.runs)
     return replace(expanded, halving=halving, runs=tuple(runs))
+
+
+def _check_required_keys(source: SweepSource, runs: Sequence[Run]) -> None:
+    """Raise ConfigError if runs leave out a key that the sweep's set of defaults requires."""
+    problems: dict[str, list[str]] = {}
+    for run in runs:
+        if isinstance(run, SweepRun):
+            search = source.searches.get(variant_name(run), VariantSearch())
+            for problem in missing_key_problems(run.config, run.values, [*search.climbed, *search.inherited]):
+                problems.setdefault(problem, []).append(run.label)
+    if problems:
+        raise ConfigError(list(_format_problems(problems, source.file.sweep)))
 
 
 def _expand_as_begun(expand: Callable[[int], ExpandedSweep], folder: Path) -> ExpandedSweep:

@@ -11,7 +11,7 @@ from structlearn.migrations.loop_state import upgrade_loop_state
 from structlearn.scala.layer_conversion import adapted_outputs
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.shards import copy_if_sharded
-from structlearn.training.saved_options import keep_published_scaling, methods_with_attention
+from structlearn.training.saved_options import default_dropouts, keep_published_scaling, methods_with_attention
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
 from structlearn.training.user_loop.packed_state import pack_methods_state, unpack_methods_state
@@ -62,9 +62,10 @@ class SavedState:
             "units": core.unit_removal and list(core.unit_removal.units),
             "attention": methods_with_attention(core.methods),
             "adapted_outputs": adapted_outputs(core.model),
+            "dropout_rate": next((dropout.rate for dropout in default_dropouts(core.regularizers)), None),
             "sizes": loop.sizes and loop.sizes.state_dict(),
             "step_cuts": loop.recorder and loop.recorder.state_dict(),
-            "first_batch": loop.first_batch.state,
+            "first_batch": loop.first_batch.state_dict(),
             "takes_turns": loop.takes_turns,
             "lacks_training_weights": loop.is_closed and loop.evaluation is not None and loop.loads.has_stepped,
             "parameters": loop.late and loop.late.names(),
@@ -104,7 +105,7 @@ class SavedState:
         """Return the states of all step hooks, given those of a training without `auto`, whose hooks start afresh."""
         self._core.warn(
             "this state was trained without auto, which is the default optimizer now and continues from its weights; "
-            "to continue as before, call run.optimizer(torch.optim.SGD, lr=1)"
+            "to continue as before, call run.optimizer(torch.optim.SGD)"
         )
         of_auto, states = (self._core.rate_control, self._loop.evaluation), iter(saved)
         return [hook.state_dict() if hook in of_auto else next(states) for hook in self._core.acting]
@@ -132,6 +133,9 @@ class SavedState:
         loop = self._loop
         if "adapted_outputs" not in state:
             self._follow_unadapted_state()
+        for dropout in default_dropouts(self._core.regularizers):
+            if dropout.rate != state["dropout_rate"]:
+                dropout.set_rate(state["dropout_rate"])
         self._core.cuts.load_state_dict(state)
         for hook, hook_state in zip(self._core.acting, state["acting"], strict=True):
             hook.load_state_dict(hook_state)
@@ -150,7 +154,7 @@ class SavedState:
             self._core.warn(
                 f"the scaled layers of this state were not adapted to the model's {outputs:,} outputs. The model keeps "
                 f"its function, but ScaLP's penalty is weaker from now on, and each layer gets the adapted scaling at "
-                f"its next cut. If the state has the published form, give init_std=1 to continue as before"
+                f"its next cut. A state in the published form keeps that form once the model's state is loaded"
             )
 
     # --- inside the optimizer's state dict -------------------------------------------------------------

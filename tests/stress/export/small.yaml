@@ -7,7 +7,7 @@ base:
 cases:
   sFC, ScaLP:
     model: {name: mlp, widths: [1000, 1000, 10]}
-    pruning: {name: scalp, penalty: l2, strength: 0.001, threshold: 0.01, patience: 4}
+    pruning: {name: scalp, init_std: null, penalty: l2, strength: 0.001, threshold: 0.01, patience: 4}
   sFC, ShrinkNets:
     model: {name: mlp, widths: [1000, 1000, 10], batch_norm: true}
     pruning: {name: shrinknets, strength: 0.01, weight_strength: 0.00001, patience: 4}
@@ -18,7 +18,7 @@ cases:
     optimizer: {name: sgd, lr: 0.1, momentum: 0.0}
   LeNet, ScaLP:
     model: {name: lenet}
-    pruning: {name: scalp, penalty: l2, strength: 0.001, threshold: 0.01, patience: 4}
+    pruning: {name: scalp, init_std: null, penalty: l2, strength: 0.001, threshold: 0.01, patience: 4}
   ResNet-18 of a quarter of the width, BN-Lasso:
     model: {name: resnet18, width: 0.25}
     data: {name: fashion-mnist, batch_size: 64, train_size: 2000, validation: 0.1}

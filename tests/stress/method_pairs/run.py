@@ -57,7 +57,9 @@ OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {
     "scala": [{}, {"scaling": "uniform"}],
     "scalp": [{"scaling": "uniform", "strength": strength} for strength in (0.02, 0.01, 0.007, 0.005)],
     "bn_lasso": [{"strength": strength} for strength in (0.05, 0.03, 0.02)],
-    "norm": [{"penalty": "reversed_group_lasso", "threshold": threshold} for threshold in (0.3, 0.2, 0.1)],
+    "norm": [
+        {"penalty": "reversed_group_lasso", "strength": 0.001, "threshold": threshold} for threshold in (0.3, 0.2, 0.1)
+    ],
     "shrinknets": [{"strength": strength} for strength in (0.03, 0.01, 0.003)],
 }
 """Options of each method. The first whose validation accuracy is within a point of the best is taken, for all runs.

@@ -5,7 +5,7 @@ epochs: 5000
 data: {name: mnist, batch_size: 32, validation: 0.1666667}
 model: {name: mlp, widths: [1000, 1000, 10]}
 optimizer: {name: sgd, lr: 1.0, momentum: 0.0, weight_decay: 0.0}
-pruning: {name: scalp, scaling: sqrt_log, penalty: group_lasso, strength: 0.001, threshold: 0.001, patience: 50}
+pruning: {name: scalp, init_std: null, scaling: sqrt_log, penalty: group_lasso, strength: 0.001, threshold: 0.001, patience: 50}
 checkpoint: {every_epochs: 100}
 sweep:
   seeds: 3

@@ -42,7 +42,7 @@ def plain(tmp_path_factory):
 
 @pytest.mark.parametrize(
     "pruning",
-    [{"name": "scalp"}, {"name": "scalp", "target": {"flops": 0.75}}, {"name": "norm"}],
+    [{"name": "scalp"}, {"name": "scalp", "target": {"flops": 0.75}}, {"name": "norm", "strength": 0.001}],
     ids=["scalp", "scalp with a target", "norm"],
 )
 def test_a_pruner_is_near_its_optimizer_alone(pruning, plain, tmp_path):
@@ -96,12 +96,6 @@ def test_a_random_mask_on_many_regression_outputs_gets_a_warning(sparsity, outpu
     keys = {"model": model, "data": (inputs, inputs @ torch.randn(16, outputs)), "epochs": 1, "progress": "none"}
     structlearn.train(run_dir=str(tmp_path), sparsity={"name": "random", "share": 0.5} | sparsity, **keys, **SGD)
     assert sum(text.startswith("sparsity.name") for text in read_warnings_and_notes(tmp_path)[0]) == expected
-
-
-@pytest.mark.parametrize(("epochs", "rate", "expected"), [(1, 0.5, 1), (2, 0.5, 0), (1, 0.1, 0)])
-def test_strong_dropout_in_a_single_pass_gets_a_warning(epochs, rate, expected, tmp_path):
-    _, warnings = train(tmp_path, 10, 200, epochs=epochs, regularizers=[{"name": "dropout", "rate": rate}], **SGD)
-    assert sum(text.startswith("regularizers.0.rate") for text in warnings) == expected
 
 
 @pytest.mark.parametrize("key", ["ema", "swa"])

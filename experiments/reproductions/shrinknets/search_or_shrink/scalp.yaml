@@ -6,7 +6,7 @@ optimizer: {name: adam}
 schedule: {name: cosine}
 evaluation: {samples: 5000}
 checkpoint: {every_epochs: 12}
-pruning: {name: scalp, penalty: l2, scaling: sqrt_log, threshold: 0.01, until_epoch: 8}
+pruning: {name: scalp, penalty: l2, scaling: sqrt_log, init_std: null, threshold: 0.01, until_epoch: 8}
 sweep:
   random:
     pruning.strength: {log_uniform: [0.000001, 0.001]}

@@ -7,7 +7,7 @@ schedule: {name: cosine}
 evaluation: {samples: 2000, batch_size: 128}
 compute: {channels_last: true}
 checkpoint: {every_epochs: 6}
-pruning: {name: scalp, penalty: l2, scaling: sqrt_log, threshold: 0.01, until_epoch: 4}
+pruning: {name: scalp, penalty: l2, scaling: sqrt_log, init_std: null, threshold: 0.01, until_epoch: 4}
 sweep:
   random:
     pruning.strength: {log_uniform: [0.000001, 0.001]}

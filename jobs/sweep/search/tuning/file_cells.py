@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from structlearn.arguments.method_defaults import DROPOUT_RATE, SCALED_ADAPTIVE_LRS
 from structlearn.arguments.stored_json import to_json
 from structlearn.arguments.tuning_file import Trial
 from structlearn.hpc.config.default_sets import latest_defaults_version
@@ -26,6 +27,7 @@ from structlearn.jobs.sweep.search.tuning.cell_planner import axis_of
 from structlearn.jobs.sweep.search.tuning.links import LinkFinder, setting_of
 from structlearn.jobs.sweep.search.tuning.state import Study
 from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
+from structlearn.methods import dropconnect, dropout
 
 _REAL_KEYS: Final = ("optimizer.lr", "optimizer.weight_decay")
 """A custom optimizer's 1 for these is no count."""
@@ -151,8 +153,8 @@ def find_starts(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Ce
         cell.starts[key] = template.dotted_values().get(key)
         if cell.starts[key] is None:
             unknown.append((cell, template, key))
-    for (cell, _, key), default in zip(unknown, find([(run, key) for _, run, key in unknown]), strict=True):
-        cell.starts[key] = default
+    for (cell, template, key), default in zip(unknown, find([(run, key) for _, run, key in unknown]), strict=True):
+        cell.starts[key] = _usual_value(template, key) if default is None else default
     problems, assumptions = list[str](), list[str]()
     for cell, key in climbs:
         if key in _REAL_KEYS and type(cell.starts[key]) is int and not isinstance(expanded.runs[0], ScriptRun):
@@ -168,6 +170,17 @@ def find_starts(source: SweepSource, expanded: ExpandedSweep, cells: Sequence[Ce
     if problems:
         raise ConfigError(list(dict.fromkeys(problems)))
     return list(dict.fromkeys(filter(None, assumptions)))
+
+
+def _usual_value(run: Run, key: str) -> float | None:
+    """Return the usual value of a rate whose default follows from the built model; None for any other key."""
+    if isinstance(run, ScriptRun):
+        return None
+    if key == "optimizer.lr":
+        return SCALED_ADAPTIVE_LRS.get(run.config.optimizer.name)
+    section, _, option = key.rpartition(".")
+    is_dropout = isinstance(run.config.method_sections.get(section), dropout | dropconnect)
+    return DROPOUT_RATE if is_dropout and option == "rate" else None
 
 
 def _value_within(options: Mapping[str, Any]) -> float:

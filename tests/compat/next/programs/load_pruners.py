@@ -14,7 +14,7 @@ x = torch.randn(40, 4)[y] + 0.3 * torch.randn(256, 4)
 CASES = {
     "scalp with a target": methods.scalp(target={"parameters": 0.7}),
     "scalp": methods.scalp(),
-    "norm": methods.norm(),
+    "norm": methods.norm(strength=0.001),
 }
 
 

@@ -70,7 +70,7 @@ def one_cycle(max_lr):
         ({"ema": {}, "model": {"name": "lstm", "hidden": 32}}, "adamw", 0.01, "ema"),
         ({"ema": {}, "model": {"name": "gpt", "embedding": 768}}, "adamw", 0.0008, "ema"),
         ({"ema": {}, "model": {"name": "timm:create_model", "pretrained": True}}, "adamw", 0.0001, "ema"),
-        ({"ema": {}, "pruning": {"name": "scala"}}, "adamw", 0.01, "ema"),
+        ({"ema": {}, "pruning": {"name": "scala"}}, "adamw", None, "ema"),
         ({"record": {"smoothness_every": 5}}, "adamw", 0.003, "record.smoothness_every"),
         ({"exchange": {"name": "persyn", "tau": 4, "momentum": "reset"}}, "adamw", 0.003, "exchange.momentum"),
         ({"regularizers": [{"name": "mine:Average"}]}, "adamw", 0.003, "regularizers.0"),
@@ -95,16 +95,6 @@ def test_a_run_that_cannot_take_auto_says_what_it_gets_and_why(values, name, lr,
 def test_clipping_chooses_no_optimizer(values):
     clipped = resolve_config(values | {"optimizer": {"clip_norm": 1.0}})
     assert clipped.optimizer == replace(resolve_config(values).optimizer, clip_norm=1.0)
-
-
-@pytest.mark.parametrize("key", ["lr", "momentum", "weight_decay"])
-def test_an_option_without_a_name_still_means_sgd_and_says_so(key):
-    values, named = {"optimizer": {key: 0.5}, **COSINE}, {"optimizer": {"name": "sgd", key: 0.5}, **COSINE}
-    config = resolve_config(values)
-    assert config == resolve_config(named)
-    (warning,) = changed_optimizer_warnings(config, values)
-    assert warning.startswith(f"optimizer.{key}")
-    assert changed_optimizer_warnings(config, named) == []
 
 
 @pytest.mark.parametrize("compute", [{}, {"shard": 2}, {"precision": "float16"}])

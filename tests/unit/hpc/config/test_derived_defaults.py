@@ -10,7 +10,15 @@ from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run_config
 from structlearn.hpc.config.identity import compute_run_id, run_identity
-from structlearn.hpc.config.loading import config_to_dict, config_to_yaml, load_config, resolve_config, validate_config
+from structlearn.hpc.config.loading import (
+    config_to_dict,
+    config_to_yaml,
+    load_config,
+    resolve_config,
+    resolve_for_resume,
+    validate_config,
+)
+from structlearn.hpc.methods.lr_scheduler import LRSchedule
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE
 from tests.support.with_sgd import resolve_with_sgd
 
@@ -30,19 +38,18 @@ def test_scaling_layers_train_with_the_rate_1(method: str) -> None:
         ({}, 0.1),
         ({"optimizer": {"name": "adam"}}, 0.1),
         ({"optimizer": {"name": "auto"}}, 0.1),
-        ({"optimizer": {"name": "alrao"}}, None),
-        ({"optimizer": {"lr": 1}}, None),
+        ({"optimizer": {"name": "alrao"}}, 0.1),
+        ({"optimizer": {"lr": 1}}, 0.1),
+        ({"optimizer": {"lr": 1}, "defaults_version": 15}, None),
         ({"optimizer": {"lr": 1}, "defaults_version": 14}, 1),
         ({"model": {"name": "mine:build"}}, 0.1),
         ({"defaults_version": 4}, 1),
         ({"pruning": {"name": "scalp", "init_std": 0.5}}, 0.5),
-        ({"pruning": {"name": "scala", "batch_norm": False}}, None),
+        ({"pruning": {"name": "scala", "batch_norm": False}}, 0.1),
         ({"pruning": {"name": "scala", "batch_norm": False}, "model": {"norm": "batch"}}, 0.1),
     ],
 )
-def test_scaled_weights_start_small_in_new_runs_without_a_given_rate(
-    values: dict[str, object], expected: float | None
-) -> None:
+def test_scaled_weights_start_small_in_new_runs(values: dict[str, object], expected: float | None) -> None:
     assert resolve_config({"pruning": {"name": "scalp"}} | values).pruning.init_std == expected
 
 
@@ -103,7 +110,7 @@ def test_what_is_given_stays() -> None:
 @pytest.mark.parametrize("optimizer", SCALED_LAYER_LRS)
 def test_scaling_layers_have_rates_for_every_optimizer(optimizer: str) -> None:
     values = flatten_keys(
-        config_to_dict(resolve_config({"pruning": {"name": "scala"}, "optimizer": {"name": optimizer}}))
+        config_to_dict(resolve_config({"pruning": {"name": "scala"}, "optimizer": {"name": optimizer}}, 15))
     )
     assert {key: values[key] for key in SCALED_LAYER_LRS[optimizer]} == SCALED_LAYER_LRS[optimizer]
 
@@ -137,7 +144,7 @@ def test_the_command_line_counts_as_given() -> None:
 def test_a_run_goes_on_with_the_defaults_that_it_began_with(tmp_path: Path) -> None:
     values = {"pruning": {"name": "scala"}, "run_dir": str(tmp_path)}
     # What an earlier version understood.
-    understood = {"checkpoint": {"every_epochs": 1}, "pruning": {"name": "scala", "attention": False}}
+    understood = {"checkpoint": {"every_epochs": 1}, "pruning": {"name": "scala", "attention": False, "init_std": 1}}
     understood |= {"compute": {"backend": "mpi"}} | EARLIER_BUCKETS
     earlier = validate_config(values | {"defaults_version": 4} | understood)
     (tmp_path / CONFIG_FILE).write_text(yaml_without(earlier), encoding="utf-8")
@@ -158,7 +165,7 @@ def test_a_folder_keeps_what_its_user_gave(tmp_path: Path) -> None:
 def test_a_run_that_began_without_a_bound_on_steps_goes_on_so(tmp_path: Path) -> None:
     values = {"optimizer": {"name": "alrao"}, "run_dir": str(tmp_path)}
     (tmp_path / CONFIG_FILE).write_text(
-        yaml_without(validate_config(values | EARLIER_BUCKETS), "clip_units", "backend"), encoding="utf-8"
+        yaml_without(validate_config(values | EARLIER_BUCKETS), "clip_units", "lr_min", "backend"), encoding="utf-8"
     )
     (tmp_path / RECORD_FILE).touch()
     assert resolve_run_config(values).optimizer.clip_units is None
@@ -172,7 +179,9 @@ LISTS = {"penalties": [{"name": "l1"}], "regularizers": [{"name": "dropconnect"}
 
 def test_sections_in_lists_keep_what_they_meant_when_a_run_began(tmp_path: Path) -> None:
     values = {**LISTS, "run_dir": str(tmp_path)}
-    written = yaml_without(validate_config(values | EARLIER_BUCKETS), "share", "first_layer", "logits", "backend")
+    written = yaml_without(
+        validate_config(values | EARLIER_BUCKETS), "share", "first_layer", "rate", "logits", "backend"
+    )
     (tmp_path / CONFIG_FILE).write_text(written, encoding="utf-8")
     (tmp_path / RECORD_FILE).touch()
     begun = resolve_run_config(values)
@@ -198,3 +207,13 @@ def test_new_runs_have_a_tenth_of_a_priors_strength() -> None:
     assert compute_run_id(config) != compute_run_id(
         validate_config({**LISTS, "penalties": [{"name": "l1", "share": 1.0}]})
     )
+
+
+def test_cosine_falls_by_step_in_one_epoch_and_keeps_that_on_resume():
+    def values(epochs):
+        return {"epochs": epochs, "schedule": {"name": "cosine"}}
+
+    begun = resolve_config(values(1))
+    assert LRSchedule(begun.schedule, 1, 100).factor(0, 50) == pytest.approx(0.5)
+    assert resolve_for_resume(values(3), begun).schedule.interval == "step"
+    assert resolve_config(values(3)).schedule.interval is resolve_config(values(1), 15).schedule.interval is None

@@ -280,7 +280,10 @@ def test_an_earlier_run_keeps_its_identity(identity: str) -> None:
 
 ALIKE = {
     "4a1ff6923d27": {"penalties": [{"name": "l2", "strength": 1e-4}]},
-    "bec2770968ea": {"regularizers": [{"name": "dropconnect", "layers": ["a"]}], "optimizer": {"lr": 0.02}},
+    "bec2770968ea": {
+        "regularizers": [{"name": "dropconnect", "rate": 0.5, "layers": ["a"]}],
+        "optimizer": {"lr": 0.02},
+    },
     "7c25fb879340": {"regularizers": [{"name": "variational", "strength": 1e-4}]},
 }
 """Files that mean what they did, though sections in their lists have newer keys with other defaults."""

@@ -176,8 +176,8 @@ def test_another_batch_size_keeps_the_steps_and_the_schedule(tmp_path):
 
 
 def test_one_epoch_with_a_cosine_by_epoch_gets_a_warning(tmp_path, capsys):
-    train(tmp_path / "epoch", progress="plain", epochs=1, schedule={"name": "cosine"})
+    train(tmp_path / "epoch", progress="plain", epochs=1, schedule={"name": "cosine", "interval": "epoch"})
     assert "give schedule.interval: step" in capsys.readouterr().out
-    rows = train(tmp_path / "step", progress="plain", epochs=1, schedule={"name": "cosine", "interval": "step"})
+    rows = train(tmp_path / "step", progress="plain", epochs=1, schedule={"name": "cosine"})
     assert "schedule.interval" not in capsys.readouterr().out
     assert rows["lr"][0] < configure(tmp_path).optimizer.lr / 20

@@ -62,7 +62,9 @@ class Rank:
     def __init__(self, comm, model, pruner, config, steps=12, lr=0.01):
         self.comm, self.model, self.taken, self.epoch = comm, model, 0, 0
         self.optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9)
-        config = Config(exchange=config, pruning=methods.norm(), compute=Compute(deadline_s=channel.PATIENCE_S))
+        config = Config(
+            exchange=config, pruning=methods.norm(strength=0.001), compute=Compute(deadline_s=channel.PATIENCE_S)
+        )
         agenda = PauseSchedule(steps, None, count_workers(config.exchange, comm.size))
         self.exchange = exchange.build_exchange(config, comm, model, self.optimizer, agenda)
         self.prune_with(pruner)
@@ -71,7 +73,9 @@ class Rank:
         """Skip `begin`, which would trace the model: threads cannot."""
         self.training = training = TrainingCore(self.model, [], Setting())
         training.structure, training.pruner, training._optimizer = pruner.structure, pruner, self.optimizer
-        training.cuts = EpochCuts(pruner, methods.norm(absorb=samples is not None), samples, self.optimizer, None)
+        training.cuts = EpochCuts(
+            pruner, methods.norm(strength=0.001, absorb=samples is not None), samples, self.optimizer, None
+        )
         training.inputs = SimpleNamespace(replay=lambda _: 1)
         training.connect(ExchangeReplicas(self.exchange))
 

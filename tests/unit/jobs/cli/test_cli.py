@@ -45,7 +45,7 @@ def structlearn(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[s
 
 
 def test_the_resolved_configuration_is_printed(structlearn: Called, tmp_path: Path) -> None:
-    (tmp_path / "c.yaml").write_text("seed: 3\nmodel: {name: cnn}\n", encoding="utf-8")
+    (tmp_path / "c.yaml").write_text("seed: 3\nmodel: {name: cnn}\noptimizer: {name: sgd}\n", encoding="utf-8")
     code, out, err = structlearn("train", "c.yaml", "--print_config", "--epochs", "7", "--optimizer.lr=1e-2")
     assert (code, err) == (0, "")
     assert out == config_to_yaml(

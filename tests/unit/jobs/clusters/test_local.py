@@ -459,7 +459,7 @@ def sweep(tmp_path) -> Path:
     """A sweep file of two short runs on two ranks each."""
     values: dict[str, Any] = {
         "run_dir": str(tmp_path / "s"), "epochs": 1, "data": {"name": "digits", "train_size": 200},
-        "sweep": {"grid": {"optimizer.lr": [0.1, 0.2]}}, "resources": {"ranks": 2},
+        "optimizer": {"name": "sgd"}, "sweep": {"grid": {"optimizer.lr": [0.1, 0.2]}}, "resources": {"ranks": 2},
     }  # fmt: skip
     path = tmp_path / "sweep.yaml"
     path.write_text(yaml_io.dump_yaml(values))

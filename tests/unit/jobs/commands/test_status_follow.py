@@ -309,7 +309,8 @@ def test_a_resumed_run_has_its_whole_log_and_the_curves_of_its_record(train, tmp
 
 
 def test_under_halving_it_ends_after_the_last_rung_and_each_line_is_logged_once(environment, tmp_path):
-    sweep = "{run_dir: s, epochs: 2, sweep: {grid: {optimizer.lr: [0.001, 0.1]}, halving: {factor: 2}}}"
+    sweep = "run_dir: s\nepochs: 2\noptimizer: {name: sgd}\n"
+    sweep += "sweep: {grid: {optimizer.lr: [0.001, 0.1]}, halving: {factor: 2}}"
     (tmp_path / "sweep.yaml").write_text(sweep)
 
     def run(*words):

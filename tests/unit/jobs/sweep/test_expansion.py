@@ -16,7 +16,13 @@ from structlearn.jobs.sweep.file.expansion import load_sweep
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.sweep_section import Sweep
 
-BASE: dict[str, Any] = {"run_dir": "runs/s", "epochs": 2, "data": {"name": "digits"}, "exchange": {"name": "sync"}}
+BASE: dict[str, Any] = {
+    "run_dir": "runs/s",
+    "epochs": 2,
+    "data": {"name": "digits"},
+    "optimizer": {"name": "sgd"},
+    "exchange": {"name": "sync"},
+}
 
 
 def sweep(folder: Path, *overrides: str, **sections: Any):

@@ -97,7 +97,8 @@ class Lab:
 
     def send(self, *overrides, rates=RATES, dry_run=False, **sweep) -> None:
         sweep = {"grid": {"optimizer.lr": rates}, "halving": {}} | sweep
-        self.file.write_text(yaml_io.dump_yaml({"run_dir": str(self.folder.path), "epochs": 9, "sweep": sweep}))
+        values = {"run_dir": str(self.folder.path), "epochs": 9, "optimizer": {"name": "sgd"}, "sweep": sweep}
+        self.file.write_text(yaml_io.dump_yaml(values))
         assert submit_sweep(self.file, overrides, "local", dry_run=dry_run, as_json=False) == 0
 
     def step(self, name=None) -> None:

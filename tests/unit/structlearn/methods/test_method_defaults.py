@@ -1,9 +1,11 @@
 """Each method has one set of options and defaults: in `prepare`, in a run, and in the class that implements it."""
 
 import inspect
-from dataclasses import fields
+from dataclasses import fields, replace
+from itertools import product
 
 import pytest
+import torch
 from torch import nn
 
 import structlearn
@@ -11,6 +13,7 @@ from structlearn import alrao, maxmin, penalties, pruning, regularizers, scala, 
 from structlearn import methods as m
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_config, resolve_for_resume
+from structlearn.hpc.methods.build_optimizer import build_optimizer
 from structlearn.hpc.methods.build_training import configured_methods
 from structlearn.methods.method import Method
 
@@ -18,6 +21,8 @@ METHODS = {name: each for name, each in vars(m).items() if isinstance(each, type
 OWN_KEYS = {"ema", "swa", "clip", "maxmin"}
 """Methods that a run does not choose by name in a section."""
 NEEDED = {
+    "bn_lasso": {"strength": 0.001},
+    "norm": {"strength": 0.001},
     "budget": {"flops": 0.5},
     "distill": {"teacher": "runs/big"},
     "gossip": {"rho": 0.5},
@@ -41,14 +46,91 @@ def test_a_run_has_the_options_and_defaults_of_prepare(name):
     section = {"name": method.name, **NEEDED.get(name, {})}
     # Without a patience, a run derives until_epoch from its number of epochs, which prepare does not know.
     section |= {"patience": method.patience} if hasattr(method, "patience") else {}
-    # A run derives init_std (test_derived_defaults.py), and prepare keeps the published one.
-    section |= {"init_std": 1.0} if hasattr(method, "init_std") else {}
     found = getattr(resolve_config({method.key: [section] if in_list else section}), method.key)
     found = found[0] if in_list else found
     assert isinstance(found, type(method))
-    assert {key: getattr(found, key) for key in options(method)} == options(method)
+    # A run's file shows the number that Alrao's null stands for.
+    expected = options(method) | ({"lr_min": 1e-5} if name == "alrao" else {})
+    assert {key: getattr(found, key) for key in expected} == expected
     if type(found) is not type(method):  # a run may add keys, but defines none of the method's again
         assert not inspect.get_annotations(type(found)).keys() & options(method).keys()
+
+
+def test_no_further_rule_of_a_run_changes_the_options_of_a_method():
+    """Only what a loop cannot know may differ: its epochs, and the widths of a built-in model."""
+    sections = {name: {"name": each.name, **NEEDED.get(name, {})} for name, each in METHODS.items() if each.key}
+    optimizers = [name for name in sections if METHODS[name].key == "optimizer"]
+    differing = set()
+    for first, name in product([None, *optimizers], sorted(sections.keys() - optimizers)):
+        key = METHODS[name].key
+        values = {key: [sections[name]] if key in {"regularizers", "penalties"} else sections[name]}
+        config = resolve_config(values | {"optimizer": sections.get(first, {"name": "adamw", "lr": 0.003})})
+        for compared in filter(None, (first, name)):
+            in_loop = METHODS[compared](**NEEDED.get(compared, {}))
+            in_run = config.method_sections.get(in_loop.key) or config.method_sections[f"{in_loop.key}.0"]
+            if compared == "alrao":
+                in_loop = replace(in_loop, lr_min=in_loop.lowest_rate(is_scaled=config.pruning.adds_scaling))
+            differing |= {option for option, value in options(in_loop).items() if getattr(in_run, option) != value}
+    assert differing == {"until_epoch", "lr_scale"}
+
+
+def classifier(outputs):
+    return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, outputs))
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "rates"),
+    [
+        ("adam", torch.optim.Adam, {10: 0.01, 100: 0.0032, 1000: 0.001}),
+        ("adagrad", torch.optim.Adagrad, {10: 0.1, 1000: 0.01}),
+        ("rmsprop", torch.optim.RMSprop, {10: 0.01, 1000: 0.001}),
+        ("sgd", torch.optim.SGD, {10: 1.0, 1000: 1.0}),
+    ],
+)
+def test_the_rate_of_scaled_layers_follows_the_outputs_in_both(name, kind, rates):
+    values = {"pruning": {"name": "scala"}, "optimizer": {"name": name}}
+    for outputs, rate in rates.items():
+        run = structlearn.prepare(classifier(outputs), m.scala())
+        of_run, of_set_15 = (build_optimizer(resolve_config(values, each).optimizer, run.model) for each in (None, 15))
+        assert of_run.defaults["lr"] == run.optimizer(kind).defaults["lr"] == rate
+        assert of_set_15.defaults["lr"] == rates[10]
+
+
+@pytest.mark.parametrize(("given", "lowest"), [({}, 0.01), ({"lr_min": 1e-5}, 1e-5), ({"lr_max": 1.0}, 1e-5)])
+def test_alrao_raises_its_lower_end_for_scaled_layers_in_both(given, lowest):
+    config = resolve_config({"pruning": {"name": "scala"}, "optimizer": {"name": "alrao", **given}})
+    rates = structlearn.prepare(classifier(3), m.scala(), m.alrao(**given)).optimizer().param_groups[0]["rates"]
+    assert config.optimizer.lr_min == lowest == pytest.approx(float(rates.min()))
+
+
+@pytest.mark.parametrize("name", ["norm", "bn_lasso"])
+def test_a_penalty_with_a_target_trains_with_auto_in_both(name):
+    target = {"target": {"parameters": 0.5}}
+    for given, expected in ((target, "auto"), (target | {"proximal": True}, "sgd"), ({"strength": 0.001}, "sgd")):
+        values = {"pruning": {"name": name, **given}}
+        run = structlearn.prepare(classifier(3), METHODS[name](**given), example=torch.randn(2, 4), steps=50)
+        assert resolve_config(values).optimizer.name == expected
+        assert isinstance(run.optimizer(), torch.optim.SGD) == (expected == "sgd")
+        assert resolve_config(values, 15).optimizer.name == "sgd"
+    with pytest.raises(ValueError, match=r"give a target.*or a strength"):
+        METHODS[name]()
+
+
+@pytest.mark.parametrize("name", ["dropout", "dropconnect"])
+def test_dropout_is_weaker_in_a_model_of_tokens_unless_the_training_began_earlier(name):
+    def prepared(first_layer):
+        model = nn.Sequential(first_layer, nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 5))
+        run = structlearn.prepare(model, METHODS[name]())
+        run.optimizer()
+        return run, run.regularizers.each[0]
+
+    assert prepared(nn.Linear(5, 8))[1].rate == 0.5
+    run, regularizer = prepared(nn.Embedding(5, 8))
+    run.load_state_dict(run.state_dict())
+    assert regularizer.rate == 0.1
+    run.load_state_dict({key: value for key, value in run.state_dict().items() if key != "dropout_rate"})
+    assert regularizer.rate == 0.5
+    assert resolve_config({"regularizers": [{"name": name}]}, 15).regularizers[0].rate == 0.5
 
 
 def test_a_run_averages_as_prepare_does():
@@ -88,7 +170,7 @@ AS_PUBLISHED = {
     alrao.Adam: {"clip_units": None, "lr_min": 1e-5, "lr_max": 10.0},
     pruning.Norm: {"factors": "usual"},
     regularizers.DropConnect: {"first_layer": True},
-    scala.adopt: {"batch_norm": False},
+    scala.adopt: {"batch_norm": False, "init_std": 1.0},
     shrinknets.adopt: {"units": ("channels",)},
 }
 """Released defaults of the building blocks that differ from the method's, so that programs keep their results."""
@@ -99,7 +181,7 @@ CHOSEN_BY_SCORE = {sparse.Scored: {"scope": None}}
 @pytest.mark.parametrize(("name", "implementation"), IMPLEMENTATIONS, ids=lambda each: getattr(each, "__name__", each))
 def test_an_implementation_has_the_defaults_of_its_method(name, implementation):
     parameters, differing = inspect.signature(implementation).parameters, {}
-    for option, value in options(METHODS[name]()).items():
+    for option, value in options(METHODS[name](**NEEDED.get(name, {}))).items():
         parameter = parameters.get(ARGUMENTS.get(option, option))
         if value is not None and parameter is not None and parameter.default not in (parameter.empty, value):
             differing[option] = parameter.default  # None is left out: the method then decides by the training
@@ -123,6 +205,7 @@ def test_clipping_without_proximal_steps_keeps_its_identity():
 @pytest.mark.parametrize(("lr_min", "lr_max"), [(0.01, 0.1), (0.1, 10.0), (0.5, 10.0)])
 def test_a_high_lr_min_alone_stays_valid_for_alrao_adam(lr_min, lr_max):
     assert resolve_config({"optimizer": {"name": "alrao-adam", "lr_min": lr_min}}).optimizer.lr_max == lr_max
+    assert m.alrao_adam(lr_min=lr_min).lr_max == lr_max
 
 
 @pytest.mark.parametrize(

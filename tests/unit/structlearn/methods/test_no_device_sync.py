@@ -20,6 +20,8 @@ ALL = sorted(
     name for name, each in vars(methods).items() if isinstance(each, type) and issubclass(each, Method) and each.name
 )
 NEEDED = {
+    "bn_lasso": {"strength": 0.001},
+    "norm": {"strength": 0.001},
     "budget": {"flops": 0.5},
     "distill": {"teacher": nn.Sequential(nn.Flatten(), nn.Linear(64, 5))},
     "gossip": {"rho": 0.5},

@@ -13,6 +13,8 @@ ALL = sorted(
     name for name, each in vars(methods).items() if isinstance(each, type) and issubclass(each, Method) and each.name
 )
 NEEDED = {
+    "bn_lasso": {"strength": 0.001},
+    "norm": {"strength": 0.001},
     "budget": {"flops": 0.5},
     "distill": {"teacher": nn.Linear(6, 3)},
     "swa": {"steps": 2},

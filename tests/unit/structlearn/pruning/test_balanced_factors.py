@@ -14,7 +14,7 @@ X = torch.ones(2, 3)
 def prepared(outputs, *others, **options):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 16), nn.ReLU(), nn.Linear(16, outputs))
-    run = structlearn.prepare(model, methods.norm(**options), *others, example=X, steps=100)
+    run = structlearn.prepare(model, methods.norm(**{"strength": 0.001} | options), *others, example=X, steps=100)
     run.optimizer()
     return run
 

@@ -73,7 +73,7 @@ def test_priors_follow_the_size_of_the_weights(other: methods.Method) -> None:
 
 def test_a_trained_model_is_scaled_as_published_with_a_warning() -> None:
     with pytest.warns(UserWarning, match="init_std: it has no effect on a trained model"):
-        run = structlearn.prepare(network(), methods.scala(init_std=0.1), trained=True)
+        run = structlearn.prepare(network(), methods.scala(init_std=0.2), trained=True)
     assert [each.init_std for each in scaled(run.model)] == [1, 1, 1]
 
 

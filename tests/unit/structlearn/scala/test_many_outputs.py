@@ -100,7 +100,7 @@ def test_the_two_state_dicts_of_a_published_training_continue_in_its_form_or_war
         target.load_state_dict(source.state_dict())
     torch.testing.assert_close(run.model.eval()(X), saved.model.eval()(X))
     is_model_first = order == 1
-    assert (run.pruner.max_pressure == 1) == is_model_first
+    assert run.pruner.max_pressure == 1
     assert ("were not adapted" in caplog.text) != is_model_first
 
 

@@ -18,7 +18,13 @@ from structlearn.models import build
 
 OPTIMIZERS = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam, "prodigy": Prodigy}
 METHODS = {name: kind for name, kind in vars(m).items() if isinstance(kind, type) and issubclass(kind, Method)}
-REQUIRED = {"budget": {"flops": 0.8}, "gossip": {"rho": 0.5}, "local_sgd": {"tau": 2}}
+REQUIRED = {
+    "norm": {"strength": 0.001},
+    "bn_lasso": {"strength": 0.001},
+    "budget": {"flops": 0.8},
+    "gossip": {"rho": 0.5},
+    "local_sgd": {"tau": 2},
+}
 CHOICES = [
     *((name, {}) for name in METHODS if name not in {"maxmin", "clip"}),  # a run has no section for these two
     ("adam", {}),

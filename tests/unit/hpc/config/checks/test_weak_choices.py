@@ -70,7 +70,7 @@ def test_a_short_run_is_told_where_scaled_layers_start_slowly() -> None:
     with_momentum = resolve_with_sgd(scaled | {"optimizer": {"lr": 0.1, "momentum": 0.9}})
     assert list(weak_choice_warnings(with_momentum, 1, 400)) == [text]
     assert not list(weak_choice_warnings(with_momentum, 1, 400, adapted_outputs=1000))
-    unnormalized = {"pruning": {"name": "scala", "batch_norm": False, "init_std": 0.1}}
+    unnormalized = {"pruning": {"name": "scala", "batch_norm": False, "init_std": 0.2}}
     ignored, slow = weak_choice_warnings(resolve_with_sgd(unnormalized), 1, 400)
     assert ignored.startswith("pruning.init_std: it has no effect")
     assert list(weak_choice_warnings(resolve_with_sgd(unnormalized), 1, 400, adapted_outputs=100)) == [slow]
@@ -78,11 +78,3 @@ def test_a_short_run_is_told_where_scaled_layers_start_slowly() -> None:
     assert "init_std" not in slow
     for values in ({}, scaled | {"optimizer": {"name": "adam"}}, scaled | {"optimizer": {"momentum": 0.9}}):
         assert not list(weak_choice_warnings(resolve_with_sgd(values), 1, 400))
-
-
-def test_the_raised_rate_of_adam_is_too_high_for_layers_that_have_adapted() -> None:
-    values = {"pruning": {"name": "scalp"}, "optimizer": {"name": "adam"}}
-    (text,) = weak_choice_warnings(resolve_config(values), 1, 10_000, adapted_outputs=1000)
-    assert text.endswith("0.001")
-    plain_rate = values | {"optimizer": {"name": "adam", "lr": 0.001}}
-    assert not list(weak_choice_warnings(resolve_config(plain_rate), 1, 10_000, adapted_outputs=1000))

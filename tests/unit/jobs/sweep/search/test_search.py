@@ -49,7 +49,8 @@ class Lab(SteppedCluster):
 
     def send(self, *overrides, dry_run=False, **sweep) -> None:
         sweep = {"sampler": "tpe", "random": SPACE, "runs": 16} | sweep
-        self.file.write_text(yaml_io.dump_yaml({"run_dir": str(self.folder.path), "epochs": 9, "sweep": sweep}))
+        values = {"run_dir": str(self.folder.path), "epochs": 9, "optimizer": {"name": "sgd"}, "sweep": sweep}
+        self.file.write_text(yaml_io.dump_yaml(values))
         assert submit_sweep(self.file, overrides, "slurm", dry_run=dry_run, as_json=False) == 0
 
     def run_until(self, drawn: int) -> None:

@@ -1,0 +1,38 @@
+"""Keys that a user must give, because no default would suit. A set of defaults says which (``default_sets.py``)."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from structlearn.hpc.config.default_optimizer import keys_that_choose_sgd
+from structlearn.hpc.config.default_sets import required_keys
+from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.methods.unit_pruning import NO_SIZE, PlainPenaltyPruning
+
+
+def missing_key_problems(config: Config, values: Mapping[str, Any], tuned: Iterable[str] = ()) -> Iterator[str]:
+    """Yield a problem for each required key that is left out.
+
+    Args:
+        config: the run.
+        values: the user's values, which resolve to `config`.
+        tuned: the dotted keys that a search will give it.
+    """
+    given = [key.lower().replace("-", "_") for key in (*flatten_keys(values), *tuned)]
+    missing = required_keys(config.defaults_version).difference(given)
+    options = keys_that_choose_sgd(given)
+    if "optimizer.name" in missing and options and config.optimizer.is_sgd:
+        yield (
+            f"optimizer.name: it is missing, but what {options[0]} means depends on the optimizer; give sgd, adamw or "
+            f"another name"
+        )
+    pruning = config.pruning
+    if "pruning.strength" in missing and isinstance(pruning, PlainPenaltyPruning) and pruning.target is None:
+        yield f"pruning.target: {NO_SIZE}, such as {{parameters: 0.1}}, or a pruning.strength"
+
+
+def check_required_keys(config: Config, values: Mapping[str, Any]) -> None:
+    """Raise ConfigError if the user's `values`, which resolve to `config`, leave out a required key."""
+    if problems := list(missing_key_problems(config, values)):
+        raise ConfigError(problems)
