@@ -97,7 +97,7 @@ DATA = {
     ),
     "a test file without targets": (
         competition,
-        {"root": "k/train.csv", "target": "Survived", "columns": {"ignore": ["Id"]}},
+        {"root": "k/train.csv", "target": "Survived"},
     ),
     "arrays": (arrays, {"name": "tabular", "task": "classification"}),
     "a text": (lambda: write("1e3.txt", PROSE), {"name": "text", "length": 64}),
