@@ -25,6 +25,7 @@ from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.code_copy.run_code import RunCode, begin_run_code
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.shard_groups import reporting_lost_ranks
+from structlearn.hpc.config.data_files.locations import data_locations, option_texts
 from structlearn.hpc.config.frozen_config import (
     check_can_resume,
     check_no_complete_record,
@@ -32,6 +33,7 @@ from structlearn.hpc.config.frozen_config import (
     freeze_config,
 )
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
+from structlearn.hpc.config.input_paths import user_input_paths
 from structlearn.hpc.config.rehearsal_log import is_rehearsal
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import tokens_per_step
@@ -182,13 +184,20 @@ def _resume_used_values(engine: Engine, used_values: UsedValues, *, resumes: boo
 
 
 def _note_code(engine: Engine, *, resumes: bool) -> None:
-    """Store which code trains from here on. A finished run keeps the code that has trained it."""
+    """Store which code and data train from here on. A finished run keeps the code that has trained it."""
     config = engine.components.given_config
     if not engine.state.progress.ended_by:
         names = names_in_values(config)
         note_imported_modules(names)
         scores = find_score_code(config, engine.components.metrics.origins)
-        begin_run_code(Path(config.run_dir), names, resumes=resumes, scores=scores)
+        begin_run_code(
+            Path(config.run_dir),
+            names,
+            resumes=resumes,
+            scores=scores,
+            locations=data_locations(config.data),
+            options=[*option_texts(config.data), *user_input_paths(config)],
+        )
     if code := RunCode.read(Path(config.run_dir)):
         engine.components.heartbeat.set_fact("code_checksum", code.checksum)
 

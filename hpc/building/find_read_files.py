@@ -8,6 +8,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.code_copy.data_checksums import MAX_NAMED_FILES, evenly_spaced, may_be_data
+from structlearn.hpc.code_copy.overlay.files import is_hidden, is_installed
+from structlearn.hpc.code_copy.overlay.journal import Journal
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern, is_shard
 from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.data_files.token_side_files import read_stated_type
@@ -17,7 +20,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, ImageFiles, MnistM, TokenFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data import DataSet
-from structlearn.hpc.run_folder import is_in_sweep_job
+from structlearn.hpc.run_folder import CODE_READS_LOG, is_in_sweep_job
 
 _ROOT_KEY: Final = "data.root"
 _watchers: Final[list[set[str]]] = []
@@ -108,6 +111,15 @@ def watching_custom_data(config: Config) -> Iterator[set[str]]:
         yield opened
     finally:
         _watchers.pop()
+    _note_opened_data(Path(config.run_dir), opened)
+
+
+def _note_opened_data(run_dir: Path, opened: Collection[str]) -> None:
+    """Tell the attempt's journal which data a function has read, so that the record gets their checksums."""
+    names = sorted(os.path.relpath(file) for file in opened if may_be_data(file) and not is_installed(file))
+    journal = Journal(str(run_dir / CODE_READS_LOG))
+    for name in evenly_spaced([name for name in names if not is_hidden(name)], MAX_NAMED_FILES):
+        journal.add_once("opened", file=name)
 
 
 @cache

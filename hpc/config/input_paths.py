@@ -13,6 +13,8 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import INPUTS_FILE, MANIFEST_FILE, complete_checkpoints
 
+VARIANT_MODEL_PREFIX: Final = "variant:"
+"""Begins the name that a sweep gives to the model of another variant's run, in place of its original path."""
 _CUSTOM_WEIGHTS: Final = "model.options.weights"
 _PATH_KEY: Final = re.compile(r"model\.(options\.)?weights|regularizers\.\d+\.teacher|sparsity\.file|exchange\.matrix")
 
@@ -25,6 +27,13 @@ def input_paths(config: Config) -> dict[str, str]:
     converted = {key: asdict(section) for key, section in sections.items() if section is not None}
     values = flatten_keys(converted, into_lists=True)
     return {key: value for key, value in values.items() if isinstance(value, str) and _PATH_KEY.fullmatch(key)}
+
+
+def user_input_paths(config: Config) -> list[str]:
+    """Return the paths that the user has given, without the models of other variants, which their sweep follows."""
+    originals = dict(config.original_paths)
+    paths = input_paths(config).values()
+    return [path for path in paths if not originals.get(path, path).startswith(VARIANT_MODEL_PREFIX)]
 
 
 def with_original_paths(config: Config) -> Config:

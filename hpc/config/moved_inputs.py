@@ -5,13 +5,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
 
-from structlearn.hpc.config.input_paths import input_checksum, input_paths, load_input_checksums
+from structlearn.hpc.config.input_paths import VARIANT_MODEL_PREFIX, input_checksum, input_paths, load_input_checksums
 from structlearn.hpc.config.run_config import Config
-
-VARIANT_MODEL_PREFIX: Final = "variant:"
-"""Begins the name that a sweep gives to the model of another variant's run, in place of its original path."""
 
 
 def follow_moved_inputs(config: Config, find_original: Callable[[str], str]) -> Config:

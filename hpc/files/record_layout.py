@@ -120,9 +120,21 @@ ATTRIBUTES: Final = {
         "and under `files` the name and checksum of its module and of your modules that this imports, as of the last "
         "start. Scripts and older records lack it.",
     ),
-    "code_checksum": Field(str, "12 hexadecimal digits: a hash of `code_files`. Older records lack these four."),
+    "code_checksum": Field(
+        str, "12 hexadecimal digits: a hash of `code_files` and `data_files`. Older records lack it."
+    ),
     "code_files": Field(
         str, "JSON: for each file of your own code, its checksums. It has several if the run resumed after an edit."
+    ),
+    "data_files": Field(
+        str,
+        "JSON: like `code_files`, for the run's data files and the weights that it has started from. A checksum of "
+        "large data covers a part of them. Older records lack it.",
+    ),
+    "samples_checksum": Field(
+        str,
+        "`KIND:CHECKSUM` of all samples before the split: of the files of images, or of the inputs that a data "
+        "function returns. Other records lack it.",
     ),
     "git_commit": Field(str, "The commit of your project, as of the submission or the last start; empty without git."),
     "git_dirty": Field(int, "1 if the project had uncommitted changes, or code that git does not track; else 0."),

@@ -79,7 +79,7 @@ class Components:
     used_values: UsedValues
     """What the run has chosen where its file left that open."""
     recorded_splits: dict[str, str]
-    """The record's attributes `split_sizes` and `scored_samples`."""
+    """The record's attributes on the samples, such as `split_sizes` and `scored_samples`."""
     metrics: MetricSet = field(default_factory=MetricSet)
     rung: int = 0
     """Number of epochs after which this attempt pauses, in a sweep with successive halving; 0: no pause."""

@@ -91,7 +91,11 @@ class Supervisor:
             self._rung = 0
         last_status = read_status(run_dir)
         self._has_listened = bool(last_status.get("resumes"))
-        ScriptCode(run_dir, self._launch).begin()
+        self._refusal: RunError | None = None
+        try:
+            ScriptCode(run_dir, self._launch).begin()
+        except RunError as error:  # it becomes the attempt's outcome
+            self._refusal = error
         clear_exits(run_dir)
         self._log = ScriptLog(run_dir)
         self._complete_last_attempt(last_status)
@@ -134,6 +138,8 @@ class Supervisor:
             return self._finish(outcome)
 
     def _run_script(self, launcher: Sequence[str], *, as_rank: bool) -> Outcome:
+        if self._refusal:
+            raise self._refusal
         with reserve_master_address(self._layout.nodes) as address:
             variables = self._variables | (address if as_rank else {})
             code = self._run_launcher(launcher, os.environ | variables)

@@ -109,6 +109,7 @@ def test_a_run_is_described_and_the_code_reads_it(train, cold, environment, tmp_
             "series",
             "custom_methods",
             "score_code",
+            "samples_checksum",
             "flops_positions",
             "has_user_root",
             "shared_beginning",

@@ -11,6 +11,7 @@
 | `copy` | `file` | Python has read the copy |
 | `inline` | `file` | a shell was given the copy's text |
 | `disk` | `file`, `hash`, `changed`, `module` | Python has read the original |
+| `opened` | `file` | a data function has read the file |
 | `data` | `suffix` | it has read so many files of this kind that it notes no more |
 | `write` | `file` | the run has written, renamed or removed a file or a folder |
 | `update` | `file` | it has opened the file to read and write |

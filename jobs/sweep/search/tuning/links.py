@@ -8,9 +8,8 @@ from typing import Any, NamedTuple
 
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import hash_identity, run_identity
-from structlearn.hpc.config.input_paths import input_paths, replace_input_path
+from structlearn.hpc.config.input_paths import VARIANT_MODEL_PREFIX, input_paths, replace_input_path
 from structlearn.hpc.config.loading import config_to_yaml
-from structlearn.hpc.config.moved_inputs import VARIANT_MODEL_PREFIX
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
