@@ -159,8 +159,9 @@ class Records:
         rates: One row for each run, layer and unit of Alrao: its rate at the start, before any cut. Unless
             `optimizer.clip_units` is null, a rate is an upper limit.
         sources: One row per run: file, size, hash and the versions it was written with. `devices`, `used_values`,
-            `split_sizes`, `scored_samples` and `score_code` are the record's attributes, as JSON; they are empty if
-            it lacks them. `axis` is what the run's curves are drawn against: `tokens`, `steps` or `epochs`.
+            `split_sizes`, `scored_samples`, `score_code`, `data_files` and `samples_checksum` are the record's
+            attributes; they are empty if it lacks them.
+            `axis` is what the run's curves are drawn against: `tokens`, `steps` or `epochs`.
             `command_seconds` is the time of a script's whole command; NaN if that was not recorded.
         problems: The errors of records that could not be read.
         sparsity: One row for each run, level and layer of a sparse run: the level's first epoch, the layer's weights,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.analysis.records.reader import parse_code_files
 from structlearn.analysis.records.record_schema import CODE_FILES, LOGGED, MONITOR, MONITOR_ANSWER
-from structlearn.arguments.code_versions import list_files, mixed_files
+from structlearn.arguments.code_versions import HarmlessEdits, list_files, mixed_files
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -62,12 +62,14 @@ def _text(value: object) -> str:
     return value if isinstance(value, str) else ""
 
 
-def find_mixed_cells(runs: "pd.DataFrame", cells: "Sequence[TunedCell]") -> dict[str, list[str]]:
+def find_mixed_cells(
+    runs: "pd.DataFrame", cells: "Sequence[TunedCell]", harmless: HarmlessEdits
+) -> dict[str, list[str]]:
     """Return the labels of the cells whose trials and final runs differ in their rule or code, by what differs.
 
     A difference among the final runs alone is left to the notes on the table's own runs.
     """
-    if not cells or not (find_mixed_rules(runs) or _find_mixed_files(runs)):
+    if not cells or not (find_mixed_rules(runs) or _find_mixed_files(runs, harmless)):
         return {}
     positions = {run: position for position, run in enumerate(runs["run"])}
     found: dict[str, list[str]] = {}
@@ -82,15 +84,15 @@ def find_mixed_cells(runs: "pd.DataFrame", cells: "Sequence[TunedCell]") -> dict
             chosen_by = [rule for rule, names in rules.items() if trials["run"].isin(names).any()]
             text = f"Winners chosen under another rule ({' and '.join(chosen_by)})"
             found.setdefault(text, []).append(cell.label)
-        if files := _find_mixed_files(trials):
+        if files := _find_mixed_files(trials, harmless):
             text = f"Trials that trained with different versions of the code in {list_files(files)}"
             found.setdefault(text, []).append(cell.label)
-        elif files := _find_mixed_files(both) - _find_mixed_files(finals):
+        elif files := _find_mixed_files(both, harmless) - _find_mixed_files(finals, harmless):
             text = f"Winners chosen with another version of the code in {list_files(files)} than their final runs have"
             found.setdefault(text, []).append(cell.label)
     return found
 
 
-def _find_mixed_files(runs: "pd.DataFrame") -> set[str]:
+def _find_mixed_files(runs: "pd.DataFrame", harmless: HarmlessEdits) -> set[str]:
     texts = runs[CODE_FILES].dropna().unique() if CODE_FILES in runs else ()
-    return mixed_files(parse_code_files(text) or {} for text in texts if text)
+    return mixed_files(harmless.merge(parse_code_files(text) or {}) for text in texts if text)

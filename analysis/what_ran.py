@@ -215,15 +215,18 @@ def find_irregular_runs(records: Records, runs: pd.DataFrame) -> list[tuple[str,
     is_edit = changes["key"].astype(str).str.startswith("code of ")
     edits, changes = changes[is_edit], changes[~is_edit]
     texts = _column(runs, CODE_FILES)
-    codes = {text: parse_code_files(text) or {} for text in texts.dropna().unique()}
+    recorded = {text: parse_code_files(text) or {} for text in texts.dropna().unique()}
+    codes = {text: records.study.harmless.merge(files) for text, files in recorded.items()}
     mixed = mixed_files({file: checksums[-1:] for file, checksums in files.items()} for files in codes.values())
     has_mixed_file = texts.isin([text for text, files in codes.items() if mixed & files.keys()])
     has_two_versions = texts.isin([text for text, files in codes.items() if mixed_files([files])])
+    is_declared = texts.isin([text for text, files in recorded.items() if mixed_files([files])]) & ~has_two_versions
+    was_edited = has_two_versions | (runs["run"].isin(edits["run"]) & ~is_declared)
     two_codes = "The runs trained with different versions of the code."
     two_rules = "The runs' results were selected by different rules."
     found = [
         (f"trained with different versions of the code in {list_files(mixed)}", two_codes, has_mixed_file),
-        ("resumed after their code had changed", two_codes, has_two_versions | runs["run"].isin(edits["run"])),
+        ("resumed after their code had changed", two_codes, was_edited),
         ("failed to learn, and are in the means", "The means include runs that failed to learn.",
          (runs["failed"] != "") & runs["averaged"]),
         ("resumed with other settings, and are shown with the last ones",

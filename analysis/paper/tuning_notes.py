@@ -45,7 +45,7 @@ def describe_tuning(loaded: Records, cells: Sequence[TunedCell], names: SettingL
     """Return a note for each way in which the searches of some cells are incomplete or doubtful, and the remedies."""
     searches = name_searches(loaded, cells, names)
     notes = [*_describe_proxies(loaded, searches, names), *_describe_open_cells(searches, names)]
-    for text, labels in find_mixed_cells(loaded.runs, searches).items():
+    for text, labels in find_mixed_cells(loaded.runs, searches, loaded.study.harmless).items():
         doubt = "The trials and the final runs did not all have the same code and selection rule."
         notes.append(Note.caveat(_list_cells(text, labels), doubt))
     diverged = [

@@ -74,6 +74,10 @@ MONITOR_ANSWER: Final = "monitor_answer"
 """The attribute that says which value of a script's monitor is its result: best, last, or empty for the default."""
 CODE_FILES: Final = "code_files"
 """The attribute with the user's files that have trained a run, as JSON: the checksums of each, oldest first."""
+DATA_FILES: Final = "data_files"
+"""The same for its data."""
+SAMPLES_CHECKSUM: Final = "samples_checksum"
+"""The attribute with `KIND:CHECKSUM` of all samples before the split."""
 CODE_ATTRIBUTES: Final[dict[str, int | str]] = {"code_checksum": "", CODE_FILES: "", "git_commit": "", "git_dirty": 0}
 """They are also columns of `Records.runs`, if any record has them."""
 DEVICES: Final = "devices"
@@ -90,7 +94,16 @@ SHARED_BEGINNING: Final = "shared_beginning"
 """The attribute with the shorter `run` from whose checkpoint a run has begun, and the `costs` until then, as JSON."""
 FLOPS_POSITIONS: Final = "flops_positions"
 """The attribute with the length of the sample whose `flops` were counted, if samples can differ in their length."""
-SOURCE_ATTRIBUTES: Final = (DEVICES, USED_VALUES, SPLIT_SIZES, SCORED_SAMPLES, SCORE_CODE, SHARED_BEGINNING)
+SOURCE_ATTRIBUTES: Final = (
+    DEVICES,
+    USED_VALUES,
+    SPLIT_SIZES,
+    SCORED_SAMPLES,
+    SCORE_CODE,
+    SHARED_BEGINNING,
+    DATA_FILES,
+    SAMPLES_CHECKSUM,
+)
 """They are also columns of `Records.sources`."""
 AXIS: Final = "axis"
 """The attribute with the unit of a run's length: tokens, steps or epochs. `run_axis.py` reads it."""

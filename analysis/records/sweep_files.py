@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from structlearn.arguments.code_versions import HARMLESS_FILE, HarmlessEdits
 from structlearn.arguments.ladder_file import LADDER_FILE, Ladder
 from structlearn.arguments.stored_json import from_json
 from structlearn.arguments.tuning_file import TUNING_FILE, StoredCell
@@ -174,6 +175,7 @@ class Study:
     `missing_rows` has the rows of each run of `Records.missing` that a sweep lists. `trial_seconds` has the
     training time of the trials' runs as their sweeps remember it, also if their records are gone. `ladders` has
     the sizes and lengths of each sweep that has recorded them, by what the names of its runs begin with.
+    `harmless` has the edits that ``submit --harmless`` has declared.
     """
 
     cells: list[TunedCell] = field(default_factory=list)
@@ -183,6 +185,7 @@ class Study:
     missing_rows: dict[str, list[ListedRow]] = field(default_factory=dict)
     trial_seconds: dict[str, float] = field(default_factory=dict)
     ladders: dict[str, Ladder] = field(default_factory=dict)
+    harmless: HarmlessEdits = field(default_factory=HarmlessEdits)
 
     def extended_cells(self, cell: TunedCell) -> list[TunedCell]:
         """Return the cells of the variant that a cell extends, and of those that this one extends in turn."""
@@ -225,6 +228,8 @@ def parse_study(
                     for score in tuning.scores:
                         if score.seconds is not None:
                             study.trial_seconds[prefix + score.run] = float(score.seconds)
+                elif name == HARMLESS_FILE:
+                    study.harmless.read(content)
                 elif name == LADDER_FILE:
                     stored = from_json(Ladder, json.loads(content))
                     study.ladders[prefix] = Ladder(*(list(map(one_line, keys)) for keys in stored))
