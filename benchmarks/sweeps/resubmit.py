@@ -26,6 +26,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files.record_file import RecordContents
 from structlearn.jobs.sweep.file.defaults import save_defaults_version
 from structlearn.jobs.sweep.file.expansion import load_sweep_source
+from structlearn.jobs.sweep.planning.edits import Edits
 from structlearn.jobs.sweep.planning.outdated_runs import CodeReview
 from structlearn.jobs.sweep.planning.proposal import Proposal
 from structlearn.jobs.sweep.planning.revision import Revision
@@ -65,7 +66,8 @@ def finish_study(file: Path, points: int) -> int:
     while True:
         with contextlib.redirect_stderr(io.StringIO()):
             proposal = Proposal(source, file, (), site)
-            code = CodeReview(proposal.file.folder, source.kind, (), source.file.code, copy=False, retrain=False)
+            edits = Edits(proposal.file.folder, proposal.samples, declare=False)
+            code = CodeReview(proposal.file.folder, source.kind, (), source.file.code, edits, copy=False, retrain=False)
             revision = Revision(proposal, code, {}, ())
         missing = {run.id for run in revision.missing}
         if not missing:

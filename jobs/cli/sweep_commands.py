@@ -21,7 +21,11 @@ def submit(
         bool, typer.Option("--rehearse", help="Only try each kind of run briefly, and estimate the sweep's cost.")
     ] = False,
     outdated: Annotated[
-        bool, typer.Option("--outdated", help="Also train the runs again whose own code has changed.")
+        bool, typer.Option("--outdated", help="Also train the runs again whose own code or data have changed.")
+    ] = False,
+    harmless: Annotated[
+        bool,
+        typer.Option("--harmless", help="Declare that the edits so far change no result, so that the old runs count."),
     ] = False,
     only: Annotated[
         list[str] | None,
@@ -43,7 +47,8 @@ def submit(
     """Submit the missing runs of a sweep. Any key of the file can be given as --KEY.SUBKEY VALUE.
 
     Resubmitting a sweep starts only the missing runs; a finished run is trained again only with --outdated, which
-    keeps its old result in sweep/outdated. Runs use a copy of your code as it is now, which --dry-run lists.
+    keeps its old result in sweep/outdated. After an edit of its code or data, new runs join it only with --harmless.
+    Runs use a copy of your code as it is now, which --dry-run lists.
     """
     from structlearn.hpc.config.loading import load_raw_values
     from structlearn.jobs.commands.submit import submit_sweep
@@ -51,6 +56,9 @@ def submit(
 
     if rehearse and outdated:
         raise UsageError("--rehearse tries every kind of run, and changes no result; leave --outdated out", context)
+    if harmless and (outdated or rehearse):
+        other = "--outdated" if outdated else "--rehearse"
+        raise UsageError(f"--harmless keeps the results from before an edit; give it without {other}", context)
     if rehearse and only:
         raise UsageError("--rehearse tries every kind of run; leave --only out", context)
     if cluster is None:
@@ -77,6 +85,7 @@ def submit(
             dry_run=dry_run,
             as_json=as_json,
             outdated=outdated,
+            harmless=harmless,
             copy_code=not no_code_copy,
             only=only or (),
         )

@@ -11,6 +11,7 @@ from typing import Final, TextIO
 from rich.console import Console, Group
 from rich.text import Text
 
+from structlearn.arguments.code_versions import HarmlessEdits
 from structlearn.hpc.runtime.console import SafeOutput, print_line, printable
 from structlearn.jobs.clusters.run_watcher import RunWatcher, Snapshot, is_run_folder, open_watcher
 from structlearn.jobs.commands.status_disk import find_lack_of_room, format_disk_table, measure_folder
@@ -28,6 +29,7 @@ from structlearn.jobs.commands.status_summary import (
 )
 from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, runs_table
 from structlearn.jobs.commands.status_tuning import render_study
+from structlearn.jobs.sweep.planning.edits import read_harmless_edits
 from structlearn.jobs.sweep.planning.outdated_runs import describe_mixed_code
 from structlearn.jobs.sweep.state.disk_room import probe_room
 from structlearn.jobs.sweep.state.run_states import count_states
@@ -88,7 +90,9 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
 
 def _mixed_code(path: Path, watcher: RunWatcher, snapshot: Snapshot) -> dict[str, str]:
     states = [state for state in snapshot.states if not state.obsolete]
-    return describe_mixed_code(states, watcher.sweep.run_dir if watcher.sweep else lambda _: path)
+    if watcher.sweep is None:
+        return describe_mixed_code(states, lambda _: path, HarmlessEdits())
+    return describe_mixed_code(states, watcher.sweep.run_dir, read_harmless_edits(watcher.sweep))
 
 
 def _open_console(out: TextIO) -> Console:

@@ -29,6 +29,7 @@ from structlearn.jobs.commands.submit_summary import preview_lines, print_summar
 from structlearn.jobs.sweep.file.expansion import ExpandedSweep, SweepSource, load_sweep_source
 from structlearn.jobs.sweep.file.run_kind import Run
 from structlearn.jobs.sweep.file.run_labels import label_on_proxy
+from structlearn.jobs.sweep.planning.edits import Edits
 from structlearn.jobs.sweep.planning.moves import follow_move
 from structlearn.jobs.sweep.planning.outdated_runs import CodeReview
 from structlearn.jobs.sweep.planning.proposal import Proposal
@@ -48,13 +49,14 @@ def submit_sweep(
     dry_run: bool,
     as_json: bool,
     outdated: bool = False,
+    harmless: bool = False,
     copy_code: bool = True,
     only: Sequence[str] = (),
 ) -> int:
     """Submit the runs that are new, stopped or lost, or `outdated`. Failed runs wait for ``retry --failed``.
 
     Raises:
-        ConfigError: the sweep file is invalid.
+        ConfigError: the sweep file is invalid, or new runs would join outdated ones, and the edit is not `harmless`.
         RunError: the cluster rejects the jobs. Jobs that it accepted earlier are recorded.
     """
     source = load_sweep_source(path, overrides, defer_inputs=bool(only))
@@ -80,7 +82,8 @@ def submit_sweep(
     check_custom_code(expanded.runs, only_new=not outdated, may_refuse=not file.may_skip_sample)
     names = {name for run in (*file.whole.runs, *expanded.runs) for name in run.code_names()}
     names.update(names_in_values(source.sections.get("sweep")))
-    code = CodeReview(folder, expanded.kind, names, source.file.code, copy=copy_code, retrain=outdated)
+    edits = Edits(folder, expanded.runs, declare=harmless)
+    code = CodeReview(folder, expanded.kind, names, source.file.code, edits, copy=copy_code, retrain=outdated)
     if dry_run:
         revision = Revision(proposal, code, *query_schedulers(folder))
         _print_preview(file, revision, code, cluster, launches, as_json=as_json)

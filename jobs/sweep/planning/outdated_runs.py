@@ -1,4 +1,4 @@
-"""The runs whose own code has changed: what ``submit`` and ``status`` say of them, and what ``--outdated`` does."""
+"""The runs whose code or data have changed: what ``submit`` and ``status`` say of them, and ``--outdated``."""
 
 import json
 import os
@@ -10,18 +10,19 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from structlearn.arguments.code_versions import list_files, mixed_files
+from structlearn.arguments.code_versions import HarmlessEdits, list_files, mixed_files
 from structlearn.hpc.code_copy.checksums import file_checksum
 from structlearn.hpc.code_copy.current_code import CurrentCode
 from structlearn.hpc.code_copy.run_code import RunCode
 from structlearn.hpc.code_copy.snapshot import LATEST, CodeStore
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import VARIANT_FILE
-from structlearn.hpc.run_warnings import save_warnings
 from structlearn.hpc.runtime.console import format_count, print_notice
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.code_section import Code
 from structlearn.jobs.sweep.file.run_kind import Run, RunKind, Variant
+from structlearn.jobs.sweep.planning.edits import Edits
 from structlearn.jobs.sweep.state.restarts import OUTDATED_DIR
 from structlearn.jobs.sweep.state.run_states import RunStatus
 from structlearn.jobs.sweep.state.submitted_code import describe_copy, store_code, takes_current_code
@@ -30,13 +31,14 @@ from structlearn.migrations.sweep_code_json import read_named_checksums
 
 
 class CodeReview:
-    """Compares the runs of a submission with the code as it is now. Only :meth:`apply` writes.
+    """Compares the runs of a submission with the code and the data as they are now. Only :meth:`apply` writes.
 
     Args:
         folder: the sweep's folder.
         kind: the kind of the runs.
         names: the names of the code that the sweep's file may need, also for runs that jobs create later.
         rules: the file's section `code`.
+        edits: tells which versions of a file differ.
         copy: whether to copy the code.
         retrain: whether outdated runs start over.
 
@@ -50,16 +52,27 @@ class CodeReview:
     """
 
     def __init__(
-        self, folder: SweepFolder, kind: RunKind[Any], names: Iterable[str], rules: Code, *, copy: bool, retrain: bool
+        self,
+        folder: SweepFolder,
+        kind: RunKind[Any],
+        names: Iterable[str],
+        rules: Code,
+        edits: Edits,
+        *,
+        copy: bool,
+        retrain: bool,
     ) -> None:
-        self._folder, self._kind, self.retrain = folder, kind, retrain
+        self._folder, self._kind, self._edits, self.retrain = folder, kind, edits, retrain
         self.current = CurrentCode(names, Path.cwd(), copy=copy, include=rules.include, exclude=rules.exclude)
         self._store = CodeStore(folder.path)
         self._outputs = self._store.outputs(Path.cwd())
         self._checksum, self._load = cache(self._present_checksum), cache(self._store.load)
         self._named_checksums = read_named_checksums(folder.metadata)
         self._changed_names: dict[tuple[str, ...], set[str]] = {}
-        self._unrecorded: dict[str, set[str]] = {}
+        self._trained: dict[str, set[str]] = {}
+        self._active: dict[str, set[str]] = {}
+        self._outdated_variants: set[str] = set()
+        self._added: set[str] = set()
         self._receivers = [LATEST]
         self._variants: set[str] = set()
         self._with_jobs: set[str] = set()
@@ -73,7 +86,7 @@ class CodeReview:
         return {state.id for state in states if edits.get(state.code_checksum) and not _has_job(state)}
 
     def is_outdated(self, run: str) -> bool:
-        """Return whether ``--outdated`` is given, and a run has trained with other code."""
+        """Return whether ``--outdated`` is given, and a run has trained with other code or data."""
         return self.retrain and bool(self._changed_since_training(run))
 
     def retire(self, runs: Iterable[PlannedRun], variants: Collection[str]) -> set[str]:
@@ -87,18 +100,19 @@ class CodeReview:
     def review(
         self, runs: Sequence[Run | PlannedRun], states: Sequence[RunStatus], variants: Iterable[str]
     ) -> list[RunStatus]:
-        """Say which runs have other code, and return their states, in which those that start over are new.
+        """Find the runs that have other code or data, and return their states, in which those that start over are new.
 
         `variants` are those of the submission, also if they have no run yet. A finished run may be given by its entry.
         """
         index, edits = self._store.index(), self._edits_by_checksum(states)
-        trained: dict[str, set[str]] = {}
-        active: dict[str, set[str]] = {}
+        trained, active = self._trained, self._active
         for run, state in zip(runs, states, strict=True):
             changed = self._find_changed(run, state, index, edits)
             is_waiting = state.kind == "pending" and not state.starts
             # While a study or a search has jobs, even the runs that this submission adds are pending.
             is_added = is_waiting and not state.job and run.id not in index
+            if is_added:
+                self._added.add(run.id)
             if takes_current_code(state) or is_added or (self.retrain and is_waiting):
                 self._receivers.append(run.id)
             if not changed or (self.retrain and is_waiting):
@@ -107,12 +121,40 @@ class CodeReview:
                 active[run.id] = changed
             elif _has_trained(state) or (self.retrain and state.starts):
                 trained[run.id] = changed
-        self._report(trained, active, {run.variant.name for run in runs if run.variant and run.id in trained})
+        self._outdated_variants = {run.variant.name for run in runs if run.variant and run.id in trained}
         if not self.retrain:
             return list(states)
         self.restarted = list(trained)
         self._variants = set(variants)
         return [RunStatus(state.id, state.label, "new") if state.id in trained else state for state in states]
+
+    def check_new_runs(self, missing: Collection[str], neighbors: Sequence[RunStatus], *, more_follow: bool) -> None:
+        """After :meth:`review`, say which runs are outdated, and refuse to let new ones join them.
+
+        Args:
+            missing: the runs that are to get a job.
+            neighbors: the runs that the submission leaves as they are, although they share a mean or a search with its.
+            more_follow: whether jobs will create further runs.
+
+        Raises:
+            ConfigError: some runs are outdated, and neither train again nor have only harmless edits.
+        """
+        edits = {} if self.retrain else self._edits_by_checksum(neighbors)
+        beside = {state.id: edits[state.code_checksum] for state in neighbors if edits.get(state.code_checksum)}
+        outdated = self._trained | self._active | beside
+        if outdated and not self.retrain:
+            if more_follow or self._added or not set(self._receivers).isdisjoint(missing):
+                raise ConfigError(
+                    f"{self._describe(outdated)} since the submission of {format_count(len(outdated), 'run')}, so "
+                    f"new results would mix with outdated ones. Give --outdated to train these again"
+                    f"{', without --only' if beside else ''}, or --harmless if the change does not affect their results"
+                )
+            self._receivers.remove(LATEST)  # a search that goes on must keep its code
+        self._edits.report()
+        self._report(self._trained, self._active, self._outdated_variants)
+
+    def _describe(self, runs: Mapping[str, set[str]]) -> str:
+        return self._edits.describe(set().union(*runs.values()))
 
     def _find_changed(
         self, run: Run | PlannedRun, state: RunStatus, index: Mapping[str, str], edits: Mapping[str, set[str]]
@@ -129,13 +171,10 @@ class CodeReview:
 
     def apply(self) -> None:
         """Store the code for the runs that get it, and set results aside. The caller must hold the sweep's lock."""
+        self._edits.save()
         store_code(self.current, self._folder, [*self._receivers, *self.restarted])
-        if self.current.contents and (len(self._receivers) > 1 or self.restarted):
+        if self.current.contents and (set(self._receivers) - {LATEST} or self.restarted):
             print_notice(f"copied {describe_copy(self.current)}")
-        if len(self._receivers) > 1:  # these records have no checksum by which a report could tell them from new ones
-            for run, files in self._unrecorded.items():
-                warning = f"the code of {list_files(files)} has changed since this run began"
-                save_warnings(self._folder.run_dir(run), [warning], "run")
         replaced = list(self._outdated_replaced_runs()) if self.retrain else []
         if not self.restarted and not replaced:
             return
@@ -179,20 +218,20 @@ class CodeReview:
                 "; add --only variant=NAME to keep the variants that do not use the change" if len(variants) > 1 else ""
             )
             print_notice(
-                f"{_describe_change(trained)} since it trained {format_count(len(trained), 'run')}; {advice}{choice}"
+                f"{self._describe(trained)} since the training of {format_count(len(trained), 'run')}; {advice}{choice}"
             )
         if active:
             print_notice(
-                f"{_describe_change(active)} since it was submitted for "
-                f"{format_count(len(active), 'queued or running run')}; to train these with the new code, cancel "
+                f"{self._describe(active)} since the submission of "
+                f"{format_count(len(active), 'queued or running run')}; to train these on the new version, cancel "
                 f"them or let them end, and then submit --outdated"
             )
         if self.retrain and not trained and not active:
-            print_notice("--outdated: no run of this file is known to have trained with other code")
+            print_notice("--outdated: no run of this file is known to have trained with other code or data")
 
     def _edits_by_checksum(self, states: Sequence[RunStatus]) -> dict[str, set[str]]:
         codes = read_run_codes(states, self._folder.run_dir)
-        return {checksum: self._changed_files(code.root, code.files) for checksum, code in codes.items()}
+        return {checksum: self._changed_in(code) for checksum, code in codes.items()}
 
     def _present_checksum(self, root: str, file: str) -> str:
         """Return a file's checksum. The project may have been moved, or be submitted from another directory."""
@@ -200,11 +239,18 @@ class CodeReview:
         return known or file_checksum(Path(file) if Path(file).exists() else Path(os.path.normpath(Path(root, file))))
 
     def _changed_files(self, root: str, files: Mapping[str, Sequence[str]]) -> set[str]:
-        return {file for file in files.keys() - self._outputs if set(files[file]) != {self._checksum(root, file)}}
+        inputs = files.keys() - self._outputs
+        return {file for file in inputs if self._edits.has_changed(file, files[file], self._checksum(root, file))}
+
+    def _changed_in(self, code: RunCode) -> set[str]:
+        """Data that were touched while the run waited are also among its files, without a checksum."""
+        data = {os.path.relpath(path, code.root) for paths in code.data_paths.values() for path in paths}
+        files = {file: code.files[file] for file in code.files.keys() - code.data.keys() - data}
+        return self._changed_files(code.root, files) | (self._edits.changed_data(code) - self._outputs)
 
     def _changed_since_training(self, run: str) -> set[str]:
         code = RunCode.read(self._folder.run_dir(run))
-        return set() if code is None else self._changed_files(code.root, code.files)
+        return set() if code is None else self._changed_in(code)
 
     def _changed_since_submit(self, run: Run, identifier: str) -> set[str]:
         snapshot = self._load(identifier)
@@ -222,9 +268,9 @@ class CodeReview:
             self._changed_names[names] = set()
             with suppress(OSError, ValueError):  # without checksums, no change can be seen
                 before, now = self._named_checksums, self._kind.source_checksums([run])
-                self._changed_names[names] = {name for name in now if before.get(name, now[name]) != now[name]}
-        if self._changed_names[names]:
-            self._unrecorded[run.id] = self._changed_names[names]
+                self._changed_names[names] = {
+                    name for name in now.keys() & before if self._edits.has_changed(name, [before[name]], now[name])
+                }
         return self._changed_names[names]
 
 
@@ -239,16 +285,19 @@ def read_run_codes(states: Iterable[RunStatus], run_dir: Callable[[str], Path]) 
     return codes
 
 
-def describe_mixed_code(states: Sequence[RunStatus], run_dir: Callable[[str], Path]) -> dict[str, str]:
+def describe_mixed_code(
+    states: Sequence[RunStatus], run_dir: Callable[[str], Path], harmless: HarmlessEdits
+) -> dict[str, str]:
     """Return a warning for each run that has trained with a file of which there are several versions, by its id."""
     trained = [state for state in states if _has_trained(state) and state.stage != "replaced"]
     codes = read_run_codes(trained, run_dir)
-    mixed = mixed_files(code.files for code in codes.values())
+    versions = {checksum: harmless.merge(code.files | code.data) for checksum, code in codes.items()}
+    mixed = mixed_files(versions.values())
     warnings = {}
-    for checksum, code in codes.items():
-        if within := mixed_files([code.files]):
+    for checksum, files in versions.items():
+        if within := mixed_files([files]):
             warnings[checksum] = f"warning: resumed after the code of {list_files(within)} had changed"
-        elif own := mixed & code.files.keys():
+        elif own := mixed & files.keys():
             warnings[checksum] = f"warning: code {checksum}; other runs have a different version of {list_files(own)}"
     return {state.id: warnings[state.code_checksum] for state in trained if state.code_checksum in warnings}
 
@@ -259,7 +308,3 @@ def _has_job(state: RunStatus) -> bool:
 
 def _has_trained(state: RunStatus) -> bool:
     return state.epoch > 0 or state.kind == "done"
-
-
-def _describe_change(runs: Mapping[str, set[str]]) -> str:
-    return f"the code of {list_files(set().union(*runs.values()))} has changed"

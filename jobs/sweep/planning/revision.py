@@ -47,7 +47,7 @@ class Revision:
         stopped: the obsolete runs that are cancelled.
 
     Raises:
-        ConfigError: the folder's state is damaged, or does not fit the file.
+        ConfigError: the folder's state is damaged, or does not fit the file; or new runs would join outdated ones.
     """
 
     def __init__(
@@ -97,6 +97,7 @@ class Revision:
         for search in self._searches:
             missing = search.claim(draft, missing, restarted)
         self.missing = [draft.listed[run] for run in missing]
+        code.check_new_runs(missing, self._find_neighbors(), more_follow=bool(self.runs_to_come()))
         for sentence in [
             *trainings.describe(runs),
             *describe_missing_metrics(folder, [*self.expanded.runs, *settled], trainings.reselected),
@@ -107,6 +108,15 @@ class Revision:
                 f"the record of {format_count(lost, 'finished run')} is missing or damaged. Submitting restores it "
                 f"from the last checkpoint, or else trains the run again"
             )
+
+    def _find_neighbors(self) -> list[RunStatus]:
+        """Return the states of the trained runs that ``--only`` leaves out of a setting that it selects."""
+        draft, selected = self._draft, {state.id for state in self.states}
+        if not self._file.is_partial:
+            return []
+        places = {_place_of(draft.listed[run]) for run in selected}
+        others = (run for run in draft.listed.values() if run.id not in selected and not run.obsolete)
+        return [draft.states[run.id] for run in others if _place_of(run) in places and run.id in draft.states]
 
     def _find_waiting(self) -> dict[str, RunStatus]:
         """Return the states of the runs that still wait for a shorter one with a job. They count as queued for that."""
@@ -261,6 +271,12 @@ class Revision:
 def _is_restarted(state: RunStatus) -> bool:
     """Return whether a submission lets a run train that has no job, or that was cancelled and has not stopped yet."""
     return state.is_idle or (state.kind == "running" and state.cancelled)
+
+
+def _place_of(run: PlannedRun) -> str:
+    """Return a text that is equal for the seeds of a setting."""
+    values = {key: value for key, value in (run.values or {}).items() if key != "seed"}
+    return repr((run.names, sorted(values.items())))
 
 
 def _is_replaced(run: PlannedRun) -> bool:

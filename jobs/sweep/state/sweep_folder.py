@@ -12,6 +12,7 @@
 | `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
 | `sweep/code/outputs.jsonl` | the files of your project that runs have written |
 | `sweep/outdated/TIME/ID/` | the folder of a run that has started over, for `submit --outdated` or for a model |
+| `sweep/harmless.json` | for each file, the groups of checksums that `submit --harmless` has declared one version |
 | `sweep/code.json` | from versions up to 0.2: a checksum of each custom module or script |
 | `sweep/evaluated.json` | the metrics that `evaluate` has added |
 | `sweep/halving.json` | the halving rule, and the runs' scores at its rungs |

@@ -38,6 +38,9 @@ _KEYS = (*CONFIGURED_KEYS.values(), "steps")
 _PHASES = ("data", "forward", "backward", "optimizer", "exchange", "evaluate", "checkpoint")
 _EXCHANGE = {"rank": 0, "sent": 0, "received": 0, "skipped": 0, "bytes_sent": 0, "mass": 1.0, "seconds_blocked": 0.0}
 
+MIXED_VERSIONS = "their results cannot be combined"
+"""`paper` says so of a cell that has runs from before and after an edit."""
+
 
 class Order(NamedTuple):
     """What a run's folder asks for. A script has neither rule nor metrics, as it logs the same under all.
@@ -212,8 +215,10 @@ def read_table(folder, *, as_paper=True):
         try:
             comparison = load_comparison(records)
             finished, cells = comparison.finished, comparison.cells
-        except OptionError:  # no final run
-            finished = runs[:0]
+        except OptionError as error:
+            if MIXED_VERSIONS in str(error):
+                return read_table(folder, as_paper=False)
+            finished = runs[:0]  # no final run
     else:
         runs = select_best_scores(records).runs
         finished = runs[runs["averaged"] & (runs["stage"] != "tuning")] if "stage" in runs else runs[runs["averaged"]]

@@ -212,6 +212,9 @@ class World:
         failed = {run for run in project.cancelled if read_status(project.folder / run).get("exit_code")}
         note_excuses(project)
         code, output = self.command("submit", FILE, "--cluster", "slurm", *flags)
+        if code and "--harmless" in output:  # each edit of the script changes its results
+            code, output = self.command("submit", FILE, "--cluster", "slurm", *flags, "--outdated")
+            plain = set()
         lacks_room = self.disk.is_full_at(project.folder) and NO_SPACE in output
         if code and "SubmitJobLimit" not in output and not lacks_room:
             self.fail("refused submission", output)

@@ -10,6 +10,9 @@ import pytest
 
 from structlearn import analysis
 from structlearn.analysis.grouping import group_runs
+from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.paper.notes import compose_caption
+from structlearn.analysis.report_options import OptionError
 from structlearn.analysis.what_ran import describe_irregular_runs, describe_warnings
 from structlearn.hpc.code_copy import project_files
 from structlearn.hpc.code_copy.activation import CURRENT_CODE_VARIABLE, using_trained_code
@@ -137,8 +140,13 @@ def test_versions_are_told_apart_until_the_outdated_runs_have_trained_again(caps
     assert mixed(capsys) == (0, 0)
     set_level(2)
     values = TRAINING | {"sweep": {"variants": variants, "seeds": 2}}
-    submit(values)
+    with pytest.raises(ConfigError, match=r"own_level\.py.*--outdated.*--harmless"):
+        submit(values)
+    assert losses() == [1, 7]
+    submit(values, outdated=True, only=["seed=1"])
     assert (losses(), mixed(capsys)) == ([1, 2, 7, 7], (2, 1))
+    with pytest.raises(OptionError, match=r"own_level\.py"):
+        load_comparison("runs", with_failed=True)
     before = contents()
     submit(values, outdated=True, dry_run=True)
     assert "to be submitted: 1 run" in capsys.readouterr().out
@@ -146,6 +154,55 @@ def test_versions_are_told_apart_until_the_outdated_runs_have_trained_again(caps
     submit(values, outdated=True)
     assert (losses(), losses("runs/sweep/outdated"), mixed(capsys)) == ([2, 2, 7, 7], [1], (0, 0))
     assert set(analysis.load("runs").runs["variant"]) == set(variants)
+
+
+def test_a_harmless_edit_is_recorded_and_holds_until_the_next_one(capsys):
+    submit(TRAINING | {"sweep": {"seeds": 1}})
+    set_level("0 + 1")
+    before = contents()
+    submit(TRAINING | {"sweep": {"seeds": 2}}, harmless=True, dry_run=True)
+    assert contents() == before
+    submit(TRAINING | {"sweep": {"seeds": 2}}, harmless=True)
+    submit(TRAINING | {"sweep": {"seeds": 3}}, outdated=True)
+    assert (losses(), mixed(capsys), Path("runs/sweep/outdated").exists()) == ([1, 1, 1], (0, 0), False)
+    comparison = load_comparison("runs", with_failed=True)
+    assert list(comparison.seeds) == [3]
+    assert "declared harmless" in compose_caption(comparison.notes)
+    set_level(2)
+    with pytest.raises(ConfigError, match="3 runs"):
+        submit(TRAINING | {"sweep": {"seeds": 4}}, only=["seed=3"])
+
+
+def test_a_search_ranks_no_new_trial_against_outdated_ones():
+    def study(rates):
+        return TRAINING | {"sweep": {"seeds": 1, "variants": {"mine": {"tune": {"optimizer.lr": rates}}}}}
+
+    submit(study([0.1, 0.2]))
+    set_level(2)
+    assert submit(study([0.1, 0.2])) == 0
+    with pytest.raises(ConfigError, match=r"own_level\.py"):
+        submit(study([0.1, 0.2, 0.3]))
+    assert losses() == [1, 1, 1]
+
+
+@pytest.mark.parametrize("lost", ["*/own_level.py", "????????????.json"])
+def test_a_run_whose_copy_is_gone_does_not_train_an_edit(while_queued, lost):
+    def purge_after_first_run():
+        if list(Path("runs").glob("*/record.h5")):
+            set_level(2)
+            for file in Path("runs/sweep/code").glob(lost):
+                file.unlink()
+
+    while_queued(purge_after_first_run)
+    assert submit(TRAINING | {"sweep": {"seeds": 2}}) == 1
+    assert [(state.kind, "own_level.py" in state.error) for state in states()] == [("done", False), ("failed", True)]
+
+
+def test_a_script_whose_copy_is_gone_does_not_train_an_edit(while_queued):
+    Path("train.py").write_text("import own_level\nopen('seen', 'w').close()\n")
+    while_queued(lambda: (set_level(2), [file.unlink() for file in Path("runs/sweep/code").glob("*/own_level.py")]))
+    assert submit({"command": "python train.py"}) == 1
+    assert ("own_level.py" in states()[0].error, Path("seen").exists()) == (True, False)
 
 
 def test_a_computed_import_belongs_only_to_the_runs_that_make_it(while_queued):
@@ -230,7 +287,7 @@ def test_a_climb_that_starts_over_counts_and_keeps_all_its_old_results(capsys):
         capsys.readouterr()
         submit(values, outdated=True, dry_run=dry_run)
         notices = capsys.readouterr().err
-        assert f"trained {len(before)} runs" in notices
+        assert f"training of {len(before)} runs" in notices
         assert "this file" not in notices  # it has not changed
     (aside,) = Path("runs/sweep/outdated").iterdir()
     columns = ["variant", "stage", "valid_loss"]
@@ -271,8 +328,8 @@ def test_a_sweep_of_an_earlier_release_knows_its_outdated_runs():
     submit(TRAINING, outdated=True)
     assert not Path("runs/sweep/outdated").exists()
     Path("own_loss.py").write_text(LOSS.replace("+ LEVEL", "+ 5"))
-    submit(TRAINING | {"sweep": {"seeds": 2}})
-    assert ["own_loss" in "".join(state.warnings) for state in states()] == [True, False]
+    with pytest.raises(ConfigError, match="own_loss"):
+        submit(TRAINING | {"sweep": {"seeds": 2}})
     submit(TRAINING | {"sweep": {"seeds": 2}}, outdated=True)
     assert (losses(), losses("runs/sweep/outdated")) == ([5, 5], [1])
 
