@@ -3,6 +3,7 @@
 import json
 import os
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +43,10 @@ def load_frozen_config(run_dir: Path) -> Config | None:
     """Load the configuration frozen in a run folder, or else that of its complete record; None if there is neither."""
     config = _load_stored_config(run_dir / CONFIG_FILE)
     if config is None and (finished := read_finished_record(run_dir / RECORD_FILE)) is not None:
-        return _load_stored_config(run_dir / RECORD_FILE, finished.config)
+        config = _load_stored_config(run_dir / RECORD_FILE, finished.config)
+        whole = load_previous_config(run_dir, finished.status.get("run_id", ""))
+        if config is not None and whole is not None and has_secrets(config_to_dict(whole)):  # the record lacks these
+            return replace(whole, answer=config.answer, monitor=config.monitor)
     return config
 
 
@@ -196,6 +200,8 @@ def freeze_config(config: Config) -> Path:
         if (before := load_frozen_config(run_dir)) != config or not path_exists(run_dir / CONFIG_FILE):
             if has_secrets(config_to_dict(config)):
                 close_folder_to_others(run_dir)
+                # The record cannot stand in for a purged config.yaml.
+                write_atomically(run_dir / CHECKPOINTS_DIR / f"{compute_run_id(config)}.yaml", config_to_yaml(config))
             if (
                 before is not None
                 and is_resumable(run_dir)

@@ -13,8 +13,8 @@ import yaml
 from structlearn.analysis import load
 from structlearn.arguments.secrets import has_secrets, hide_in_source, stand_in, without_secrets
 from structlearn.hpc.code_copy.snapshot import CodeStore, Snapshot
-from structlearn.hpc.config.frozen_config import freeze_config
-from structlearn.hpc.config.identity import identity_differences
+from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
+from structlearn.hpc.config.identity import compute_run_id, identity_differences
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, config_to_yaml, validate_config
 from structlearn.hpc.files.record_file import COLUMNS, RecordContents
 from structlearn.hpc.locks.private_files import allowed_mode_of_copy
@@ -92,6 +92,15 @@ def test_a_record_has_stand_ins_that_still_identify_its_run(tmp_path):
     (line,) = identity_differences(*(config_with(tmp_path, hf_token=token) for token in (TOKEN, OTHER_TOKEN)))
     assert "made-up" not in line
     assert without_secrets(config_to_dict(recorded)) == config_to_dict(recorded)
+
+
+def test_a_run_that_has_lost_its_config_file_still_has_its_secret(tmp_path):
+    config = config_with(tmp_path, hf_token=TOKEN)
+    contents = contents_of(config)
+    contents.attributes["run_id"] = compute_run_id(config)
+    contents.write(freeze_config(config) / "record.h5")
+    (tmp_path / "config.yaml").unlink()
+    assert load_frozen_config(tmp_path) == config
 
 
 def test_old_runs_are_collected_without_secrets_and_stay_as_they_are(tmp_path):
