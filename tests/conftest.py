@@ -175,6 +175,15 @@ def scalar_kernels() -> Iterator[None]:
 
 
 @pytest.fixture
+def last_batch_only() -> Iterator[None]:
+    """See tests/support/recent_inputs.py."""
+    from tests.support import recent_inputs
+
+    with recent_inputs.last_batch_only():
+        yield
+
+
+@pytest.fixture
 def one_layout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Render a figure's pdf in the layout found for its png, for tests that do not compare the pdf's bytes."""
     from structlearn.analysis import style

@@ -15,23 +15,23 @@ In any other state an event does nothing, and so does each before the first step
 two events, ``weight_swap.py`` moves the tensors, and ``averaged_statistics.py`` fits the BatchNorms.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any, Final
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
-from structlearn.interfaces.averaging_optimizer import BATCH_NORM_SAMPLES
+from structlearn.interfaces.averaging_optimizer import BATCH_NORM_SAMPLES, OptimizerAverage
 from structlearn.interfaces.step_hook import StepHook
-from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.structure import Cut
+from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.fsdp_modules import reshard
 from structlearn.torch_utils.model_hooks import EagerHook, Handle
 from structlearn.torch_utils.shards import full_tensor, is_sharded
-from structlearn.training.user_loop.averaged_statistics import ReadCounter, fit_statistics
+from structlearn.training.user_loop.averaged_statistics import ReadCounter, fit_or_restore_statistics
 from structlearn.training.user_loop.model_uses import ModelUses, replaying
-from structlearn.training.user_loop.overwritten_weights import OverwrittenWeights
 from structlearn.training.user_loop.recent_inputs import BatchNormInputs
 from structlearn.training.user_loop.weight_swap import WeightSwap
 
@@ -60,14 +60,17 @@ class AveragedEvaluation(ModelUses, StepHook):
     loads_average = True
     can_move = True
 
-    def __init__(self, average: WeightAverage) -> None:
+    def __init__(self, average: OptimizerAverage) -> None:
         super().__init__(average.model)
         self._average, self._swap = average, WeightSwap(average, self._refit)
         self._state = _State.TRAINING
         self._subject: nn.Module | None = None
         """The model, or the part of it, that is being evaluated, saved or copied."""
         self.inputs, self._reads = BatchNormInputs(self._model, BATCH_NORM_SAMPLES), ReadCounter()
-        self.overwritten = OverwrittenWeights(self._model)
+        self._saved_statistics: dict[str, Tensor] = {}
+        """The BatchNorm statistics of the average in the state that was loaded, by name."""
+        self.writes = average.writes
+        self._settle_writes = torch.compiler.disable(self.writes.settle)  # a step may be compiled
         self.has_loaded_weights = False
         """Whether the user has loaded other weights since the last step, such as those of the best epoch."""
         self.attach()
@@ -93,7 +96,7 @@ class AveragedEvaluation(ModelUses, StepHook):
         """Give the model its training weights within the block, in any mode."""
         evaluated, was_requested = self.evaluated, self.is_average_requested
         self.restore()
-        with self.muted():
+        with self.muted(), self.writes.paused():
             yield
         if was_requested and self.is_active:
             self.request_average()
@@ -129,8 +132,6 @@ class AveragedEvaluation(ModelUses, StepHook):
             return
         if self._state is not _State.EVALUATING:
             self.restore()  # a read may have gone without fitted statistics
-            self.overwritten.check()
-            self.overwritten.forget()
             self._swap.load_average()
         self._enter(_State.EVALUATING, evaluated)
 
@@ -154,7 +155,6 @@ class AveragedEvaluation(ModelUses, StepHook):
     def _begin_read(self, state: _State, module: nn.Module) -> bool:
         if not (self._is_users_call() and self._average.steps and self._state is _State.TRAINING):
             return False
-        self.overwritten.check()
         is_routine = self._has_statistics and self._reads.count(self._average.steps)
         self._swap.load_average(refits=not is_routine)
         self._enter(state, module)
@@ -205,7 +205,23 @@ class AveragedEvaluation(ModelUses, StepHook):
         if self.has_loaded_weights and not any(full_tensor(lead).any() for lead in self._average.leads().values()):
             return  # they are their own average, and came with their statistics
         with replaying():
-            fit_statistics(model, self.inputs, self._average.frozen)
+            fit_or_restore_statistics(model, self.inputs, self._average.frozen, self._saved_statistics)
+
+    def _fitted_statistics(self) -> dict[str, Tensor]:
+        """Return the BatchNorm statistics of the average. This and the model's `state_dict` share one fit."""
+        if not (self._average.steps and self._has_statistics and self.inputs.has_calls):
+            return dict(self._saved_statistics)
+        with self.training_weights():
+            self._swap.load_average()
+            statistics = {
+                name: buffer.detach().clone()
+                for prefix, norm in tracking_batch_norms(self._model).items()
+                if prefix not in self._average.frozen
+                for name, buffer in norm.named_buffers(prefix, recurse=False)
+                if buffer is norm.running_mean or buffer is norm.running_var
+            }
+            self._swap.restore(keeps_edits=False)
+        return statistics
 
     def _after_failed_call(self, module: nn.Module) -> None:
         self.inputs.drop_failed_call(module)
@@ -215,18 +231,27 @@ class AveragedEvaluation(ModelUses, StepHook):
     def before_methods(self) -> None:
         """Give the model its training weights, and note in which modes the gradients were computed."""
         self.restore()
+        self._settle_writes()
         self.inputs.before_step()
         self._note_step()
         self.after_restart()
 
     def after_cut(self, cut: Cut) -> None:
-        """Discard the statistics in the old shapes."""
-        self.overwritten.forget()
+        """Discard the statistics in the old shapes. Saved ones are cut too, if no inputs have come to replace them."""
+        saved = {} if self._saved_statistics and self.inputs.has_calls else self._saved_statistics
+        self._saved_statistics = {
+            name: values if (kept := cut.kept_entries(name, 0)) is None else values[kept]
+            for name, values in saved.items()
+        }
         self._swap.forget()
+
+    def after_load(self, names: Collection[str], *, is_whole: bool) -> None:
+        """Discard the saved statistics if the model has other weights now."""
+        if is_whole:
+            self._saved_statistics = {}
 
     def after_restart(self) -> None:
         """Discard the statistics of the old weights."""
-        self.overwritten.forget()
         self.has_loaded_weights = False
         self._swap.forget()
 
@@ -236,8 +261,10 @@ class AveragedEvaluation(ModelUses, StepHook):
         self._fit_statistics(model)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the latest training inputs and reads, and whether the loop trains in evaluation mode."""
+        """Return the average's BatchNorm statistics, the latest reads, and whether the loop trains in eval mode."""
         state = self.inputs.state_dict()
+        if statistics := self._fitted_statistics():
+            state["statistics"] = statistics
         if self._trains_in_evaluation:
             state["trains_in_evaluation"] = True
         if self._reads.steps:
@@ -247,6 +274,7 @@ class AveragedEvaluation(ModelUses, StepHook):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
         self.inputs.load_state_dict(state)
+        self._saved_statistics = dict(state.get("statistics", {}))
         self._reads.steps = list(state.get("reads", ()))
         self._expect_steps(in_evaluation=bool(state.get("trains_in_evaluation")))
         self.after_restart()

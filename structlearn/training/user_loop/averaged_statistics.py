@@ -1,12 +1,12 @@
 """BatchNorm statistics for averaged weights: how they are fitted, and which reads of the model go without them."""
 
 import warnings
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any, Final
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from structlearn.interfaces.replicas import Replicas
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
@@ -16,6 +16,8 @@ from structlearn.training.notices import NOTICE, log_message
 from structlearn.training.user_loop.recent_inputs import InputRecorder
 
 ROUTINE_STEPS: Final = 8
+REPLACING_SAMPLES: Final = 256
+"""After a resume, this many new samples replace the saved statistics. Fewer would give noisy ones by themselves."""
 _UNFITTED: Final = "the BatchNorm statistics are those of the training weights, not of their average, because"
 
 
@@ -49,6 +51,25 @@ class ReadCounter:
                 "statistics; after model.eval() it always has statistics that are fitted to the averaged weights",
             )
         return is_routine
+
+
+@torch.no_grad()
+def fit_or_restore_statistics(
+    model: nn.Module, inputs: InputRecorder, frozen: Collection[str], saved: Mapping[str, Tensor]
+) -> None:
+    """Give a model BatchNorm statistics for its averaged weights.
+
+    A loaded state has no inputs, but the statistics that were fitted to them. These stand in for the samples that have
+    yet to come, unless the model is a pruned copy.
+    """
+    buffers = dict(model.named_buffers())
+    is_usable = bool(saved) and all(name in buffers and buffers[name].shape == saved[name].shape for name in saved)
+    if inputs.has_calls or not is_usable:
+        fit_statistics(model, inputs, frozen)
+    share = 1 - inputs.seen_samples / REPLACING_SAMPLES
+    if is_usable and share > 0:
+        for name, values in saved.items():
+            buffers[name].nan_to_num_().lerp_(values.to(buffers[name]), share)
 
 
 @torch.no_grad()

@@ -15,6 +15,7 @@ from structlearn.rebuild.pruned_state import resize_model
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.example_inputs import KeywordArguments
 from structlearn.training.core import TrainingCore
+from structlearn.training.user_loop.made_up_inputs import made_up_arguments
 from structlearn.training.user_loop.pruned_weights import PrunedWeights
 from structlearn.training.user_loop.recent_inputs import InputRecorder, RecordedCall
 
@@ -45,8 +46,14 @@ class FirstBatch:
         self._copyable, self._after_begin = copyable, after_begin
         self._calls: Calls = {}
         self._missed_steps = 0
-        self.state: dict[str, Any] = {}
-        """The calls, and the shape that the model had then; empty until pruning has begun."""
+        self._state: dict[str, Any] = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the calls with made-up data, and the shape that the model had then; empty until pruning has begun."""
+        if not self._state:
+            return {}
+        calls = [[made_up_arguments(arguments), *rest] for arguments, *rest in self._state["calls"]]
+        return {**self._state, "calls": calls}
 
     def before_step(self, recorder: InputRecorder) -> None:
         """Begin with the calls of this step. Only those of a first step may have gone unseen."""
@@ -119,7 +126,7 @@ class FirstBatch:
                     f"sizes. To prune these too, call them in one module's forward."
                 )
             raise
-        self.state = state
+        self._state = state
         self._after_begin()
 
     @contextmanager

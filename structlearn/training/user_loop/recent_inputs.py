@@ -38,12 +38,16 @@ class InputRecorder(TrainingCalls):
     Args:
         model: The model.
         samples: Older calls are dropped while the others have this many samples.
+
+    Attributes:
+        seen_samples: The number of samples in all calls since a state was loaded.
     """
 
     def __init__(self, model: nn.Module, samples: int) -> None:
         super().__init__(model)
         self._samples, self._dtype = samples, next(model.parameters()).dtype
         self._calls: dict[str, deque[RecordedCall]] = {}
+        self.seen_samples = 0
 
     def keep(self, args: tuple[Any, ...], kwargs: dict[str, Any], part: str = "") -> None:
         """Add a copy of a call's arguments."""
@@ -57,6 +61,7 @@ class InputRecorder(TrainingCalls):
             self._calls = {name: calls for name, calls in self._calls.items() if not _are_nested(name, part)}
         calls = self._calls.setdefault(part, deque())
         calls.append(RecordedCall(copies, samples, nbytes, on_host, part))
+        self.seen_samples += samples
         while len(calls) > 1 and (
             sum(call.samples for call in calls) - calls[0].samples >= self._samples
             or sum(call.nbytes for call in calls) > MAX_KEPT_BYTES / len(self._calls)
@@ -71,6 +76,11 @@ class InputRecorder(TrainingCalls):
     def _all_calls(self) -> list[RecordedCall]:
         self.collect_traced_calls()
         return [call for calls in self._calls.values() for call in calls]
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether it holds any call. It has none between the load of a state and the next batch."""
+        return bool(self._all_calls())
 
     def latest_calls(self) -> list[RecordedCall]:
         """Return the last call of each part."""
@@ -105,22 +115,15 @@ class InputRecorder(TrainingCalls):
         return map_tensors(call.arguments, convert)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the calls, except those with objects that only a pickle could hold."""
-        calls = [call for call in self._all_calls() if is_plain_data(call.arguments)]
-        state: dict[str, Any] = {"inputs": [[call.arguments, call.samples, call.nbytes] for call in calls]}
-        if any(call.on_host for call in calls):
-            state["on_host"] = [call.on_host for call in calls]
-        if any(call.part for call in calls):
-            state["parts"] = [call.part for call in calls]
-        if self.direct or self.in_evaluation:
-            state.update(direct=list(self.direct), in_evaluation=self.in_evaluation)
-        return state
+        """Return how the script calls the model. The calls themselves stay out, because checkpoints get published."""
+        return {"direct": list(self.direct), "in_evaluation": self.in_evaluation}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of :meth:`state_dict`."""
+        """Load the result of :meth:`state_dict`, and the calls of a state that has some."""
         self.collect_traced_calls()
         self._calls.clear()
-        for number, (arguments, samples, nbytes) in enumerate(state["inputs"]):
+        self.seen_samples = 0
+        for number, (arguments, samples, nbytes) in enumerate(state.get("inputs", ())):
             on_host = state["on_host"][number] if "on_host" in state else []
             part = state["parts"][number] if "parts" in state else ""
             self._calls.setdefault(part, deque()).append(RecordedCall(arguments, samples, nbytes, on_host, part))

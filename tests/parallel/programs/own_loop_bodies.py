@@ -24,6 +24,7 @@ from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from tests.support.recent_inputs import last_batch_only
 
 DEADLINE_S = 120.0
 WORLD = connect_ranks(DEADLINE_S)
@@ -149,6 +150,7 @@ def body_local_sgd_gives_the_weights_of_a_run():
             torch.testing.assert_close(run.export_model().state_dict(), parts.model.state_dict(), rtol=0, atol=0)
 
 
+@last_batch_only()
 def body_evaluations_and_a_resume_change_no_bit():
     for exchange in [*LOCAL_SGD, DILOCO]:
         methods = (exchange, m.auto(), m.budget(flops=0.5, until_step=12))

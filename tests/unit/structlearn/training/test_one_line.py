@@ -211,6 +211,7 @@ def test_a_model_is_compiled_whole_without_a_wrapper(form, methods, monkeypatch)
 @BOTH
 @pytest.mark.parametrize("way", ["whole", "forward", "list"])
 @pytest.mark.parametrize("order", ["model first", "optimizer first", "before the line"])
+@pytest.mark.usefixtures("last_batch_only")
 def test_the_two_state_dicts_resume_exactly(methods, way, order):
     def begin(model):
         optimizer = structlearn.optimizer([model.body, model.head] if way == "list" else model, *methods, steps=STEPS)
@@ -309,6 +310,7 @@ def test_several_optimizers_save_what_they_evaluate_and_keep_their_training_weig
 
 
 @BOTH
+@pytest.mark.usefixtures("last_batch_only")
 def test_lazy_modules_train_and_resume(methods):
     def build():
         return nn.Sequential(nn.LazyLinear(32), nn.LazyBatchNorm1d(), nn.ReLU(), nn.LazyLinear(3)).to(DEVICE)

@@ -41,6 +41,7 @@ def in_a_plain_loop(methods):
 
 
 @pytest.mark.filterwarnings("ignore:::lightning", "ignore:::torch.utils._pytree")
+@pytest.mark.usefixtures("last_batch_only")
 def test_lightning_trains_as_a_plain_loop_resumes_and_fits_again(methods, tmp_path, caplog):
     lightning = pytest.importorskip("lightning")
 
@@ -83,6 +84,7 @@ def test_lightning_trains_as_a_plain_loop_resumes_and_fits_again(methods, tmp_pa
     assert ("on_load_checkpoint" in caplog.text) == bool(methods)
 
 
+@pytest.mark.usefixtures("last_batch_only")
 def test_accelerate_trains_as_a_plain_loop_and_resumes(methods, tmp_path):
     accelerate = pytest.importorskip("accelerate")
     for attempt in range(2):

@@ -38,6 +38,7 @@ def assert_resumed(resumed):
 
 @ONE_PROCESS
 @pytest.mark.parametrize("option", ["strict", "flatten_optimizer_state_dict", "full_state_dict"])
+@pytest.mark.usefixtures("last_batch_only")
 def test_a_distributed_checkpoint_resumes_exactly_without_shards(option, tmp_path):
     options, resumed = StateDictOptions(**{option: True}), trained(build=lambda: Net(seed=1), stop=0)
     dcp.save(checkpoint(trained(stop=5), options), checkpoint_id=tmp_path)
@@ -48,6 +49,7 @@ def test_a_distributed_checkpoint_resumes_exactly_without_shards(option, tmp_pat
 
 
 @ONE_PROCESS
+@pytest.mark.usefixtures("last_batch_only")
 def test_a_distributed_checkpoint_of_the_objects_resumes_exactly(tmp_path):
     names, resumed = ("model", "optimizer"), trained(build=lambda: Net(seed=1), stop=0)
     dcp.save(dict(zip(names, trained(stop=5), strict=True)), checkpoint_id=tmp_path)
@@ -56,6 +58,7 @@ def test_a_distributed_checkpoint_of_the_objects_resumes_exactly(tmp_path):
 
 
 @ONE_PROCESS
+@pytest.mark.usefixtures("last_batch_only")
 def test_states_with_a_third_entry_load_from_a_file_and_from_a_folder_that_has_lost_it(tmp_path, caplog):
     stored, from_file, from_folder = trained(stop=5), trained(stop=0), trained(stop=0)
     stored[1].register_state_dict_post_hook(lambda _, state: unpack_methods_state(state))

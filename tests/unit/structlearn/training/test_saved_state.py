@@ -83,6 +83,7 @@ def assert_same(run, expected):
 
 @pytest.mark.parametrize("order", ["model first", "optimizer first", "model before there is an optimizer"])
 @pytest.mark.parametrize("name", METHODS)
+@pytest.mark.usefixtures("last_batch_only")
 def test_the_two_state_dicts_resume_bit_for_bit(name, order):
     whole = train(started(METHODS[name]), range(STOP))
     weights, state = saved(whole)
@@ -102,6 +103,7 @@ def test_the_two_state_dicts_resume_bit_for_bit(name, order):
 
 
 @pytest.mark.parametrize("stored", ["state dict", "state dict in evaluation", "whole model"])
+@pytest.mark.usefixtures("last_batch_only")
 def test_weights_may_be_loaded_before_prepare(stored):
     whole = train(started([m.auto()]), range(STOP))
     whole.model.train(stored != "state dict in evaluation")
@@ -123,6 +125,7 @@ def test_a_checkpoint_from_before_the_first_step_resumes_in_a_model_with_other_w
     assert_same(train(run, range(6)), train(whole, range(6)))
 
 
+@pytest.mark.usefixtures("last_batch_only")
 def test_a_training_returns_to_an_earlier_checkpoint():
     run = train(started([m.auto()]), range(STOP))
     weights, state = saved(run)
@@ -237,6 +240,7 @@ def test_weights_of_a_larger_model_get_torchs_error():
 @pytest.mark.device_ci
 @pytest.mark.filterwarnings("ignore:::lightning", "ignore:::torch.utils._pytree")
 @pytest.mark.parametrize("name", ["auto", "auto budget"])
+@pytest.mark.usefixtures("last_batch_only")
 def test_lightning_resumes_from_ckpt_path(name, tmp_path):
     lightning = pytest.importorskip("lightning")
     from lightning.pytorch.plugins.environments import LightningEnvironment
@@ -277,6 +281,7 @@ def test_lightning_resumes_from_ckpt_path(name, tmp_path):
 
 @pytest.mark.device_ci
 @pytest.mark.parametrize("name", ["auto", "auto budget"])
+@pytest.mark.usefixtures("last_batch_only")
 def test_accelerate_resumes_from_load_state(name, tmp_path):
     accelerate = pytest.importorskip("accelerate")
 
@@ -295,6 +300,7 @@ def test_accelerate_resumes_from_load_state(name, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["auto", "teacher", "alrao"])
+@pytest.mark.usefixtures("last_batch_only")
 def test_a_job_resumes_from_the_model_and_the_optimizer(name, tmp_path):
     runs = []
 

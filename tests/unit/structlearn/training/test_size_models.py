@@ -37,6 +37,7 @@ def assert_same(one, other):
 
 
 @pytest.mark.parametrize("others", [(), (methods.auto(),), (methods.ema(),)], ids=["sgd", "auto", "ema"])
+@pytest.mark.usefixtures("last_batch_only")
 def test_each_size_is_the_export_after_its_last_step_also_in_a_resumed_loop(others):
     whole, exported, file = prepared(*others), [], io.BytesIO()
     for start in (0, 20, 40):
