@@ -1,10 +1,10 @@
-"""The options of `methods.auto` that replace its guesses, as its rules read them.
+"""The options of `methods.auto` that replace its guesses, as its step hook reads them.
 
 To add one, give `methods.auto` a documented field, and :class:`Declarations` one of the same name and default. It then
-reaches the rules, `structlearn.optimizer` takes it as a keyword, and the rules before its `first_rule` refuse it.
+reaches the hook, and `structlearn.optimizer` takes it as a keyword.
 """
 
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from typing import Final
 
 
@@ -12,10 +12,10 @@ from typing import Final
 class Declarations:
     """The options of `methods.auto` that replace its guesses."""
 
-    pretrained: bool | tuple[str, ...] | None = field(default=None, metadata={"first_rule": 3})
-    adversarial: bool | None = field(default=None, metadata={"first_rule": 2})
-    lr_scale: float = field(default=1.0, metadata={"first_rule": 1})
-    averaged_ranks: int | None = field(default=None, metadata={"first_rule": 3})
+    pretrained: bool | tuple[str, ...] | None = None
+    adversarial: bool | None = None
+    lr_scale: float = 1.0
+    averaged_ranks: int | None = None
 
 
 DECLARED_OPTIONS: Final = tuple(option.name for option in fields(Declarations))

@@ -1,9 +1,8 @@
 """The `auto` and `schedule_free` methods: Schedule-Free training, with a learning rate that it chooses or is given."""
 
-from dataclasses import fields
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator
 from pydantic_core import PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
@@ -15,7 +14,6 @@ from structlearn.methods.options import (
     Count,
     Flag,
     Fraction,
-    Int,
     Natural,
     NonNegative,
     Positive,
@@ -25,7 +23,7 @@ from structlearn.methods.options import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from torch import nn
 
@@ -186,13 +184,6 @@ class auto(ScheduleFreeMethod):
     averaged_ranks: Annotated[Count | None, IfNull(reason="the rates have no factor for other ranks")] = None
     """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The
     factor for the ranks is then its root, however slowly they mix; 1 turns it off. null: it follows the exchange."""
-    rule: Annotated[Int, Field(ge=1, le=4)] = 4
-    """Set this only to repeat an experiment of versions 0.2.0 to 0.4.0 (give 3), 0.1.3 (give 2) or 0.1.2 (give 1). A
-    resumed training keeps its value by itself. With 3, the new layers of a model that trains from scratch share one
-    rate of at most 0.015, with another warm-up. The rates fall as soon as beta rises, and a matrix's outputs are
-    rotated only from 512 rows. With 2, the whole model also counts as new or as trained, by the majority of its
-    weights. With 1, there are also no matrix steps and no default weight decay. The rate then comes from the first
-    gradients and losses (those of `run.loss`), for which one step waits for the device."""
 
     chooses_lr = True
 
@@ -201,26 +192,18 @@ class auto(ScheduleFreeMethod):
         """Whether `pretrained` names any layer."""
         return None if self.pretrained is None else bool(self.pretrained)
 
-    def overridden_options(self) -> "Iterator[tuple[str, str]]":
-        """Yield the declarations that the rule cannot follow."""
-        for option in fields(Declarations):
-            if self.rule < option.metadata["first_rule"] and getattr(self, option.name) != option.default:
-                yield option.name, f"rule {self.rule} does not have this option; leave out the option or the rule"
-
     def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
         from structlearn.schedule_free.auto_optimizer import AutoOptimizer
 
         has_default = self.weight_decay in {None, "auto"}
-        return AutoOptimizer(
-            parameters, weight_decay=weight_decay or 0.0, has_default_decay=has_default, rule=self.rule
-        )
+        return AutoOptimizer(parameters, weight_decay=weight_decay or 0.0, has_default_decay=has_default)
 
     def act(self, model: "nn.Module", setting: Setting) -> "AutoRate":
         """Return the hook that chooses the rate, recovers from divergence, and provides the average."""
         from structlearn.schedule_free import AutoRate
 
         declared = Declarations(**{name: getattr(self, name) for name in DECLARED_OPTIONS})
-        hook = AutoRate(model, pretrained=setting.trained, ranks=setting.ranks, declared=declared, rule=self.rule)
+        hook = AutoRate(model, pretrained=setting.trained, ranks=setting.ranks, declared=declared)
         hook.planned_steps = setting.steps
         return hook
 

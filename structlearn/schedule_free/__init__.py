@@ -38,9 +38,8 @@ This is how `auto` trains one weight matrix. A test runs this code against the r
 
 The code leaves out:
 
-- Where the settings come from. `rules/by_inputs.py` chooses each matrix's rate and the warm-up, for fine-tuning and
-  opponents with `rate_rule.py`. `step_control.py` adapts beta, from 0.8, and the decay, from 0.1. With a higher beta,
-  the peak also fades faster.
+- Where the settings come from. `rate_rule.py` chooses each matrix's rate and the warm-up, from `model_facts.py`.
+  `step_control.py` adapts beta, from 0.8, and the decay, from 0.1. With a higher beta, the peak also fades faster.
 - Other parameters. The norm is that of all gradients together. Vectors, embeddings and trained layers have no bases,
   and their V decays by 0.99.
 - That a long axis is rotated in blocks, and that a batch below 16 rows rotates nothing (`matrix_steps.py`).
@@ -54,8 +53,8 @@ The real optimizer stores neither x nor z. A parameter holds y, and its state ho
   `matrix_batch.py` and `stack_rotation.py` compute U for many matrices at once.
 - Other dense gradients: `AutoOptimizer._step_batch` in `auto_optimizer.py` calls AdamW on the lead.
 - Sparse gradients: `step_rows` in `row_steps.py` updates only the rows in use, and each row counts its own steps.
-- The method `schedule_free`, and `auto(rule=1)`: `ScheduleFreeAdamW._update` in `optimizer.py` calls AdamW on the lead,
-  too. As published, it has a constant beta and no clipping, and computes the weight decay at y.
+- The method `schedule_free`: `ScheduleFreeAdamW._update` in `optimizer.py` calls AdamW on the lead, too.
+  As published, it has a constant beta and no clipping, and computes the weight decay at y.
 
 The parameter groups of `auto` show `betas=(0.9, 0.99)`, because they are also those of the last form, which alone uses
 the 0.9. The beta above is `1 - group["lead_share"]`, and the 0.99 is the decay rate of V without bases.

@@ -4,7 +4,16 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from structlearn.schedule_free.auto_optimizer import AutoOptimizer
 from structlearn.schedule_free.layer_facts import ParameterFacts
+from structlearn.schedule_free.model_facts import ModelFacts
+from structlearn.schedule_free.rate_rule import (
+    DECAY_STEPS,
+    batch_factor,
+    choose_warmup,
+    rows_for_full_rate,
+    trains_from_scratch,
+)
 
 MAX_NAMES: Final = 4
 _KINDS: Final = ("trained layers", "new layers", "new embeddings")
@@ -27,6 +36,22 @@ class Decision(NamedTuple):
         if self.facts.is_trained:
             return "trained layers"
         return "new embeddings" if self.facts.is_table else "new layers"
+
+
+def list_decisions(model: ModelFacts, optimizer: AutoOptimizer) -> list[Decision]:
+    """Return how each parameter is trained at present."""
+    groups = {parameter: group for group in optimizer.param_groups for parameter in group["params"]}
+    decisions = []
+    for name, parameter, facts in model.named_parameters():
+        if parameter in groups and parameter.requires_grad:
+            rate = optimizer.scale * optimizer.factors.get(parameter, 1.0)
+            decay = optimizer.decay_of(parameter, groups[parameter])
+            decay += optimizer.row_decay_of(parameter, groups[parameter])
+            decisions.append(Decision(name, facts, rate, decay, optimizer.describe_step(parameter)))
+        else:
+            step = "not in the optimizer" if parameter.requires_grad else "frozen"
+            decisions.append(Decision(name, facts, step=step))
+    return decisions
 
 
 def summarize(decisions: Sequence[Decision]) -> str:
@@ -72,7 +97,30 @@ def _list_names(names: list[str]) -> str:
     return ", ".join(names)
 
 
-def describe_layers(decisions: Sequence[Decision]) -> list[str]:
+def describe_details(model: ModelFacts, optimizer: AutoOptimizer) -> list[str]:
+    """Return the lines with the settings that all layers share, and a table of the parameters."""
+    rows = f"{optimizer.rows:.0f} rows in a step" if optimizer.rows else "the rows of the first step"
+    return [
+        f"The rates rise over the first {choose_warmup(model)} steps, and fall with sqrt(1 + step / {DECAY_STEPS}).",
+        f"Schedule-Free's beta is {1 - optimizer.lead_share:.3g}.",
+        f"The matrix steps are chosen for {rows}.",
+        *_describe_batch_factor(model),
+        "A parameter group with a fraction of the highest `lr` gets that fraction of its rates.",
+        "",
+        *_describe_layers(list_decisions(model, optimizer)),
+    ]
+
+
+def _describe_batch_factor(model: ModelFacts) -> list[str]:
+    if not trains_from_scratch(model):
+        return []
+    text = f"The full rates need a gradient from {rows_for_full_rate(model)} rows."
+    if model.has_counted_rows:
+        text += f" It has {model.rows:.0f}, so the batch factor is {batch_factor(model):.2g}."
+    return [text]
+
+
+def _describe_layers(decisions: Sequence[Decision]) -> list[str]:
     """Return the lines of a table with a row for each parameter."""
     rows = [("parameter", "layer", "rate", "weight decay", "step", "reason")]
     for name, facts, rate, decay, step in decisions:

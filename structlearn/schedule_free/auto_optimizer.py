@@ -14,21 +14,16 @@ from torch.optim.adamw import adamw
 from structlearn.arguments import method_defaults as defaults
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica
+from structlearn.migrations.auto_state import upgrade_optimizer_state
 from structlearn.schedule_free.lead_update import LeadUpdate
 from structlearn.schedule_free.low_precision import RESIDUAL, as_float32, has_low_precision, in_float32
 from structlearn.schedule_free.matrix_batch import StackBatcher
-from structlearn.schedule_free.matrix_steps import OUTPUTS, MatrixStack, block_lengths
+from structlearn.schedule_free.matrix_steps import MatrixStack, block_lengths
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.schedule_free.row_steps import ROW_STEPS, has_sparse_rows, missed_steps, step_rows
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.shards import is_sharded, local_shard, total_norm
 
-PLAIN_RULE: Final = 1
-"""The rule that takes the steps of `ScheduleFreeAdamW`, and so the rule for an optimizer of that class."""
-SPECIAL_STEPS_RULE: Final = 3
-"""From this rule on, 16-bit weights and sparse gradients have steps of their own."""
-MIN_OUTPUT_ROWS: Final = 512
-"""Rules 2 and 3 rotate a matrix's outputs only from so many rows in a step."""
 FULL_SHARE: Final = 0.2
 """The first value of 1 - beta, and without an opponent the highest."""
 DEFAULT_DECAY: Final = 0.1
@@ -106,7 +101,6 @@ class AutoOptimizer(ScheduleFreeAdamW):
         params: Parameters or parameter groups.
         weight_decay: Decoupled weight decay.
         has_default_decay: Whether the parameters in :attr:`decayed` get at least :data:`DEFAULT_DECAY`.
-        rule: The option of `methods.auto`. A state that is loaded brings its own rule.
 
     Attributes:
         matrices: The parameters that may take matrix steps.
@@ -118,13 +112,13 @@ class AutoOptimizer(ScheduleFreeAdamW):
             weaken weight decay, so that is divided by it.
         replicas: The ranks that have the same gradients.
         peak_norm: The peak norm of the gradient; 0 before the first.
+        repeated_warmup: The steps since the warm-up began again, with the same average; None if it has not.
         explainer: Returns the text of :meth:`explain`.
     """
 
     explainer: Callable[[], str] | None = None
 
-    def __init__(self, params: Iterable[Any], *, weight_decay: float, has_default_decay: bool, rule: int) -> None:
-        self.rule = rule
+    def __init__(self, params: Iterable[Any], *, weight_decay: float, has_default_decay: bool) -> None:
         self._default_decay = DEFAULT_DECAY if has_default_decay else 0.0
         super().__init__(params, weight_decay=weight_decay, **defaults.AUTO_SETTING)
         self.matrices: set[Tensor] = set()
@@ -136,6 +130,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         self.rank_factor = 1.0
         self.replicas: Replicas = SingleReplica()
         self.peak_norm = torch.zeros((), device="cpu")
+        self.repeated_warmup: int | None = None
         self._layout: list[Any] = []
         """What the batches were made for."""
         self._batches: dict[str, _Batch] = {}
@@ -143,15 +138,9 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """The stacks whose steps have the same coefficients, with the index of their group."""
 
     def __getstate__(self) -> dict[str, Any]:
-        names = ("rule", "_default_decay", "matrices", "decayed", "rows", "lead_share", "decay_factor", "peak_norm")
-        own = {name: getattr(self, name) for name in (*names, "decayed_tables", "rank_factor")}
+        names = ("_default_decay", "matrices", "decayed", "rows", "lead_share", "decay_factor", "peak_norm")
+        own = {name: getattr(self, name) for name in (*names, "decayed_tables", "rank_factor", "repeated_warmup")}
         return {**super().__getstate__(), **own, "replicas": SingleReplica(), "_layout": [], "_batches": self._batches}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Take the rule that the groups show. `load_state_dict` calls this."""
-        super().__setstate__(state)
-        is_plain = "lead_share" not in self.param_groups[0]
-        self.rule = PLAIN_RULE if is_plain else max(self.rule, PLAIN_RULE + 1)
 
     def explain(self) -> str:
         """Return what `auto` has decided: for each parameter, whether it counts as trained, why, and its rate."""
@@ -161,9 +150,8 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group. If it has a `weight_decay`, that replaces the default one."""
-        if self.rule != PLAIN_RULE:
-            param_group.setdefault("default_decay", 0.0 if "weight_decay" in param_group else self._default_decay)
-            param_group.setdefault("lead_share", FULL_SHARE)
+        param_group.setdefault("default_decay", 0.0 if "weight_decay" in param_group else self._default_decay)
+        param_group.setdefault("lead_share", FULL_SHARE)
         super().add_param_group(param_group)
 
     def restart(self) -> None:
@@ -171,7 +159,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         super().restart()
         self.forget_batches()
         self.peak_norm = torch.zeros_like(self.peak_norm)
-        self.lead_share, self.decay_factor = FULL_SHARE, 1.0
+        self.lead_share, self.decay_factor, self.repeated_warmup = FULL_SHARE, 1.0, None
 
     def gradient_unit(self) -> float:
         """Return the peak norm, or 1 while there is none, over the factor by which the ranks' mean is less noisy."""
@@ -179,23 +167,20 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
     # --- 16-bit weights and sparse gradients -----------------------------------------------------------
 
-    def _is_compensated(self, parameter: Tensor) -> bool:
-        return self.rule >= SPECIAL_STEPS_RULE and has_low_precision(parameter)
-
     def _takes_row_steps(self, parameter: Tensor) -> bool:
-        return self.rule >= SPECIAL_STEPS_RULE and has_sparse_rows(parameter) and parameter not in self.matrices
+        return has_sparse_rows(parameter) and parameter not in self.matrices
 
     def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
         """Return the state without a residual: torch.distributed.checkpoint fails if a checkpoint lacks it."""
         state = super().new_state(parameter)
-        if self._is_compensated(parameter):
+        if has_low_precision(parameter):
             state["exp_avg_sq"] = state["exp_avg_sq"].float()
         return state
 
     def state_of(self, parameter: Tensor) -> dict[str, Tensor]:
-        """Return a parameter's state as its dtype and the rule need it. A cast or a load may have changed either."""
+        """Return a parameter's state as its dtype needs it. A cast or a load may have changed that."""
         state = super().state_of(parameter)
-        if self._is_compensated(parameter):
+        if has_low_precision(parameter):
             state["exp_avg_sq"] = state["exp_avg_sq"].float()
             if RESIDUAL not in state:
                 state[RESIDUAL] = torch.zeros_like(parameter)
@@ -208,6 +193,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Load a state. What is stored in float32 stays so, and the rest takes each parameter's dtype."""
         saved: dict[str, Any] = {}  # as the other hooks have left it
         with (
+            self.register_load_state_dict_pre_hook(lambda _, state: upgrade_optimizer_state(state)),
             self.register_load_state_dict_pre_hook(lambda _, state: saved.update(state)),
             torch.optim.preserve_state_dtype_on_load(preserve_dtype=False),
         ):
@@ -215,7 +201,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         for group, saved_group in zip(self.param_groups, saved["param_groups"], strict=True):
             for parameter, index in zip(group["params"], saved_group["params"], strict=True):
                 entries = saved["state"].get(index, {})
-                if self._is_compensated(parameter):
+                if has_low_precision(parameter):
                     for key in entries.keys() & {"exp_avg_sq", ROW_STEPS}:
                         self.state[parameter][key] = entries[key].to(parameter.device, copy=True)
 
@@ -233,7 +219,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
             kind = "sparse Adam"
         elif self._blocks(parameter) or (parameter in self.matrices and not self.rows):
             kind = "matrix"
-        return f"{kind}, in float32" if self._is_compensated(parameter) else kind
+        return f"{kind}, in float32" if has_low_precision(parameter) else kind
 
     # --- batches ---------------------------------------------------------------------------------------
 
@@ -244,7 +230,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
     def _update_batches(self) -> None:
         """Sort the parameters into batches, if they have changed. A batch that stays the same keeps its bases."""
         layout = [[(id(parameter), parameter.shape) for parameter in group["params"]] for group in self.param_groups]
-        choices = [self.rule, self.rows, len(self.matrices), len(self.decayed), list(map(id, self.factors))]
+        choices = [self.rows, len(self.matrices), len(self.decayed), list(map(id, self.factors))]
         choices.append(list(self.factors.values()))
         if [layout, choices] == self._layout:
             return
@@ -275,10 +261,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
     def _blocks(self, parameter: Tensor) -> dict[int, int]:
         if parameter not in self.matrices or not parameter.numel():
             return {}
-        blocks = block_lengths(parameter.shape, self.rows)
-        if self.rule < 4 and self.rows < MIN_OUTPUT_ROWS:
-            blocks.pop(OUTPUTS, None)
-        return blocks
+        return block_lengths(parameter.shape, self.rows)
 
     def _alike(self, parameters: list[Tensor]) -> Iterator[list[Tensor]]:
         kinds = defaultdict(list)
@@ -299,18 +282,22 @@ class AutoOptimizer(ScheduleFreeAdamW):
         if torch.compiler.is_compiling():  # each step has other coefficients, and would be compiled again
             torch.compiler.disable(self._step_groups)()
             return
-        gradients = [] if self.rule == PLAIN_RULE else self.gradients()
+        gradients = self.gradients()
         if not gradients:
             super()._step_groups()
             return
         self._update_batches()
         unit = self._measure(gradients)
+        if self.repeated_warmup is not None:
+            self.repeated_warmup += 1
         for index, group in enumerate(self.param_groups):
             if group["lr"] * self.scale:
                 self._step_batches(index, group, unit)
 
     def _step_batches(self, index: int, group: dict[str, Any], unit: Tensor) -> None:
         lr, newest = self._advance(group)
+        if self.repeated_warmup is not None and self.repeated_warmup < group["warmup_steps"]:
+            lr = min(lr, float(group["lr"]) * self.repeated_warmup / group["warmup_steps"])
         ratio, group["lead_share"] = self.lead_share / group["lead_share"], self.lead_share
         lr *= self.scale
         if newest >= 1:  # the first step shares the average with the initial weights
@@ -436,7 +423,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Multiply the leads by `kept`, and subtract `rate` times Adam's direction."""
         operands = [self._operands(parameter, parameter.grad) for parameter in parameters]
         _, stored_leads, gradients, squares, steps = map(list, zip(*operands, strict=True))
-        if self._is_compensated(parameters[0]):
+        if has_low_precision(parameters[0]):
             gradients = as_float32(gradients)
         else:
             leads = stored_leads  # as real numbers
@@ -449,7 +436,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
     # --- the state that belongs to no single parameter -------------------------------------------------
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the bases, the peak norm, beta, and the steps of sparse rows."""
+        """Return the bases, the peak norm, beta, a repeated warm-up, and the steps of sparse rows."""
         self._update_batches()
         stacks = [[name, batch.stack.state_dict()] for name, batch in self._batches.items() if batch.stack is not None]
         # torch.distributed.checkpoint skips these in a parameter's state, because a new optimizer does not have them.
@@ -459,6 +446,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
             "lead_share": self.lead_share,
             "decay_factor": self.decay_factor,
             "peak_norm": self.peak_norm,
+            "repeated_warmup": self.repeated_warmup,
             "stacks": stacks,
             **({ROW_STEPS: counts} if counts else {}),
         }
@@ -470,6 +458,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Load the result of :meth:`shared_state`, once the parameters have their shapes and :attr:`rows` is set."""
         self.lead_share, self.decay_factor = state["lead_share"], state["decay_factor"]
         self.peak_norm = state["peak_norm"].to("cpu", copy=True)
+        self.repeated_warmup = state["repeated_warmup"]
         self._layout = []  # the batchers may keep copies of the present bases
         self._update_batches()
         for index, counts in state.get(ROW_STEPS, []):

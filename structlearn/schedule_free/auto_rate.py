@@ -5,8 +5,8 @@ Rejected: trial runs at several rates, which repeat steps, and need several rank
 
 import logging
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, fields
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 import torch
@@ -18,25 +18,27 @@ from structlearn.interfaces.process_group import Collectives
 from structlearn.interfaces.rate_control import NOTICE, RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.migrations.auto_state import upgrade_hook_state
-from structlearn.schedule_free.auto_optimizer import PLAIN_RULE, AutoOptimizer
+from structlearn.schedule_free.account import describe_details, list_decisions, summarize
+from structlearn.schedule_free.auto_optimizer import AutoOptimizer
+from structlearn.schedule_free.gradient_checks import is_measured, measurement_interval
 from structlearn.schedule_free.last_good_state import LastGoodState
-from structlearn.schedule_free.old_rules.by_layer import LayerRule
-from structlearn.schedule_free.old_rules.by_loss import LossRule
-from structlearn.schedule_free.old_rules.by_model import ModelRule
-from structlearn.schedule_free.rate_probe import PROBE_STEPS, RateProbe
-from structlearn.schedule_free.rules.base import PROBE_EVERY, SUSPICIOUS, Rule, is_measured
-from structlearn.schedule_free.rules.by_inputs import InputsRule
-from structlearn.schedule_free.step_control import StepControl
+from structlearn.schedule_free.model_facts import ModelFacts
+from structlearn.schedule_free.rank_factor import RankFactor, choose_rank_factor
+from structlearn.schedule_free.rate_rule import choose_rates, choose_warmup, rate_after
+from structlearn.schedule_free.step_control import OPPONENT_SHARE, StepControl
 from structlearn.torch_utils.delayed_read import DelayedRead
 
 SNAPSHOT_EVERY: Final = 64
 """Steps between two copies of the last good state."""
+SUSPICIOUS: Final = 10.0
+"""A gradient that is this many times larger than usual prevents a snapshot. The usual norm rises by no more."""
 EXPLODED: Final = 1000.0
 """A gradient that is this many times larger than usual has exploded."""
 BACKOFF: Final = 3.0
 """Each recovery divides the learning rate by this."""
 MAX_RECOVERIES: Final = 5
-_RULES: Final[dict[int, type[Rule]]] = {rule.number: rule for rule in (LossRule, ModelRule, LayerRule, InputsRule)}
+NOTABLE_RISE: Final = 1.05
+"""A loaded training repeats its warm-up if a rate is higher than it was by more than this factor."""
 
 
 @dataclass
@@ -54,20 +56,20 @@ class Health:
 
 
 class AutoRate(LastGoodState, RateControl):
-    """Chooses the learning rate of a Schedule-Free optimizer, and returns to the last good state if training diverges.
+    """Chooses the learning rates of an :class:`AutoOptimizer`, and returns to the last good state after a divergence.
 
     Each measurement is read at the next one, when the device has long finished it. Decisions depend only on the
-    gradients, the weights and all-reduced numbers, so ranks with the same weights make the same ones. The rule is the
-    optimizer's; a plain :class:`ScheduleFreeAdamW` gets its rate from the first losses and gradients.
+    gradients, the weights and all-reduced numbers, so ranks with the same weights make the same ones.
 
     Args:
         model: The model, on its device.
         pretrained: Whether it is pretrained; None: detect it from the weights.
         ranks: The ranks that create the hook together; by default those of torch.distributed.
         declared: The user's options that replace guesses.
-        rule: The rule that the optimizer will have.
 
     Attributes:
+        facts: What is known about the model.
+        rank_factor: The factor on the rates for ranks that average their steps.
         replicas: The processes that hold the same model after each step.
         recovers_alone: Whether to call :meth:`recover` in the step. If not, the caller watches :attr:`has_diverged`.
         planned_steps: The length of the training, if it is known. Only the account uses it.
@@ -75,6 +77,8 @@ class AutoRate(LastGoodState, RateControl):
 
     chooses_lr = True
     planned_steps: int | None = None
+    optimizer: AutoOptimizer
+    _control: StepControl
 
     def __init__(
         self,
@@ -83,85 +87,54 @@ class AutoRate(LastGoodState, RateControl):
         pretrained: bool | None = None,
         ranks: Collectives | None = None,
         declared: Declarations | None = None,
-        rule: int = PLAIN_RULE,
     ) -> None:
         super().__init__(model)
         self.pretrained, self.declared = pretrained, declared or Declarations()
         self.looks_for_opponents = self.declared.adversarial is None
         self._all_ranks = Replicas(model)
         self.replicas, self.recovers_alone = ranks or self._all_ranks, True
-        self._rule = self._create_rule(rule, self.replicas)  # DistributedDataParallel will broadcast rank 0's weights
+        self.facts, self.rank_factor = ModelFacts(model, self.declared), RankFactor()
+        # DistributedDataParallel will broadcast rank 0's weights.
+        self.facts.inspect_weights(self.replicas, pretrained=pretrained)
         self.health = Health()
         self._measured: list[Tensor] = []
-        """The norm of the current step's gradient, if it is measured, and what else the rule measures."""
+        """The norm of the current step's gradient, if it is measured, and its comparison with the one before."""
         self._pending: DelayedRead | None = None
-        self._step_control: StepControl | None = None
-
-    def _create_rule(self, number: int, ranks: Collectives) -> Rule:
-        rule = _RULES[number](self.model, self.declared)
-        rule.inspect_weights(ranks, pretrained=self.pretrained)
-        return rule
 
     def bind(self, optimizer: Optimizer) -> None:
         """Remember the optimizer, and give it the first learning rate."""
+        if not isinstance(optimizer, AutoOptimizer):
+            raise TypeError(f"auto steers only its own optimizer, got {type(optimizer).__name__}; call run.optimizer()")
         super().bind(optimizer)
-        number = PLAIN_RULE
-        if isinstance(optimizer, AutoOptimizer):
-            self._step_control = StepControl(self.model, optimizer)
-            self.model_hooks = self._step_control.row_counter
-            number, optimizer.explainer = optimizer.rule, self.explain
-        if number != self._rule.number:
-            self._rule = self._create_rule(number, self.replicas)
-        self._rule.bind(self.optimizer, self._step_control)
+        self._control = StepControl(self.model, optimizer)
+        self.model_hooks, optimizer.explainer = self._control.row_counter, self.explain
         self._apply_rule()
-
-    @property
-    def rule(self) -> Rule:
-        """The optimizer's rule, which may change whenever that loads a state."""
-        control = self._step_control
-        if control is not None and control.optimizer.rule != self._rule.number:
-            control.optimizer.rank_factor = 1.0
-            self._rule = self._create_rule(control.optimizer.rule, SingleReplica())
-            self._rule.bind(self.optimizer, control)
-            self._apply_rule()
-        return self._rule
-
-    @property
-    def probe(self) -> RateProbe:
-        """What the rule knows about the weights."""
-        return self.rule.probe
-
-    @probe.setter
-    def probe(self, probe: RateProbe) -> None:
-        self.rule.probe = probe
 
     def _apply_rule(self) -> None:
         self._set_rate()
-        self.rule.assign_roles()  # which tables decay depends on the rates
+        self._control.assign_roles(self.facts)
 
     def watch_first_step(self) -> None:
-        """Let the rule observe the first step."""
-        self.rule.watch_first_step()
+        """Count the rows of the first step."""
+        self._control.watch_first_step()
 
     def watch_trial(self, forward: Callable[[], Tensor]) -> bool:
-        """Count the rows of a batch in a trial, if the rule still needs them."""
+        """Count the rows of a batch in a trial, unless they are known."""
         self.watch_first_step()
-        control = self._step_control
-        if control is None or not control.row_counter.is_active:
-            return True
-        return control.row_counter.count_in_trial(forward)
+        counter = self._control.row_counter
+        return not counter.is_active or counter.count_in_trial(forward)
 
     def connect(self, replicas: Replicas, report: Callable[[int, str], object]) -> None:
         """Receive the ranks. Unless they are synchronous, each decides from its own gradients."""
         self._all_ranks, self.report = replicas, report
         self.replicas = replicas.in_step.to("agree on the size of the first steps")
         self.recovers_alone = not replicas.has_other_weights
-        if self._step_control is not None:
-            self._step_control.optimizer.replicas = replicas.in_step
+        if hasattr(self, "optimizer"):  # a training connects again once it has one
+            self.optimizer.replicas = replicas.in_step
 
     def after_init(self) -> None:
         """Choose the first learning rate for the weights that were loaded, and take them as the last good state."""
-        self.rule.inspect_weights(SingleReplica(), pretrained=self.pretrained)
+        self.facts.inspect_weights(SingleReplica(), pretrained=self.pretrained)
         self._copy_model()
         self._apply_rule()
 
@@ -170,8 +143,7 @@ class AutoRate(LastGoodState, RateControl):
         state = self.state_dict()
         self._device = next(self.model.parameters()).device
         self._copy_model()
-        if self._step_control is not None:
-            self._step_control.optimizer.forget_batches()
+        self.optimizer.forget_batches()
         self.load_state_dict(state)
 
     def after_parameters_added(self, added: Sequence[Tensor]) -> None:
@@ -179,12 +151,11 @@ class AutoRate(LastGoodState, RateControl):
         trained = sum(parameter.numel() for group in self.optimizer.param_groups for parameter in group["params"])
         if 2 * sum(parameter.numel() for parameter in added) > trained and self.steps:
             self.read_measurement()
-            self.probe.keeps_loss |= self.steps >= PROBE_EVERY  # the present loss is lower, and would lower the rate
             recoveries = self.health.recoveries
             self.after_restart()
             self.health.recoveries = recoveries
         super().after_parameters_added(added)
-        self.rule.parameters_added(added)
+        self.facts.add_parameters(added)
         self._apply_rule()
 
     # --- the learning rate -----------------------------------------------------------------------------
@@ -192,29 +163,40 @@ class AutoRate(LastGoodState, RateControl):
     @property
     def rate(self) -> float:
         """The current learning rate, without the warm-up."""
-        return self._scaled(self.rule.rates(self.steps)[0])
+        return self._scaled(choose_rates(self.facts)[0], self.steps)
 
-    def _scaled(self, rate: float) -> float:
+    def _scaled(self, initial: float, step: int) -> float:
+        rate = rate_after(initial * self.rank_factor.value, step, self.optimizer.lead_share)
         return self.declared.lr_scale * rate / BACKOFF**self.health.recoveries
 
     def _set_rate(self) -> None:
-        self.rule.configure_steps()
-        rate, self.optimizer.factors = self.rule.rates(self.steps)
-        self.optimizer.scale = self._scaled(rate)
+        """Set the rates, their warm-up, and the beta against an opponent."""
+        optimizer, warmup = self.optimizer, choose_warmup(self.facts)
+        if self.facts.has_opponent:
+            optimizer.lead_share = OPPONENT_SHARE
+        for group in optimizer.param_groups:
+            group["warmup_steps"] = warmup
+        initial, optimizer.factors = choose_rates(self.facts)
+        optimizer.scale, optimizer.rank_factor = self._scaled(initial, self.steps), self.rank_factor.value
 
     def _follow_ranks(self) -> None:
         """Adapt the rates to the present ranks. Only a step does, so the account outlasts the end of an exchange."""
-        change = self.rule.follow_ranks(self._all_ranks)
-        if change:
+        if self.declared.averaged_ranks is None and self.facts.has_opponent:  # it needs short steps
+            factor = RankFactor()
+        else:
+            factor = choose_rank_factor(self._all_ranks, self.declared.averaged_ranks)
+        if factor != self.rank_factor:
+            self.rank_factor = factor
             self._set_rate()
             if self.steps and self._all_ranks.is_first:
-                self.report(NOTICE, f"auto: the learning rate is {self.rate:.2g} from now on. {change}")
+                self.report(NOTICE, f"auto: the learning rate is {self.rate:.2g} from now on. {factor.describe()}")
 
     def describe_rate(self) -> str:
         """Return a few lines that state the learning rates in use, and what was assumed."""
-        lines = [self.rule.summary()]
-        if self._step_control is not None:
-            lines.append(self._step_control.describe_assumed_rows())
+        lines = [summarize(list_decisions(self.facts, self.optimizer))]
+        if self.rank_factor.ranks > 1:
+            lines.append(self.rank_factor.describe())
+        lines.append(self._control.describe_assumed_rows())
         warmup = self.optimizer.param_groups[0]["warmup_steps"]
         if self.planned_steps and self.planned_steps < warmup:
             lines.append(f"The warm-up takes {warmup:,} steps, but this training has only {self.planned_steps:,}.")
@@ -222,7 +204,7 @@ class AutoRate(LastGoodState, RateControl):
 
     def explain(self) -> str:
         """Return the full account of what has been decided so far."""
-        opponent = "trains against an opponent" if self.probe.has_opponent else "has no opponent"
+        opponent = "trains against an opponent" if self.facts.has_opponent else "has no opponent"
         source = "as far as auto has seen" if self.declared.adversarial is None else "as declared"
         lines = [
             self.describe_rate(),
@@ -231,11 +213,11 @@ class AutoRate(LastGoodState, RateControl):
             f"Recoveries from a divergence: {self.recoveries}. Each divides the rates by {BACKOFF:g}.",
             f"The model {opponent}, {source}; auto(adversarial=True or False) sets this.",
         ]
-        return "\n".join(lines + self.rule.details())
+        return "\n".join(lines + describe_details(self.facts, self.optimizer))
 
     def report_rate(self) -> None:
         """State the learning rate, unless a step has done so."""
-        if self.steps < self.rule.report_step:
+        if not self.steps:
             self._state_rate()
 
     def _state_rate(self) -> None:
@@ -243,18 +225,15 @@ class AutoRate(LastGoodState, RateControl):
             self.report(NOTICE, self.describe_rate())
 
     def meet_opponent(self) -> None:
-        """Lower beta and the learning rate for good."""
-        if self.rule.meet_opponent():
+        """Lower beta and the learning rate for good, unless the user has declared whether there is an opponent."""
+        if self.declared.adversarial is None and not self.facts.has_opponent:
+            self.facts.has_opponent = True
             self._set_rate()
             self.report(
                 logging.WARNING,
                 f"auto: this model and another seem to train against each other, as in a GAN; it continues with little "
                 f"momentum and the learning rate {self.rate:.2g}. If they cooperate, give auto(adversarial=False)",
             )
-
-    def observe_loss(self, loss: Tensor) -> None:
-        """Pass a training loss on to the rule."""
-        self.rule.observe_loss(loss, self.steps + 1)
 
     # --- measuring -------------------------------------------------------------------------------------
 
@@ -265,45 +244,48 @@ class AutoRate(LastGoodState, RateControl):
             for name, each in self.model.named_parameters():
                 if name in self.values:
                     self.values[name].copy_(each.detach(), non_blocking=True)
-            self.rule.before_first_step(self.replicas)
+        if not (self.steps and self.optimizer.rows):  # a loaded state may lack the rows
+            self._control.count_rows(self.replicas, self.rank_factor.ranks)
+            self.facts.inspect_first_step(self.optimizer.rows / self.rank_factor.ranks, self._control.row_counter)
             self._apply_rule()
-        self._measured = self.rule.measure(self.steps + 1, self.replicas)
+        self._measured = self._control.measure(self.steps + 1)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Every few steps, act on the previous measurement and start a new one."""
         super().after_step(optimizer)
         if is_measured(self.steps):
             self._after_measured_step()
-        if self.steps == self.rule.report_step:
+        if self.steps == 1:
             self._state_rate()
 
     @torch.no_grad()
     def _after_measured_step(self) -> None:
         self.read_measurement()
-        self.rule.after_measured_step(self.steps)
+        self._control.adjust_beta(self.steps)
         if self.has_diverged and self.recovers_alone:
             self.recover()
             return  # this step's gradient belongs to the weights that were discarded
         self._set_rate()
         measured = torch.stack(self._measured)
         if self.steps % SNAPSHOT_EVERY == 0 and not self.health.diverged:
-            measured = self.rule.before_snapshot(measured, self._are_weights_sound)
+            # Exploded weights have no gradient on a batch that they classify correctly.
+            measured = measured.where(self._are_weights_sound(), math.inf)
             self._take_snapshot(measured[0] < self._limit(SUSPICIOUS))
-        measured = self.rule.complete(measured, self.steps, self.replicas)
         self._pending, self.health.measured_step = DelayedRead(measured), self.steps
 
     def _limit(self, factor: float) -> float:
         """Return `factor` times the usual norm."""
         if not self.health.usual_norm:
             return math.inf
-        return factor * self.rule.usual_norm(self.health.usual_norm)
+        return factor * self.health.usual_norm
 
     def read_measurement(self) -> None:
         """Take the last measurement into account, if there is one that has not been."""
         if self._pending is None:
             return
         measured, health, self._pending = self._pending.read(), self.health, None
-        norm, lasting_norm = measured[0], self.rule.read(measured)
+        norm, lasting_norm, cosine = measured  # the smaller of two norms lasts: a spike is clipped, and no divergence
+        self._control.cosine = cosine if math.isfinite(cosine) else None
         if health.diverged or not lasting_norm < self._limit(EXPLODED):
             if not health.diverged and health.recoveries == MAX_RECOVERIES:
                 self.report(
@@ -315,9 +297,7 @@ class AutoRate(LastGoodState, RateControl):
             return
         if health.measured_step % SNAPSHOT_EVERY == 0 and norm < self._limit(SUSPICIOUS):
             health.good_step = health.measured_step
-        if health.measured_step < PROBE_STEPS:
-            self.rule.observe_healthy_start(norm, len(self._norms) - len(self.frozen))
-        rising = min(lasting_norm, self.rule.max_rise * health.usual_norm) if health.usual_norm else lasting_norm
+        rising = min(lasting_norm, SUSPICIOUS * health.usual_norm) if health.usual_norm else lasting_norm
         health.usual_norm = max(health.usual_norm, rising)
 
     # --- recovery --------------------------------------------------------------------------------------
@@ -371,11 +351,11 @@ class AutoRate(LastGoodState, RateControl):
     def _inform_server(self) -> None:
         """Give a dedicated server, which writes the record and the messages, a worker's rate and steps. Collective."""
         state, before = self.state_dict(), self.steps
-        plain = {key: value for key, value in state.items() if key not in {"values", "losses", "pending", "control"}}
+        plain = {key: value for key, value in state.items() if key not in {"values", "pending", "control"}}
         of_worker = self._all_ranks.to("hear the learning rate").all_gather(plain)[-1]
         if self._all_ranks.is_first:
             self.load_state_dict(state | of_worker)
-            if before < self.rule.report_step <= self.steps:
+            if self.steps and not before:
                 self._state_rate()
 
     @torch.no_grad()
@@ -388,7 +368,8 @@ class AutoRate(LastGoodState, RateControl):
             self._all_ranks.reset_to_model()
         self.health.diverged = False
         self.health.recoveries += 1
-        self.health.usual_norm = self.rule.after_recovery(self.health.usual_norm)
+        self.health.usual_norm = 0.0  # the script may have changed the scale of its loss for good
+        self._control.forget_gradients()
         self._set_rate()
         last = "; this is the last attempt, so check the data and the loss for NaN or infinite values"
         self.report(
@@ -401,45 +382,52 @@ class AutoRate(LastGoodState, RateControl):
     def after_restart(self) -> None:
         """Take the model's current weights as the last good state, and choose the learning rate again."""
         super().after_restart()
-        self.rule.start_again()
+        self._control.forget_gradients()
         self.health, self._pending = Health(), None
         self._copy_model()
         self._set_rate()
+
+    # --- state -----------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         """Return all state, including the last good weights."""
         return {
             **super().state_dict(),
-            **self.rule.state_dict(),
+            "facts": self.facts.state_dict(),
+            "control": self._control.state_dict(),
+            "rank_factor": asdict(self.rank_factor),
+            "lr_scale": self.declared.lr_scale,
             "health": asdict(self.health),
             "pending": None if self._pending is None else torch.tensor(self._pending.read(), device="cpu"),
-            "rates": [self.optimizer.scale, next(iter(self.optimizer.factors.values()), 1.0)],
+            "scale": self.optimizer.scale,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
-        state = upgrade_hook_state(state)
+        state, earlier_rates = upgrade_hook_state(state, self.facts.state_dict()["parameters"], self.declared.lr_scale)
         super().load_state_dict(state)
-        # The optimizer has loaded its groups, which show only whether the rule is the plain one.
-        if self._step_control is not None and self._step_control.optimizer.rule != PLAIN_RULE:
-            self._step_control.optimizer.rule = int(state["rule"])
-        number = self.rule.number
-        for option in fields(Declarations):
-            if number < option.metadata["first_rule"] and getattr(self.declared, option.name) != option.default:
-                self.report(
-                    logging.WARNING,
-                    f"auto: this training began with rule {number}, which ignores the option {option.name}; to "
-                    f"use it, load only the model's weights",
-                )
-        saved_scale = state.get("lr_scale", self.declared.lr_scale)
+        saved_scale = state["lr_scale"]
         if saved_scale != self.declared.lr_scale:
             self.report(
                 logging.WARNING,
                 f"auto: this training was saved with lr_scale={saved_scale:g}, and resumes with "
                 f"lr_scale={self.declared.lr_scale:g}; to keep its rates, give auto(lr_scale={saved_scale:g})",
             )
-        self.rule.load_state_dict(state)
+        self.facts.load_state_dict(state["facts"])
+        self.rank_factor = RankFactor(**state["rank_factor"])
         self.health = Health(**state["health"])
         self._pending = None if state["pending"] is None else DelayedRead(state["pending"])
         self._apply_rule()
-        self.rule.resume(state)
+        self._control.load_state_dict(state["control"])
+        is_as_saved = (self.facts.state_dict(), self.declared.lr_scale) == (state["facts"], saved_scale)
+        if is_as_saved and state["scale"] is not None:
+            self.optimizer.scale = state["scale"]
+        else:
+            last_measured = self.steps - self.steps % measurement_interval(self.steps)
+            self.optimizer.scale = self._scaled(choose_rates(self.facts)[0], last_measured)
+        if self._has_higher_rates(earlier_rates):
+            self.optimizer.repeated_warmup = 0
+
+    def _has_higher_rates(self, earlier_rates: Mapping[str, float]) -> bool:
+        decisions = list_decisions(self.facts, self.optimizer)
+        return any(each.rate > NOTABLE_RISE * earlier_rates.get(each.name, math.inf) for each in decisions)

@@ -8,7 +8,6 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.schedule_free.optimizer import ScheduleFreeAverage
-from structlearn.schedule_free.rate_probe import MAX_RATE
 from structlearn.structure import Cut
 from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
 from structlearn.torch_utils.reductions import accumulation_dtype, has_batched_norm, sum_magnitudes
@@ -16,6 +15,8 @@ from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard,
 
 MAX_GROWTH: Final = 1000.0
 """Weights that have grown by this factor since the last good state have exploded."""
+MIN_MAGNITUDE: Final = 0.01
+"""This is added to their earlier size, which may be zero."""
 MIN_OFFLOADED: Final = 1 << 18
 """A tensor on a GPU with this many entries has its copy in pinned host memory. Steps move it without waiting."""
 
@@ -91,7 +92,7 @@ class LastGoodState(ScheduleFreeAverage):
             present = nn.utils.get_total_norm(weights, 1).to(self._device) / max(1, sum(map(torch.numel, weights)))
         else:
             present = _mean_magnitude(weights, self._device)
-        return present < MAX_GROWTH * (good + MAX_RATE)
+        return present < MAX_GROWTH * (good + MIN_MAGNITUDE)
 
     def _restore_snapshot(self) -> None:
         for name, tensor in self._changing_tensors().items():

@@ -1,16 +1,17 @@
 """What `auto` has found out about each parameter at the start of its training."""
 
 import math
+from bisect import bisect_left
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from statistics import median
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.inspection.trained_layers import Verdict, declared_layers, judge_layers, named_layers
-from structlearn.schedule_free.rate_probe import RateProbe, median_width
 from structlearn.schedule_free.row_count import own_matrices
 from structlearn.torch_utils.shards import full_tensor
 from structlearn.torch_utils.transposed_linear import input_axis
@@ -37,6 +38,17 @@ class ParameterFacts:
     """The weights of one output of a matrix or a convolution; 0 for other parameters, such as a stack of experts."""
     is_kernel: bool = False
     """Whether it is a convolution's."""
+
+
+class TypicalWeights(NamedTuple):
+    """The typical matrix of some layers. The defaults stand in where they have none."""
+
+    scale: float = 0.05
+    """The median root mean square."""
+    width: int = 1
+    """The shorter side of the matrix that holds the median weight."""
+    matrices: int = 1
+    """The number of matrices."""
 
 
 def layer_name(parameter_name: str) -> str:
@@ -114,18 +126,25 @@ def find_adapters(facts_of: Mapping[Tensor, ParameterFacts]) -> list[Tensor]:
     return adapters
 
 
+def median_width(sizes: list[tuple[int, int]]) -> int:
+    """Return the width of the matrix that holds the median weight, given each one's width and number of weights."""
+    sizes = sorted(sizes)
+    totals = list(accumulate(weights for _, weights in sizes))
+    return sizes[bisect_left(totals, totals[-1] / 2)][0]
+
+
 def typical_inputs(members: Sequence[ParameterFacts]) -> int:
     """Return the typical number of inputs of those matrices that are neither frozen nor zero; 1 if there are none."""
     sizes = [(facts.inputs, facts.size) for facts in members if facts.width and facts.scale and not facts.is_frozen]
     return median_width(sizes) if sizes else 1
 
 
-def typical_weights(members: Sequence[ParameterFacts]) -> RateProbe:
+def typical_weights(members: Sequence[ParameterFacts]) -> TypicalWeights:
     """Return the typical scale and width of some parameters' matrices. Frozen ones count only if all are frozen."""
     members = [facts for facts in members if not facts.is_frozen] or members
     matrices = [facts for facts in members if facts.width]
     scales = [facts.scale for facts in matrices if facts.scale]
     if not scales:
-        return RateProbe()
+        return TypicalWeights()
     width = median_width([(facts.width, facts.size) for facts in matrices])
-    return RateProbe(weight_scale=rounded_scale(median(scales)), matrices=len(matrices), width=width)
+    return TypicalWeights(scale=rounded_scale(median(scales)), matrices=len(matrices), width=width)

@@ -18,6 +18,9 @@ from torch import Tensor, nn
 from structlearn.inspection.weight_decay import no_decay_parameters
 from structlearn.interfaces.process_group import Collectives
 from structlearn.schedule_free.auto_optimizer import FULL_SHARE, AutoOptimizer
+from structlearn.schedule_free.gradient_checks import gradient_norm, is_measured, measurement_interval
+from structlearn.schedule_free.model_facts import ModelFacts
+from structlearn.schedule_free.rate_rule import table_rates
 from structlearn.schedule_free.row_count import UNKNOWN_ROWS, RowCounter, own_matrices
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.shards import full_tensor, is_sharded
@@ -54,24 +57,25 @@ class StepControl:
         self._earlier: dict[str, Tensor] = {}
         """The norm and a sample of the gradient before a measured step."""
 
-    def assign_roles(self, *, pretrained: bool) -> None:
-        """Choose the parameters that take matrix steps, and those with the default weight decay."""
+    def assign_roles(self, model: ModelFacts) -> None:
+        """Give only new layers matrix steps and the default weight decay. That would keep a probe's weights small."""
         layers = list(self._model.modules())
         exempt = set(no_decay_parameters(self._model, "weights"))
+        exempt |= {parameter for parameter, facts in model.parameters.items() if facts.is_trained or facts.is_table}
         tables = [layer for layer in layers if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
         tied = {weight for table in tables for weight in table.parameters()}
         matrices = {weight for layer in layers for weight in own_matrices(layer)} - exempt
         weights = {weight for name, weight in self._model.named_parameters() if _is_layer_weight(name)}
-        self.optimizer.matrices = set() if pretrained else set(matrices - tied)
-        self.optimizer.decayed = set() if pretrained else set(weights & matrices)
-        self.optimizer.decayed_tables = set()
+        self.optimizer.matrices = set(matrices - tied)
+        self.optimizer.decayed = set() if model.is_linear_probe else set(weights & matrices)
+        self.optimizer.decayed_tables = set(table_rates(model))
 
     def watch_first_step(self) -> None:
         """Count the rows of the coming step, unless they are known."""
         if not self.optimizer.rows:
             self.row_counter.attach()
 
-    def before_step(self, ranks: Collectives, averaged_ranks: int = 1) -> None:
+    def count_rows(self, ranks: Collectives, averaged_ranks: int) -> None:
         """Give the optimizer the rows of its first step. Collective in that step.
 
         Args:
@@ -92,15 +96,21 @@ class StepControl:
 
     # --- beta ------------------------------------------------------------------------------------------
 
-    def remember_gradient(self, norm: Tensor) -> None:
-        """Keep what :meth:`compare_gradient` needs in the next step."""
+    def measure(self, step: int) -> list[Tensor]:
+        """Return the norm of a measured step's gradient, and its comparison with the one before; otherwise nothing."""
+        if not (is_measured(step) or is_measured(step + 1)):
+            return []
+        norm = gradient_norm(self.optimizer.gradients(), next(self._model.parameters()).device)
+        if is_measured(step):
+            return [norm, *self._compare_gradient(norm)]
         self._earlier = {"norm": norm, "sample": self._sample(norm.device)}
+        return []
 
     def forget_gradients(self) -> None:
         """Drop what was measured at weights that have been discarded."""
         self._earlier, self.cosine, self._drift = {}, None, 0.0
 
-    def compare_gradient(self, norm: Tensor) -> list[Tensor]:
+    def _compare_gradient(self, norm: Tensor) -> list[Tensor]:
         """Return the smaller norm of this gradient and the last, and their cosine, which is NaN if it is unknown."""
         earlier, self._earlier = self._earlier, {}
         sample = self._sample(norm.device)
@@ -123,10 +133,11 @@ class StepControl:
         sample = torch.cat([torch.zeros(0, device=device), *parts]).float()
         return sample / sample.square().sum().sqrt()
 
-    def adjust_beta(self, step: int, interval: int) -> None:
-        """Let beta and the decay follow the last cosine, which stands for `interval` steps."""
+    def adjust_beta(self, step: int) -> None:
+        """Let beta and the decay follow the last cosine, which stands for the steps between two measurements."""
         if self.cosine is None:
             return
+        interval = measurement_interval(step)
         share = self.optimizer.lead_share * math.exp(GAIN * interval * (self.cosine - TARGET_COSINE))
         self.optimizer.lead_share = min(max(share, FLOOR / step), FULL_SHARE)
         self._drift += DRIFT_SMOOTHING * (self.cosine - self._drift)
@@ -149,10 +160,6 @@ class StepControl:
         self.optimizer.rows, self.cosine, self._drift = state["rows"], state["cosine"], state["drift"]
         self._earlier = {name: tensor.to(device, copy=True) for name, tensor in state["earlier"].items()}
         self.optimizer.load_shared_state(state)
-        self.load_row_assumption(state)
+        self.row_counter.is_assumed = state.get("rows_assumed", False)
         if self.optimizer.rows:
             self.row_counter.remove()
-
-    def load_row_assumption(self, state: dict[str, Any]) -> None:
-        """Load only whether the rows were assumed. Rates and roles depend on that, and come before the rest."""
-        self.row_counter.is_assumed = state.get("rows_assumed", False)

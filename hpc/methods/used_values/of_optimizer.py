@@ -70,14 +70,15 @@ def auto_choices(config: Config, training: TrainingCore) -> dict[str, UsedValue]
     rate, optimizer = training.rate_control, training.active_optimizer
     if not isinstance(rate, AutoRate) or not isinstance(optimizer, AutoOptimizer):
         return {}
-    trained, tensors = rate.rule.count_trained()
+    verdicts = [facts.is_trained for facts in rate.facts.parameters.values()]
+    trained, tensors = sum(verdicts), len(verdicts)
     entries: dict[str, UsedValue] = {"optimizer.pretrained": {"value": trained == tensors}}
     if 0 < trained < tensors:
         entries["optimizer.pretrained"] = {"rule": f"{trained} of {tensors} parameter tensors"}
-    if rate.probe.has_opponent:
+    if rate.facts.has_opponent:
         entries["optimizer.adversarial"] = {"value": True}
-    if rate.rule.averaged_ranks > 1:
-        entries["optimizer.averaged_ranks"] = {"value": rate.rule.averaged_ranks}
+    if rate.rank_factor.ranks > 1:
+        entries["optimizer.averaged_ranks"] = {"value": rate.rank_factor.ranks}
     if config.optimizer.weight_decay is None:
         decays = [
             group.get("default_decay", 0.0)
