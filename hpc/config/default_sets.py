@@ -207,6 +207,11 @@ def required_keys(version: int) -> set[str]:
     return {entry.key for entry in _entries_up_to(version) if isinstance(entry, Required)}
 
 
+def has_earlier_default(key: str, version: int) -> bool:
+    """Return whether a later set has changed the default of a key."""
+    return any(change.key == key for change in _changes_after(version))
+
+
 def _entries_up_to(version: int) -> Iterator[Changed | Derived | Required]:
     return (entry for number in sorted(DEFAULT_SETS) if number <= version for entry in DEFAULT_SETS[number])
 

@@ -4,15 +4,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from structlearn.hpc.config.default_optimizer import keys_that_choose_sgd
-from structlearn.hpc.config.default_sets import required_keys
+from structlearn.hpc.config.default_sets import has_earlier_default, required_keys
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.optimizer import Auto
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.methods.options import RULE_ADVICE
 from structlearn.methods.unit_pruning import NO_SIZE, PlainPenaltyPruning
 
 
 def missing_key_problems(config: Config, values: Mapping[str, Any], tuned: Iterable[str] = ()) -> Iterator[str]:
-    """Yield a problem for each required key that is left out.
+    """Yield a problem for each required key that is left out, and for a key that only earlier sets may give.
 
     Args:
         config: the run.
@@ -27,6 +29,9 @@ def missing_key_problems(config: Config, values: Mapping[str, Any], tuned: Itera
             f"optimizer.name: it is missing, but what {options[0]} means depends on the optimizer; give sgd, adamw or "
             f"another name"
         )
+    optimizer, may_be_old = config.optimizer, has_earlier_default("optimizer.rule", config.defaults_version)
+    if isinstance(optimizer, Auto) and optimizer.rule != Auto().rule and not may_be_old:
+        yield f"optimizer.rule: got {optimizer.rule}; {RULE_ADVICE}"
     pruning = config.pruning
     if "pruning.strength" in missing and isinstance(pruning, PlainPenaltyPruning) and pruning.target is None:
         yield f"pruning.target: {NO_SIZE}, such as {{parameters: 0.1}}, or a pruning.strength"

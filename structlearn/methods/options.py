@@ -48,6 +48,10 @@ AUTO_ADVICE: Final = (
     "auto is for the regularizers shade and dropout, the penalties l1 and l2, and the weight decay of sgd, adam, "
     "adagrad, rmsprop, schedule_free and auto; give a number, or take one of these"
 )
+RULE_ADVICE: Final = (
+    "auto has only one rule now, so leave rule out. Stored trainings of the earlier rules resume; to repeat one bit "
+    "for bit, install the version that trained it"
+)
 SECTIONS: Final[dict[str, type]] = {}
 """All sections by class name, which is also their name in the JSON schema."""
 
@@ -130,7 +134,8 @@ def _explain_errors(cls: Any, error: ValidationError) -> Iterator[str]:
             case "unexpected_keyword_argument":
                 near = get_close_matches(option, known, n=1)
                 hint = f" (did you mean {near[0]}?)" if near else ""
-                yield f"{name} has no option {option}{hint}; it has: {', '.join(known)}"
+                advice = RULE_ADVICE if (name, option) == ("auto", "rule") else f"it has: {', '.join(known)}"
+                yield f"{name} has no option {option}{hint}; {advice}"
             case "missing":
                 yield f"{name} needs the option {option}; it has: {', '.join(known)}"
             case "unexpected_positional_argument":

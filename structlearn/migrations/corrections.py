@@ -68,8 +68,12 @@ def _augments_with(run: BegunRun, key: str) -> bool:
     return bool(run.config["data"].get("augment", {}).get(key))
 
 
+def _has_auto(run: BegunRun) -> bool:
+    return bool(run.config["optimizer"]["name"] == "auto")
+
+
 def _compiles_auto(run: BegunRun) -> bool:
-    return bool(run.config["compute"]["compile"]) and run.config["optimizer"]["name"] == "auto"
+    return bool(run.config["compute"]["compile"]) and _has_auto(run)
 
 
 def _joins_accumulated_batches(run: BegunRun) -> bool:
@@ -123,6 +127,7 @@ CORRECTIONS: Final = (
     ),
     Correction(16, "now lets any buffers that training changes follow rank 0", _may_share_buffers),
     Correction(16, "now gives regularizers the right gradients under any activation checkpointing", _may_recompute),
+    Correction(16, "now has one rule for the rates of auto, and repeats their warm-up if they rise", _has_auto),
 )
 
 

@@ -284,7 +284,7 @@ class Auto(methods.auto, OptimizerSection):
       If one rank diverges, all return to the mean of their last good states (under `none`, each to its own).
     """
 
-    rule: Annotated[Int, Field(ge=1, le=5)] = 5
+    rule: Annotated[Count, Field(le=5)] = 5
     """Do not give this key: it selects nothing. A run stores in it which version of `auto` it began with, so that the
     runs of earlier versions keep their ids, and tables keep them apart. The file of a run or sweep that began with it
     may keep it."""
