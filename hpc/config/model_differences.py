@@ -57,3 +57,15 @@ def _comparable_keys(section: Mapping[str, Any], model: ModelConfig) -> dict[str
 def _format_value(values: Mapping[str, Any], key: str) -> str:
     value = values.get(key, "left out")
     return value if isinstance(value, str) else json.dumps(value)
+
+
+def find_omitted_options(source: Mapping[str, Any], model: ModelConfig) -> list[str]:
+    """Return the options that a custom model had in `source` and now lacks, as in ``model.depth: 4``.
+
+    They do not follow the source, since leaving one out may be meant, as with an option that freezes layers.
+    """
+    if not isinstance(model, CustomModel) or source["name"] != model.name or model.name.startswith(OBJECT_PREFIX):
+        return []
+    there = _comparable_keys(source, model)
+    omitted = [key for key in there if key.partition(".")[0] not in {*HARMLESS_KEYS, *model.options}]
+    return [f"model.{key}: {_format_value(there, key)}" for key in omitted]

@@ -51,11 +51,10 @@ class BuiltinModel:
     `state_dict()`. Pickles (.pt, .pth) are refused, because they can run code. A resumed run no longer needs the file.
 
     - Layers that do not fit, such as the output layer for other classes, are reinitialized and listed. Weights that fit
-      no hidden layer are refused.
-    - The weights bring no keys of `model`, so repeat those of their run. A warning names each key that differs from
-      that run or its export, except `dropout`, `freeze`, `residual_scale` and those of the initialization. It also
-      names the tensors that the model does not use, and tied ones that differ in the source. If the source is a
-      variant of the sweep, `submit` already names the keys.
+      no hidden layer are refused, and so are a norm of another kind and numbered hidden layers that the model lacks.
+    - The keys of a built-in `model` that you omit, also `name`, follow the weights' run or its export, except
+      `dropout`, `freeze`, `residual_scale` and those of the initialization. A custom model must give each option that
+      its source had. A warning names the keys that you give other values, and tied tensors that differ in the source.
     - A built-in model takes the weights whatever its `dropout`: its layers are matched in their order.
     - Of a run with `variational` these are the mean weights, and of Alrao the best head. The new run says so.
     - Methods preserve the pretrained function at the start. A pruned model keeps its widths.

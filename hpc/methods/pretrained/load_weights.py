@@ -17,7 +17,7 @@ from structlearn.folding.batch_norm_merging import MergedBatchNorm, merge_batch_
 from structlearn.folding.output_rescaling import find_last_linear, fold_into_last_layer
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.pretrained_checks import check_pretrained_weights
-from structlearn.hpc.config.model_differences import WIDTH_KEYS, find_model_differences
+from structlearn.hpc.config.model_differences import WIDTH_KEYS, find_model_differences, find_omitted_options
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data.dataset import DataSet
@@ -25,6 +25,7 @@ from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.files.safetensors_state import read_safetensors
 from structlearn.hpc.methods.build_model import pretrained_path
 from structlearn.hpc.methods.final_model import load_finished_run
+from structlearn.hpc.methods.pretrained.other_architecture import check_same_norms, find_lost_hidden_layers
 from structlearn.hpc.methods.pretrained.output_matching import OutputMatcher
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -110,6 +111,11 @@ def make_weight_loader(
     if pretrained is None:
         return lambda _: None
     given = pretrained.source
+    if pretrained.model and (omitted := find_omitted_options(pretrained.model, config.model)):
+        raise ConfigError(
+            f"model.weights: {given} was trained with {', '.join(omitted)}, which this run leaves out; give the same "
+            f"or, if another model is meant, another value"
+        )
     warn_on_rank_0 = warn if comm.rank == 0 else lambda _: None
 
     def load(model: nn.Module) -> bool | None:
@@ -209,7 +215,7 @@ def load_matching_layers(
         name: the model's name in the configuration.
         outputs: number of outputs of the model for one sample.
         matcher: reorders the outputs for the new data; None: their names are unknown.
-        warn: called with the trained tensors that the model has no place for, and with tied ones that differ.
+        warn: called with the tied tensors that differ in the weights.
 
     Returns:
         A message for the user, empty if the weights fit unchanged; and the layers that keep their initial weights.
@@ -251,10 +257,18 @@ def load_matching_layers(
             f"network {here}, ...; give weights of the same network"
         )
     form, original = forms[index]
-    if unused := [saved_names[key] for key in _find_unused_tensors(current, form, original)]:
+    check_same_norms(given, current, trained | form)
+    unused, taken = _find_unused_tensors(current, form, original), {key: form[key] for key in best.taken}
+    if hidden := find_lost_hidden_layers(current, original, taken, unused, outputs):
+        raise ConfigError(
+            f"model.weights: {given} has hidden layers that this model lacks ({saved_names[hidden[0]]}, ...); give "
+            f"the model the same depth or, to take only some layers, load them in your own function"
+        )
+    left = ""
+    if unused:
         more = f" and {len(unused) - _MAX_LISTED} more" if len(unused) > _MAX_LISTED else ""
-        warn(f"model.weights: this model does not use {', '.join(unused[:_MAX_LISTED])}{more} of {given}")
-    for *replaced, last in _find_untied_tensors(model, {key: form[key] for key in best.taken}):
+        left = f"this model does not use {', '.join(saved_names[key] for key in unused[:_MAX_LISTED])}{more}"
+    for *replaced, last in _find_untied_tensors(model, taken):
         warn(
             f"model.weights: {', '.join(replaced)} and {last} are tied in this model, but differ in {given}; they "
             f"start from its {last}"
@@ -262,7 +276,8 @@ def load_matching_layers(
     loaded = [key for key in state if key not in current and key in extra and key.rpartition(".")[0] not in best.fresh]
     model.load_state_dict({**state, **best.taken, **{key: extra[key] for key in loaded}})
     fresh = f"all layers start from it but {', '.join(best.fresh)}, with new weights" if best.fresh else ""
-    return f"{given}: {'; '.join(filter(None, (fresh, note)))}" if fresh or note else "", best.fresh
+    remarks = "; ".join(filter(None, (fresh, note, left)))
+    return f"{given}: {remarks}" if remarks else "", best.fresh
 
 
 def _find_unused_tensors(

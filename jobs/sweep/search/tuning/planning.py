@@ -27,7 +27,6 @@ from structlearn.jobs.sweep.search.tuning.file_cells import (
     stand_in_runs,
 )
 from structlearn.jobs.sweep.search.tuning.links import Links
-from structlearn.jobs.sweep.search.tuning.model_warnings import other_model_warnings
 from structlearn.jobs.sweep.search.tuning.models import SourceModels, list_starts
 from structlearn.jobs.sweep.search.tuning.prerequisites import add_prerequisites
 from structlearn.jobs.sweep.search.tuning.state import Study
@@ -55,8 +54,6 @@ class TuningProposal(SearchProposal):
         self._cells = make_cells(self.file.source, self.file.whole)
         self._finals = sample_finals(self.file.source, self.file.whole, self._cells)
         self.file.finals += self._finals.values()
-        for warning in other_model_warnings(self.file.source, self.file.whole, self._cells, self._finals):
-            print_notice(warning)
 
     def select(self, conditions: RunFilter) -> None:
         """Select each cell with all its trials, and with what it builds on."""

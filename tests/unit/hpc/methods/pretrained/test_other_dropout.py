@@ -63,12 +63,9 @@ def test_the_loaded_model_has_the_same_outputs(norm, saved, new):
     assert torch.equal(model(x), source(x))
 
 
-def test_further_saved_layers_are_listed_by_their_own_names_and_replace_no_other():
-    source, model = mlp([8] * 4), mlp([8] * 3, dropout=0.1)
-    fresh, (warning,) = load(model, source.state_dict())
-    assert not fresh
-    assert "features.7.weight, features.7.bias of run" in warning
-    assert torch.equal(model.features[7].weight, source.features[5].weight)
+def test_further_saved_layers_are_refused_by_their_own_names():
+    with pytest.raises(ConfigError, match=r"features\.7\.weight"):
+        load(mlp([8] * 3, dropout=0.1), mlp([8] * 4).state_dict())
 
 
 def test_the_layers_of_another_class_keep_their_names():
