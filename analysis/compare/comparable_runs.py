@@ -33,7 +33,7 @@ _DATA_COLUMNS: Final = tuple(f"config.data.{key}" for key in ("name", "root", "t
 _METHOD_DATA_KEYS: Final = frozenset(
     {"augment", "batch_size", "carry", "centre", "continue_order", "contrast_norm", "grow", "normalize", "size", "zca"}
     | {"collate", "convert_inputs", "convert_targets", "encode_targets", "move_channels", "standardize_targets"}
-    | {"length", "placement", "prefetch", "root", "stage", "threads", "train_crop_size", "workers"}
+    | {"length", "placement", "prefetch", "root", "stage", "threads", "train_crop_size", "validation", "workers"}
 )
 """The keys of `data` that say where a method finds its samples, and how it takes them. Any other changes the task."""
 
