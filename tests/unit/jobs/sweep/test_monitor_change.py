@@ -15,6 +15,7 @@ from structlearn import analysis
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.hpc.run_folder import read_status, try_lock_folder
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.trained.export_model import export_run
 from structlearn.jobs import cli
 from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
@@ -245,7 +246,11 @@ def test_export_and_load_have_the_reported_model_or_refuse(capsys):
     submit(BY_LOSS)
     assert wanted() == [run_dir]
     epochs.append(selected_epoch(run_dir))
-    for use in (structlearn.load, structlearn.evaluate, lambda folder: exported(folder, "other")):
+    for use in (
+        structlearn.load,
+        structlearn.evaluate,
+        lambda folder: export_run(folder, "safetensors", Path("other")),
+    ):
         with pytest.raises(RunError, match=f"epoch {epochs[1]}, .* epoch {epochs[0]};"):
             use(run_dir)
     submit(BY_ACCURACY)
