@@ -42,9 +42,8 @@ def test_a_custom_lstm_learns_with_a_schedule_or_an_average(tmp_path, key, secti
     assert any("because of ema" in note for note in notes) == (key == "ema")
 
 
-def test_sgd_that_a_key_implies_is_said_and_its_harm_is_stored(tmp_path, capsys):
-    _, stored, _ = train_classifier(tmp_path, steps=2, evaluation={}, optimizer={"momentum": 0.9})
-    assert "optimizer.momentum" in capsys.readouterr().err
+def test_the_harm_of_sgd_at_its_default_rate_is_stored(tmp_path):
+    _, stored, _ = train_classifier(tmp_path, steps=2, evaluation={}, optimizer={"name": "sgd"})
     assert sum(text.startswith("optimizer: sgd") for text in stored) == 1
 
 

@@ -201,7 +201,10 @@ SWEEPS = {
         "optimizer": {"name": "sgd", "nesterov": "<yes>"},
         "sweep": {"grid": {"model.batch_norm": ["<on>", "<off>"], "epochs": ["<010>"]}},
     },
-    "random": {"sweep": {"random": {"optimizer.lr": {"log_uniform": [1e-6, 1e-4]}}, "runs": 3}},
+    "random": {
+        "optimizer": {"name": "sgd"},
+        "sweep": {"random": {"optimizer.lr": {"log_uniform": [1e-6, 1e-4]}}, "runs": 3},
+    },
     "script": {
         "command": "echo {x} {trainer}",
         "trainer": {"loggers": "csv", "a": None},
@@ -334,7 +337,7 @@ def test_a_wrong_path_to_the_records_leads_to_the_right_one():
         analysis.load(ZIP)
 
 
-@pytest.mark.parametrize("search", [{}, {"tune": {"optimizer.lr": [0.1, 0.01]}}])
+@pytest.mark.parametrize("search", [{}, {"optimizer.name": "sgd", "tune": {"optimizer.lr": [0.1, 0.01]}}])
 def test_one_row_needs_no_inputs_of_the_others(search):
     others = {
         "table": {"data": {"name": "tabular", "root": "absent.csv", "target": "y"}},
@@ -342,7 +345,7 @@ def test_one_row_needs_no_inputs_of_the_others(search):
         "module": {"optimizer.name": "absent_package:Optimizer"},
         "weights": {"model.weights": "absent.safetensors"},
     }
-    variants = {name: values | search for name, values in ({"here": {}} | others).items()}
+    variants = {name: search | values for name, values in ({"here": {}} | others).items()}
     file = write_sweep({"epochs": 1, "model": {"name": "mlp"}, "sweep": {"seeds": 1, "variants": variants}})
     submit(file, only=["variant=here"])
     assert [variant for variant, *_ in scores("runs")] == ["here"]

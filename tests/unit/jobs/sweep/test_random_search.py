@@ -20,7 +20,8 @@ APART = {"x": {"integer": [0, 10**12]}}  # no setting comes twice, so none is pa
 @pytest.fixture
 def runs(tmp_path):
     def of(sweep, *overrides):
-        (tmp_path / "sweep.yaml").write_text(f"run_dir: {tmp_path}/runs\nsweep: {{{sweep}}}\n")
+        text = f"run_dir: {tmp_path}/runs\noptimizer: {{name: sgd}}\nsweep: {{{sweep}}}\n"
+        (tmp_path / "sweep.yaml").write_text(text)
         return load_sweep(tmp_path / "sweep.yaml", overrides).runs
 
     return of
