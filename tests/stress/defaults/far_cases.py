@@ -80,9 +80,9 @@ ROWS: Final[dict[str, Row]] = {
     "scalp, sgd": Row(_named("optimizer", "sgd") | _named("pruning", "scalp"), "sgd", "scalp, published"),
     "budget": Row(_named("pruning", "budget", flops=0.5), "auto"),
     "budget, recipe": Row(RECIPE | _named("pruning", "budget", flops=0.5), "recipe"),
-    "norm": Row(_named("pruning", "norm"), "sgd"),
-    "norm, half": Row(_named("pruning", "norm", **HALF), "sgd"),
-    "bn_lasso": Row(_named("pruning", "bn_lasso"), "sgd"),
+    "norm": Row(_named("pruning", "norm", strength=0.001), "sgd"),
+    "norm, half": Row(_named("pruning", "norm", **HALF), "auto"),
+    "bn_lasso": Row(_named("pruning", "bn_lasso", strength=0.001), "sgd"),
     "shrinknets": Row(_named("pruning", "shrinknets"), "auto"),
     "shrinknets, half": Row(_named("pruning", "shrinknets", **HALF), "auto"),
     **{
