@@ -46,18 +46,15 @@ def upgrade_hook_state(
     """
     if "facts" in state:
         return state, {}
-    control = state.get("control")
     facts = _upgrade_facts(state, present)
-    upgraded = {"rank_factor": {}, "lr_scale": lr_scale, **state, "facts": facts, "scale": None}
-    if control:
-        upgraded["control"] = {**control, "repeated_warmup": None}
-        return upgraded, _earlier_rates(state, facts["parameters"])
-    upgraded["control"] = _control_for_rule_1()
-    upgraded["health"] = {**state["health"], "usual_norm": 0.0}  # it could be far below an ordinary norm
-    if state["pending"] is not None:  # the norm and the first losses, in place of two norms and a cosine
-        norm = float(state["pending"][0])
-        upgraded["pending"] = torch.tensor([norm, norm, math.nan], device="cpu")
-    return upgraded, {}
+    control = {**(state.get("control") or _control_for_rule_1()), "repeated_warmup": None}
+    upgraded = {"rank_factor": {}, "lr_scale": lr_scale, **state, "facts": facts, "control": control, "scale": None}
+    if not state.get("control"):
+        upgraded["health"] = {**state["health"], "usual_norm": 0.0}  # it could be far below an ordinary norm
+        if state["pending"] is not None:  # the norm and the first losses, in place of two norms and a cosine
+            norm = float(state["pending"][0])
+            upgraded["pending"] = torch.tensor([norm, norm, math.nan], device="cpu")
+    return upgraded, _earlier_rates(state, facts["parameters"])
 
 
 def _upgrade_facts(state: Mapping[str, Any], present: _FactsByName) -> dict[str, Any]:
@@ -88,7 +85,7 @@ def _facts_from_probe(name: str, present: Mapping[str, Any], probe: Mapping[str,
 
 
 def _earlier_rates(state: Mapping[str, Any], parameters: _FactsByName) -> dict[str, float]:
-    """Return the rates that a state shows. It has the main rate, and under rule 2 the factor of the new layers."""
+    """Return the rates that a state shows. It has the main rate, and under rules 1 and 2 the factor of new layers."""
     (rate, factor), probe = state["rates"], state["probe"]
     if "parameters" not in state:
         return {name: rate * factor if name in probe["new_parameters"] else rate for name in parameters}
@@ -101,7 +98,7 @@ def _earlier_rates(state: Mapping[str, Any], parameters: _FactsByName) -> dict[s
 
 
 def _control_for_rule_1() -> dict[str, Any]:
-    """Return the state of a step control that has seen no step. The steps are of another kind, so they warm up."""
+    """Return the state of a step control that has seen no step."""
     return {
         "rows": 0.0,
         "cosine": None,
@@ -110,7 +107,6 @@ def _control_for_rule_1() -> dict[str, Any]:
         "lead_share": _FIRST_LEAD_SHARE,
         "decay_factor": 1.0,
         "peak_norm": torch.zeros((), device="cpu"),
-        "repeated_warmup": 0,
         "stacks": [],
     }
 

@@ -112,7 +112,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
             weaken weight decay, so that is divided by it.
         replicas: The ranks that have the same gradients.
         peak_norm: The peak norm of the gradient; 0 before the first.
-        repeated_warmup: The steps since the warm-up began again, with the same average; None if it has not.
+        repeated_warmup: The step within a second warm-up, which keeps the average; None if there has been none.
         explainer: Returns the text of :meth:`explain`.
     """
 

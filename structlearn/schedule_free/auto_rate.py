@@ -425,9 +425,11 @@ class AutoRate(LastGoodState, RateControl):
         else:
             last_measured = self.steps - self.steps % measurement_interval(self.steps)
             self.optimizer.scale = self._scaled(choose_rates(self.facts)[0], last_measured)
-        if self._has_higher_rates(earlier_rates):
-            self.optimizer.repeated_warmup = 0
+        self._warm_up_from(earlier_rates)
 
-    def _has_higher_rates(self, earlier_rates: Mapping[str, float]) -> bool:
-        decisions = list_decisions(self.facts, self.optimizer)
-        return any(each.rate > NOTABLE_RISE * earlier_rates.get(each.name, math.inf) for each in decisions)
+    def _warm_up_from(self, earlier_rates: Mapping[str, float]) -> None:
+        """Repeat the warm-up from the step at which no parameter has a higher rate than it had."""
+        known = [each for each in list_decisions(self.facts, self.optimizer) if each.name in earlier_rates]
+        share = min((earlier_rates[each.name] / each.rate for each in known if each.rate), default=1.0)
+        if share * NOTABLE_RISE < 1:
+            self.optimizer.repeated_warmup = int(share * choose_warmup(self.facts))
