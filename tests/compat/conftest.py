@@ -19,6 +19,22 @@ UPGRADE_STEPS = {
     "\nimport analysis\n": "\nfrom structlearn import analysis\n",
 }
 """What the changelog tells users to replace in the programs that load their stored files."""
+AUTO_CHECKS = {
+    "    difference = (train(run, optimizer) - torch.load(f": """\
+    if type(optimizer).__name__ == "AutoOptimizer":
+        ends = train(run, optimizer), torch.load(f"{file}-outputs.pt", weights_only=True)
+        now, before = (nn.functional.cross_entropy(outputs, y[128:]) for outputs in ends)
+        assert now < 1.05 * before, (name, now, before)
+        continue
+""",
+    'difference = (train(model, optimizer) - torch.load("parameters-outputs.pt"': """\
+ends = train(model, optimizer), torch.load("parameters-outputs.pt", weights_only=True)
+now, before = (nn.functional.mse_loss(outputs, y) for outputs in ends)
+assert now < 1.05 * before, (now, before)
+sys.exit()
+""",
+}
+"""`auto` has had other rules up to 0.6.0. Before each of these comparisons of outputs, it gets one of the losses."""
 
 
 @pytest.fixture(scope="session")
@@ -30,6 +46,8 @@ def unpacked(tmp_path_factory):
         for program in folder.glob("programs/*.py"):
             for old, new in UPGRADE_STEPS.items():
                 program.write_text(program.read_text().replace(old, new))
+            for comparison, check in AUTO_CHECKS.items() if release.name < "0.7" else ():
+                program.write_text(program.read_text().replace(comparison, check + comparison))
         return folder
 
     return folder_of

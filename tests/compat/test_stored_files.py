@@ -84,11 +84,18 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
     *("stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml", "attributes.yaml", "signs.yaml"),
     *("local.yaml", "scaled.yaml"),
 )
-def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
+def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, release, name):
     # With auto and cuts, a release's own code ends up to 1.3e-4 apart on different CPUs.
-    tolerance = 5e-4 if "name: auto" in Path(f"{name}.yaml").read_text() else 1e-4
+    has_auto = "name: auto" in Path(f"{name}.yaml").read_text()
+    tolerance = 5e-4 if has_auto else 1e-4
     summary, expected = resume(name), read_json(f"{name}.json")
     assert summary.keys() >= expected.keys()
+    if has_auto and release.name < "0.7":  # it continues under today's rule, and may cut other units
+        assert summary["steps"] == expected["steps"]
+        assert summary["parameters"] == pytest.approx(expected["parameters"], rel=0.05)
+        assert summary["test_loss"] < 1.1 * expected["test_loss"]
+        assert "structlearn" in analysis.load(name).changes.key.tolist()
+        return
     assert (summary["steps"], summary["parameters"]) == (expected["steps"], expected["parameters"])
     ends = [expected["test_loss"], *OTHER_ENDS.get(expected["test_loss"], [])]
     assert summary["test_loss"] in [pytest.approx(end, abs=tolerance) for end in ends]

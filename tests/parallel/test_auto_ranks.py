@@ -4,7 +4,6 @@ import os
 import sys
 import traceback
 from copy import deepcopy
-from itertools import product
 from pathlib import Path
 from unittest import mock
 
@@ -28,9 +27,9 @@ PARTS = ("references", "resizing", "recovery")
 
 @pytest.mark.parallel
 @pytest.mark.slow
-@pytest.mark.parametrize(("rule", "part"), [*product("12", PARTS), ("4", "references"), ("4", "resizing")])
-def test_two_ranks(rule, part, ranks, tmp_path):
-    done = ranks(2, __file__, part, str(tmp_path), rule, path=Path(__file__).parents[1] / "support")
+@pytest.mark.parametrize("part", PARTS)
+def test_two_ranks(part, ranks, tmp_path):
+    done = ranks(2, __file__, part, str(tmp_path), path=Path(__file__).parents[1] / "support")
     assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["passed"]), done.stdout + done.stderr
 
 
@@ -49,16 +48,14 @@ def sync_equals_one_rank(comm, folder):
     model = {"name": "auto_runs:Float64MLP"}
     with mock.patch.object(matrix_steps, "_power_iteration", wraps=matrix_steps._power_iteration) as iteration:
         two = Run(folder / "two", comm, epochs=1, model=model).train()
-    if RULE > 1:  # each basis is computed by one rank
-        computed = comm.all_gather(sum(len(call.args[0]) for call in iteration.call_args_list[:2]), "count the bases")
-        stacks = two.parts.optimizer.shared_state()["stacks"]
-        assert sum(computed) == sum(len(stack["tensors"][0]) for _, stack in stacks)
-        assert min(computed) > 0, computed
+    computed = comm.all_gather(sum(len(call.args[0]) for call in iteration.call_args_list[:2]), "count the bases")
+    stacks = two.parts.optimizer.shared_state()["stacks"]
+    assert sum(computed) == sum(len(stack["tensors"][0]) for _, stack in stacks)  # each basis is computed by one rank
+    assert min(computed) > 0, computed
     if comm.rank != 0:  # a run of one rank takes the first GPU
         return
     one = Run(folder / "one", epochs=1, model=model, data=SMALL["data"] | {"batch_size": 32}).train()
     assert two.epochs["lr"] == pytest.approx(one.epochs["lr"], rel=1e-4)
-    assert RULE > 1 or one.epochs["lr"][0] < 0.01  # it was measured, and is not the upper limit
     images, _ = next(iter(one.parts.loader.epoch_batches(0)))
     torch.testing.assert_close(two.answer(images.cpu()), one.answer(images.cpu()), rtol=0, atol=1e-5)
     torch.testing.assert_close(two.answer.state_dict(), one.answer.state_dict(), rtol=0, atol=1e-5)
@@ -118,8 +115,6 @@ def resizing(comm, folder):
             rate, steps = workers[0 if name == "none" else 1]
             assert two.epochs["lr"][-1] == workers[name == "a dedicated server"][0], name
             assert len(two.said("chose")) == 1, (name, two.messages)
-            if RULE == 1 and name in ("sync", "a dedicated server"):
-                assert rate < 0.01  # measured, and not the upper limit
             expected = two.answer.state_dict()
             one = Run(folder / name, epochs=3)
             assert (one.parts.lr, one.average.steps) == (rate, steps), name
@@ -161,15 +156,9 @@ def total(run):
 
 
 if __name__ == "__main__":
-    from auto_runs import SMALL
-
     from structlearn.hpc.comm.connect import connect_ranks
-    from structlearn.schedule_free.old_rules import probe
 
-    RULE = SMALL["optimizer"]["rule"] = int(sys.argv[3])
     world = connect_ranks(60.0)
-    if sys.argv[1] != "recovery":
-        probe.LOSS_SHARE = 0.08  # or these small models would all get the highest rate
     try:
         globals()[sys.argv[1]](world, Path(sys.argv[2]))
     except Exception:  # noqa: BLE001 - the other rank must not wait

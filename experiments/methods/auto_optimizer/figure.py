@@ -14,7 +14,7 @@ from curves import final_score, merit, read_curve, sign
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from tasks import CHANGED_BY_RULE_3, SEEDS, STILL_UNSEEN, TASKS, Task, Workload
+from tasks import SEEDS, STILL_UNSEEN, TASKS, Task, Workload
 from timing import seconds_after
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
@@ -60,14 +60,10 @@ def summarize_seeds(task: Workload, rows: list[dict[Any, str]], settings_tried: 
 
 def read_results(folder: Path) -> Results:
     results: Results = {name: {} for name in TASKS}
-    for side in ("published", "rule2", "default", *TITLES):
+    for side in ("published", *TITLES):
         if (folder / f"{side}.csv").exists():
             for name, runs in pd.read_csv(folder / f"{side}.csv", dtype=str, na_filter=False).groupby("task"):
                 results[str(name)][side] = summarize(TASKS[str(name)], runs)
-    for name, sides in results.items():
-        of_rule_2 = sides.pop("rule2", None)
-        if name not in CHANGED_BY_RULE_3 and of_rule_2 is not None:
-            sides["auto"] = of_rule_2
     return results
 
 
@@ -176,9 +172,8 @@ def format_share(share: float) -> str:
 
 
 def fine_tuning_table(results: Results) -> pd.DataFrame:
-    titles = {"recipe": TITLES["recipe"], "muon": TITLES["muon"], "default": "auto, default rule"}
     return pd.DataFrame(
-        {"task": task.title} | {title: format_score(results[name].get(side)) for side, title in titles.items()}
+        {"task": task.title} | {title: format_score(results[name].get(side)) for side, title in TITLES.items()}
         for name, task in TASKS.items()
         if name not in FROM_SCRATCH
     )

@@ -16,7 +16,7 @@ from collections.abc import Callable
 import torch
 from curves import COLUMNS, CURVE_FILE, merit
 from sides import SIDES, UNTUNED, muon_decay, muon_keys, recipe_keys
-from tasks import CHANGED_BY_RULE_3, SEEDS, TASKS, TRIALS, Setting, Workload
+from tasks import SEEDS, TASKS, TRIALS, Setting, Workload
 
 from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -89,10 +89,6 @@ class Experiment:
 
     def complete(self, side: str, name: str, seeds: list[int]) -> None:
         """Tune a side on a task if it is a tuned one, and train these seeds."""
-        if side == "auto" and name not in CHANGED_BY_RULE_3:
-            side = "rule2"
-        if side == "default" and TASKS[name].head_factor is None:  # newer experiments train it from scratch
-            return
         setting: tuple[float, ...] | None = ()
         if side == "published":
             setting = TASKS[name].published

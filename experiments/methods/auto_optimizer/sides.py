@@ -7,12 +7,8 @@ from tasks import LINEAR_DECAY, Setting, Task
 
 from structlearn.hpc.callbacks.callback import CallbackContext
 
-UNTUNED: Final[dict[str, dict[str, Any]]] = {
-    "rule2": {"name": "auto", "rule": 2},
-    "auto": {"name": "auto", "rule": 3},
-    "default": {"name": "auto"},
-}
-SIDES: Final = ("recipe", "published", "rule2", "muon", "auto", "default")
+UNTUNED: Final[dict[str, dict[str, Any]]] = {"auto": {"name": "auto"}}
+SIDES: Final = ("recipe", "published", "muon", "auto")
 
 
 class LimitHeadNorms:

@@ -234,7 +234,5 @@ UNSEEN: Final = {
     ),
 }
 STILL_UNSEEN: Final = ("adult", "lenet")
-"""The other held-out tasks helped to develop rule 3."""
+"""The other held-out tasks helped to develop `auto`."""
 TASKS: Final = DEVELOPMENT | UNSEEN
-CHANGED_BY_RULE_3: Final = ("minilm", "resnet18", "trec", "imagenette")
-"""On all other tasks, `auto` takes the same steps under its rules 2 and 3."""

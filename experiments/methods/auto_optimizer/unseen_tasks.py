@@ -1,4 +1,4 @@
-"""Tasks like those of `start_tasks.py`, held out from the first design of `auto`'s rule 3."""
+"""Tasks like those of `start_tasks.py`, held out from the first design of how `auto` judges layers."""
 
 from typing import Final
 

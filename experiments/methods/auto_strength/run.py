@@ -21,7 +21,7 @@ from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.regularizers import Reve
 from structlearn.training.auto_strength import AutoStrength
 
-AUTO: Final = partial(methods.auto, weight_decay=0.0, decay="weights", rule=2)
+AUTO: Final = partial(methods.auto, weight_decay=0.0, decay="weights")
 """The optimizer of the tasks without a learning rate."""
 SEEDS: Final = (0, 1, 2)
 EVALUATIONS: Final = 20

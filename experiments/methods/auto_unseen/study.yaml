@@ -45,4 +45,3 @@ sweep:
           - ["couplings.*.[02].weight"]
       tune: [optimizer.lr, optimizer.groups.0.lr]
     auto: {optimizer: {name: auto}, schedule: {name: constant}}
-    auto with rule 3: {optimizer: {name: auto, rule: 3}, schedule: {name: constant}}

@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from structlearn.schedule_free.auto_rate import BACKOFF, MAX_RECOVERIES
-from structlearn.schedule_free.old_rules.probe import rate_from_loss
 
 
 @pytest.fixture
@@ -25,12 +24,10 @@ def spoil(factor, step):
 
 @pytest.mark.parametrize("factor", ["nan", 1e6])
 @pytest.mark.parametrize("step", [10, 210, 240], ids=["early", "late", "last"])
-@pytest.mark.parametrize("rule", [1, 2, 4])
-def test_a_run_recovers_and_says_so(rule, factor, step, run, tmp_path):
-    done = run(tmp_path, epochs=3, optimizer={"name": "auto", "rule": rule}, callbacks=spoil(factor, step)).train()
+def test_a_run_recovers_and_says_so(factor, step, run, tmp_path):
+    done = run(tmp_path, epochs=3, optimizer={"name": "auto"}, callbacks=spoil(factor, step)).train()
     done.assert_recovered(1)
-    first_rates = {2: 0.015, 4: 0.2 * math.sqrt(16 / 24) / math.sqrt(24)}
-    rate = rate_from_loss(done.average.probe, 240) if rule == 1 else first_rates[rule] / math.sqrt(1.24)
+    rate = 0.2 * math.sqrt(16 / 24) / math.sqrt(24) / math.sqrt(1.24)
     assert done.epochs["lr"][-1] == pytest.approx(rate / BACKOFF)
 
 

@@ -80,8 +80,9 @@ def test_a_file_declares_the_trained_layers_and_the_record_keeps_the_account(run
 @pytest.mark.parametrize(
     "keys", [{"optimizer": {"name": "auto"}}, {"pruning": {"name": "scalp", "target": {"flops": 0.5}}}]
 )
-def test_the_defaults_of_a_begun_run_keep_its_rule(keys):
-    assert [resolve_config(keys, version).optimizer.rule for version in (10, 11, 12, 13)] == [2, 3, 3, 4]
+def test_the_defaults_of_a_begun_run_keep_the_rule_in_its_identity(keys):
+    rules = [resolve_config(keys, version).optimizer.rule for version in (10, 11, 12, 13, 15, 16)]
+    assert rules == [2, 3, 3, 4, 4, 5]
 
 
 class KilledError(Exception):

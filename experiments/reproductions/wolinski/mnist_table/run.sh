@@ -20,7 +20,7 @@ submit --run_dir runs/mnist_table \
         {variant: BN-Lasso, seed: 1}, {variant: BN-Lasso, seed: 2}]'
 
 # Two short trainings at ScaLP's published size.
-submit --run_dir runs/ours --epochs 30 --optimizer '{name: auto, rule: 3}' --pruning.name none --sweep.published null \
+submit --run_dir runs/ours --epochs 30 --optimizer '{name: auto}' --pruning.name none --sweep.published null \
     --regularizers '[{name: input_noise}, {name: label_smoothing, rate: 0.1}]' --sweep.variants '{
         Narrow MLP: {model.widths: [153, 153], tune: &noise {regularizers.0.deviation: [0.1, 0.6, 1.2]}},
         budget: {pruning: {name: budget, parameters: 147000, until_step: 1050}, tune: *noise}}'

@@ -113,9 +113,9 @@ def test_declared_ranks_replace_those_of_the_exchange(size):
     assert Rank(16, averaged_ranks=size).train(3).model[1].weight.equal(Rank(size).train(3).model[1].weight)
 
 
-@pytest.mark.parametrize("options", [{"rule": 1}, {"rule": 2}, {"adversarial": True}])
-def test_old_rules_and_opponents_get_no_factor(options):
-    assert Rank(16, **options).train(3).model[1].weight.equal(Rank(1, **options).train(3).model[1].weight)
+def test_opponents_get_no_factor():
+    many, one = (Rank(ranks, adversarial=True).train(3) for ranks in (16, 1))
+    assert many.model[1].weight.equal(one.model[1].weight)
 
 
 def test_a_resume_on_as_many_ranks_is_exact_and_silent():

@@ -324,23 +324,20 @@ class SaveAfterFirstCut(transformers.TrainerCallback):
             control.should_save = self.has_saved = True
 
 
-@pytest.mark.parametrize("rule", [1, 2])
-def test_auto_measures_the_gradient_before_trainer_clips_it_and_resumes(rule, tmp_path):
+def test_auto_measures_the_gradient_before_trainer_clips_it_and_resumes(tmp_path):
     options = {"num_train_epochs": 4, "max_grad_norm": 0.01, "save_strategy": "steps", "save_steps": 6}
     options |= {"logging_strategy": "epoch", "eval_strategy": "no"}
     whole, resumed, clipped = (
-        prepared("bert", m.auto(rule=rule)),
-        prepared("bert", m.auto()),  # the checkpoint has the rule
-        prepared("bert", m.auto(rule=rule), m.clip(norm=0.01)),
+        prepared("bert", m.auto()),
+        prepared("bert", m.auto()),
+        prepared("bert", m.auto(), m.clip(norm=0.01)),
     )
     (trainer := trainer_of(whole, "bert", tmp_path, **options)).train()
     trainer_of(resumed, "bert", tmp_path / "again", **options).train(str(tmp_path / "checkpoint-6"))
     trainer_of(clipped, "bert", tmp_path / "clipped", **options | {"max_grad_norm": 0}).train()
     for other in (resumed, clipped):
-        assert other.acting[0].probe == whole.acting[0].probe
+        assert other.acting[0].health == whole.acting[0].health
         torch.testing.assert_close(other.export_model().state_dict(), whole.export_model().state_dict(), rtol=0, atol=0)
-    if rule == 1:
-        assert 0.5 < whole.acting[0].probe.loss < 1.9  # near log(3), not the default of 2
     assert trainer.state.log_history[-2]["learning_rate"] == whole.learning_rate
     assert trainer.args.max_grad_norm == 0.01
 

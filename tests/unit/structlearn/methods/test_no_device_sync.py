@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import structlearn
 from structlearn import methods
 from structlearn.methods.method import Method
-from structlearn.schedule_free import auto_rate
+from structlearn.schedule_free import auto_rate, gradient_checks
 from structlearn.training import checked_structure
 
 ALL = sorted(
@@ -83,7 +83,7 @@ def test_a_step_towards_a_target_waits_for_nothing():
 
 
 def test_auto_reads_only_earlier_measurements_through_a_snapshot_and_a_recovery(monkeypatch):
-    every, norms, delays = auto_rate.PROBE_EVERY, iter([1.0, 1.0, torch.nan]), []
+    every, norms, delays = gradient_checks.PROBE_EVERY, iter([1.0, 1.0, torch.nan]), []
 
     class Measurement:
         def __init__(self, _values):

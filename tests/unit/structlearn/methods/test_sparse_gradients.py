@@ -27,7 +27,7 @@ def trained(methods, *optimizer, sparse):
     "methods",
     [
         (m.clip(norm=0.05),),
-        (m.auto(rule=2), m.clip(norm=0.05)),  # test_special_steps.py has the sparse steps of later rules
+        (m.schedule_free(), m.clip(norm=0.05)),  # test_special_steps.py has the sparse steps of auto
         (m.alrao(lr_max=1.0, clip_units=0.01),),
         (m.alrao_adam(), m.clip(norm=0.05)),
         (m.l1_penalty(),),

@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 import structlearn
 from structlearn import methods as m
 from structlearn import schedule_free
-from structlearn.schedule_free.old_rules.probe import probe_model
+from structlearn.inspection.trained_layers import judge_layers
 from structlearn.torch_utils.state_tree import flatten_state
 
 INPUTS = torch.randn(16, 32, 6, generator=torch.Generator().manual_seed(0))
@@ -115,21 +115,18 @@ def test_scale_and_offset_of_the_loss_change_no_bit(scale, offset):
 
 
 @pytest.mark.parametrize("at", [0, 30, 31, 63])
-@pytest.mark.parametrize(("rule", "bound"), [(3, 1.25), (4, 1.5)])
-def test_a_spike_in_the_wrong_direction_costs_little_and_is_no_divergence(at, rule, bound):
-    """Rule 4 has three times the rate here, so its clipped step goes further, and its loss without a spike is lower."""
-    spiked = train(started(m.auto(rule=rule)), range(150), lambda loss, number: -1e8 * loss if number == at else loss)
-    models = spiked.export_model(), train(started(m.auto(rule=rule)), range(150)).export_model()
+def test_a_spike_in_the_wrong_direction_costs_little_and_is_no_divergence(at):
+    spiked = train(started(), range(150), lambda loss, number: -1e8 * loss if number == at else loss)
+    models = spiked.export_model(), train(started(), range(150)).export_model()
     loss, expected = (cross_entropy(model(INPUTS).flatten(0, 1), CLASSES.flatten()) for model in models)
-    assert loss < bound * expected
+    assert loss < 1.5 * expected
     assert not spiked.rate_control.recoveries
 
 
-@pytest.mark.parametrize("controlled", [2, 4])
-def test_beta_rises_only_in_a_fit_without_noise_which_then_gets_precise(controlled):
+def test_beta_rises_only_in_a_fit_without_noise_which_then_gets_precise():
     losses = []
-    for rule in (1, controlled):
-        run = started(m.auto(rule=rule))
+    for method in (m.schedule_free(lr=0.01, betas=(0.9, 0.99), warmup_steps=40, r=2), m.auto()):
+        run = started(method)
         for _ in range(400):
             step(run, mse_loss(run.model(INPUTS[0]), INPUTS[1, :, :3]))
         losses.append(mse_loss(run.export_model()(INPUTS[0]), INPUTS[1, :, :3]))
@@ -164,8 +161,8 @@ def test_masks_do_not_make_a_model_look_pretrained():
     model = nn.Sequential(nn.Linear(200, 128), nn.ReLU(), nn.Linear(128, 3))
     inputs = torch.rand(32, 200) * torch.rand(200) ** 4
     run = started(m.auto(), m.snip(share=0.95), model=model, example=inputs, batches=[(inputs, CLASSES[0])])
-    assert probe_model(run.model, pretrained=None).pretrained
-    assert not run.rate_control.probe.pretrained
+    assert any(verdict.is_trained for verdict in judge_layers(run.model).values())
+    assert not run.rate_control.facts.fine_tunes
 
 
 class Mixed(nn.Module):
@@ -186,7 +183,6 @@ class Mixed(nn.Module):
         ({"weight_decay": "auto"}, False, {"tokens.weight", "hidden.weight"}),
         ({"weight_decay": 0.1}, False, {"tokens.weight", "hidden.weight", "hidden.bias", "log_scales"}),
         ({"weight_decay": 0}, False, set()),
-        ({"rule": 1}, False, set()),
         ({}, True, set()),
     ],
 )

@@ -13,10 +13,8 @@ from torch.nn.functional import cross_entropy
 import structlearn
 from structlearn import methods as m
 from structlearn.schedule_free import AutoRate
-from structlearn.schedule_free import rate_probe as rule
-from structlearn.schedule_free.auto_rate import BACKOFF, MAX_RECOVERIES, PROBE_EVERY, SNAPSHOT_EVERY
-from structlearn.schedule_free.old_rules.probe import LOSS_SHARE
-from structlearn.schedule_free.rules.base import CHECK_EVERY
+from structlearn.schedule_free.auto_rate import BACKOFF, MAX_RECOVERIES, SNAPSHOT_EVERY
+from structlearn.schedule_free.gradient_checks import CHECK_EVERY, PROBE_EVERY, PROBE_STEPS
 
 INPUTS = 10 * torch.randn(8, 16, 24, generator=torch.Generator().manual_seed(0))
 CLASSES = INPUTS[..., :3].argmax(-1)
@@ -59,44 +57,13 @@ def assert_same(one, other):
 # --- the rate ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", ["run.loss", "own loss"])
-def test_under_rule_1_the_first_rate_comes_from_the_first_losses_and_the_gradient(kind):
-    losses, norms = [], []
-
-    def backward(run, inputs, classes):
-        loss = (cross_entropy if kind == "own loss" else run.loss)(run.model(inputs), classes)
-        loss.backward()
-        losses.append(loss.item())
-        norms.append(sum(each.grad.abs().sum().item() for each in run.model.parameters()))
-
-    run = train(prepared(m.auto(rule=1)), 2 * PROBE_EVERY, backward=backward)
-    loss = rule.DEFAULT_LOSS if kind == "own loss" else sum(losses[:PROBE_EVERY]) / PROBE_EVERY
-    assert run.learning_rate == pytest.approx(LOSS_SHARE * loss / norms[PROBE_EVERY - 1], rel=1e-5)
-    assert run.learning_rate < rule.MAX_RATE
-
-
-def test_under_rule_1_the_scale_of_the_loss_does_not_matter():
-    plain = train(prepared(m.auto(rule=1)), 24)
-    scaled = train(prepared(m.auto(rule=1), criterion=lambda *pair: 1024 * cross_entropy(*pair)), 24)
-    assert scaled.learning_rate == pytest.approx(plain.learning_rate, rel=1e-4)
-    torch.testing.assert_close(scaled.model.state_dict(), plain.model.state_dict(), rtol=0, atol=1e-4)
-
-
-@pytest.mark.parametrize(
-    "methods", [(m.auto(rule=1), m.clip(norm=0.01)), (m.clip(norm=0.01, shorten=False), m.auto(rule=1))]
-)
-def test_clipping_does_not_change_the_rate(methods):
-    expected = train(prepared(m.auto(rule=1)), 8).learning_rate
-    assert train(prepared(*methods), 8).learning_rate == pytest.approx(expected, rel=0.01)
-
-
 def test_accumulated_batches_equal_one_large_batch():
     def in_halves(run, inputs, classes):
         for half, its_classes in zip(inputs.chunk(2), classes.chunk(2), strict=True):
             (run.loss(run.model(half), its_classes) / 2).backward()
 
-    accumulated = train(prepared(m.auto(rule=1)), 12, backward=in_halves)
-    assert accumulated.learning_rate == pytest.approx(train(prepared(m.auto(rule=1)), 12).learning_rate, rel=1e-4)
+    accumulated, whole = train(prepared(), 12, backward=in_halves), train(prepared(), 12)
+    assert accumulated.learning_rate == pytest.approx(whole.learning_rate, rel=1e-4)
 
 
 def test_a_grad_scaler_changes_nothing_and_its_skipped_steps_are_no_divergence():
@@ -118,15 +85,6 @@ def pretrained():
     return model
 
 
-def test_new_layers_of_a_pretrained_model_take_longer_steps_under_rule_2():
-    run, before = prepared(m.auto(rule=2), model=pretrained()), pretrained()
-    train(run, 1)
-    body, head = ((run.model[i].weight - before[i].weight).abs().max().item() for i in (0, 3))
-    assert head / body == pytest.approx(rule.NEW_LAYER_FACTOR, rel=0.01)
-    new_rate = run.learning_rate * rule.NEW_LAYER_FACTOR
-    assert hook(run).describe_rate().endswith(f"for a pretrained model, and {new_rate:.2g} for its new layers")
-
-
 def test_weights_that_are_loaded_before_the_first_step_count_as_the_initial_ones():
     run = prepared()
     run.model.load_state_dict(pretrained().state_dict())
@@ -142,7 +100,7 @@ def test_healthy_training_from_a_zero_head_learns_and_only_states_its_rate(caplo
     caplog.set_level(logging.INFO, "structlearn")
     model = network()
     nn.init.zeros_(model[3].weight)
-    run = train(prepared(model=model), rule.PROBE_STEPS + 2 * CHECK_EVERY)
+    run = train(prepared(model=model), PROBE_STEPS + 2 * CHECK_EVERY)
     (message,) = caplog.messages
     assert message.startswith("auto: chose the learning rate 0.024 to 0.033 for new layers: the whole model\n")
     assert run.export_model()(INPUTS).argmax(-1).equal(CLASSES)
@@ -227,12 +185,11 @@ def test_the_last_good_state_follows_a_cut():
 
 
 @pytest.mark.parametrize("make", [lambda: network(batch_norm=True), pretrained], ids=["batch_norm", "pretrained"])
-@pytest.mark.parametrize("number", [1, 2, 3, 4], ids=["rule 1", "rule 2", "rule 3", "rule 4"])
-def test_a_training_that_is_resumed_again_and_again_keeps_its_rule_and_ends_with_the_same_bits(number, make):
+def test_a_training_that_is_resumed_again_and_again_ends_with_the_same_bits(make):
     """It stops in the probe, with a bad measurement pending, at a recovery, at a snapshot, and after the probe."""
     bad, end = {70}, 226
-    whole = train(prepared(m.auto(rule=number), model=make()), end, bad=bad)
-    run = prepared(m.auto(rule=number), model=make())
+    whole = train(prepared(model=make()), end, bad=bad)
+    run = prepared(model=make())
     for stop in (0, 2, 4, 9, 64, 71, 73, 76, 199, 200, 210, end):
         torch.save(train(run, stop, bad=bad).state_dict(), file := io.BytesIO())
         run = prepared(model=network(batch_norm=make is not pretrained))

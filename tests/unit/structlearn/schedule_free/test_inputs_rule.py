@@ -1,6 +1,5 @@
-"""Rule 4 of `auto`: its rates, its warm-up and its steps, against their formulas."""
+"""The rates, the warm-up and the steps of `auto` for a model from scratch, against their formulas."""
 
-import copy
 import math
 import re
 import textwrap
@@ -125,14 +124,21 @@ def test_a_cut_leaves_the_rates_of_the_initial_inputs():
     assert [found["0.weight"], found["2.weight"]] == pytest.approx([0.2 / 4, 0.2 / 10], rel=0.02)
 
 
-@pytest.mark.parametrize("options", [{"pretrained": ["0"]}, {"pretrained": True}, {"adversarial": True}], ids=str)
-def test_fine_tuning_and_opponents_have_the_rates_of_rule_3(options):
-    found = []
-    for rule in (3, 4):
-        model = layers(nn.Linear(24, 48), nn.Linear(48, 16), nn.Linear(16, 3))
-        optimizer = train(model, torch.randn(32, 24), rule=rule, **options)
-        found.append((rates(model, optimizer), optimizer.param_groups[0]["warmup_steps"]))
-    assert found[0] == found[1]
+@pytest.mark.parametrize(
+    ("options", "first", "last"),
+    [
+        ({"pretrained": ["0"]}, 0.003 * 0.08, 0.015),
+        ({"pretrained": True}, 0.003 * 0.08, 0.003 * 0.08),
+        ({"adversarial": True}, 0.0015, 0.0015),
+    ],
+    ids=["head", "pretrained", "opponent"],
+)
+def test_fine_tuning_and_opponents_have_capped_rates(options, first, last):
+    model = layers(nn.Linear(24, 48), nn.Linear(48, 16), nn.Linear(16, 3))
+    optimizer = train(model, torch.randn(32, 24), **options)
+    found = rates(model, optimizer)
+    assert [found["0.weight"], found["2.weight"]] == pytest.approx([first, last], rel=0.05)
+    assert optimizer.param_groups[0]["warmup_steps"] == 10
 
 
 def test_a_small_batch_takes_the_documented_steps_on_both_axes():
@@ -164,29 +170,6 @@ def test_a_small_batch_takes_the_documented_steps_on_both_axes():
     _, y = names["train"](initial, gradient_at, settings, 50)
     torch.testing.assert_close(y, weight)
     assert optimizer.lead_share < 0.04
-
-
-def test_rule_3_has_one_capped_rate_that_follows_beta_at_once_and_rotates_only_the_inputs_of_a_small_batch():
-    model = layers(nn.Linear(24, 48), nn.Linear(48, 16))
-    optimizer = train(model, torch.randn(32, 24), rule=3)
-    assert set(rates(model, optimizer).values()) == {0.015}
-    assert optimizer.param_groups[0]["warmup_steps"] == pytest.approx(200 * 0.015 / 0.08, abs=2)
-    assert [name.endswith(("{2: 24}", "{2: 48}")) for name, _ in optimizer.shared_state()["stacks"]] == [True, True]
-    optimizer.lead_share = 0.05
-    assert train(model, torch.randn(32, 24), optimizer, steps=3).scale == pytest.approx(0.015 / 2, rel=0.01)
-
-
-@pytest.mark.parametrize(("begun", "given"), [(3, 4), (4, 3)])
-def test_a_stored_state_keeps_its_rule(begun, given):
-    model, resumed = (layers(nn.Linear(24, 48), nn.Tanh(), nn.Linear(48, 3)) for _ in range(2))
-    inputs = torch.randn(32, 24)
-    first = train(model, inputs, steps=9, rule=begun)
-    second = structlearn.optimizer(resumed, m.auto(rule=given))
-    resumed.load_state_dict(model.state_dict())
-    second.load_state_dict(copy.deepcopy(first.state_dict()))
-    train(model, inputs, first, steps=9)
-    train(resumed, inputs, second, steps=9)
-    torch.testing.assert_close(resumed.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
 def test_assumed_rows_lower_no_rate_after_a_resume_either():

@@ -62,27 +62,11 @@ def test_a_bottleneck_is_an_adapter_if_it_begins_at_zero_or_feeds_trained_layers
     assert [rate(optimizer, down), rate(optimizer, up)] == pytest.approx([expected] * 2)
 
 
-@pytest.mark.parametrize(("options", "share"), [({"rule": 3}, 1.0), ({"adversarial": True}, 0.1)], ids=str)
 @pytest.mark.parametrize(("rows", "factor"), [(4, 0.2), (200, 0.5), (900, 1.0)])
-def test_a_wide_new_model_with_layer_norm_gets_a_lower_capped_rate_with_few_rows(rows, factor, options, share):
+def test_a_wide_new_model_with_layer_norm_gets_a_lower_capped_rate_with_few_rows(rows, factor):
     model = nn.Sequential(nn.Linear(500, 500), nn.LayerNorm(500), nn.Linear(500, 3))
-    optimizer = train(model, inputs=torch.randn(rows, 500), **options)
-    assert optimizer.scale == pytest.approx(share * factor * 0.2 / math.sqrt(500))
-
-
-def test_a_new_model_without_embeddings_takes_the_steps_of_rule_2():
-    models = [fine_tuned().head for _ in range(2)]
-    for rule, model in enumerate(models, start=2):
-        train(model, steps=70, inputs=INPUTS.repeat(1, 2), rule=rule)
-    torch.testing.assert_close(models[0].state_dict(), models[1].state_dict(), rtol=0, atol=0)
-
-
-def test_under_rule_3_a_head_on_a_frozen_trunk_trains_as_it_does_alone():
-    model, alone = fine_tuned(), fine_tuned().head
-    model.trunk.requires_grad_(False)
-    train(model, steps=12, rule=3)
-    train(alone, steps=12, inputs=model.trunk(INPUTS), rule=3)
-    torch.testing.assert_close(model.head.state_dict(), alone.state_dict(), rtol=0, atol=0)
+    optimizer = train(model, inputs=torch.randn(rows, 500), adversarial=True)
+    assert optimizer.scale == pytest.approx(0.1 * factor * 0.2 / math.sqrt(500))
 
 
 def test_a_head_on_a_frozen_trained_trunk_has_the_capped_rate():
@@ -148,7 +132,7 @@ def test_pretrained_names_the_layers_with_the_low_rate(pretrained, slow):
         ({"pretrained": ["body"]}, "'body', which the model does not have.*'trunk', 'head'"),
         ({"pretrained": "trunk"}, "pretrained: got 'trunk'.*a list of module names"),
         ({"lr_scale": 0}, "lr_scale: got 0"),
-        ({"pretrained": True, "rule": 2}, "rule 2 does not have this option"),
+        ({"rule": 2}, "leave rule out"),
     ],
 )
 def test_wrong_declarations_are_refused(options, said):
@@ -175,16 +159,13 @@ def test_only_a_declaration_as_pretrained_reaches_methods_that_could_redraw_weig
     assert run.setting.trained is (pretrained or None)
 
 
-@pytest.mark.parametrize("rule", [2, 3, 4])
-def test_a_declaration_overrides_a_stored_verdict_or_says_that_it_cannot(rule, caplog):
+def test_a_declaration_overrides_a_stored_verdict():
     model, resumed = fine_tuned(), fine_tuned()
-    state = train(model, rule=rule).state_dict()
+    state = train(model).state_dict()
     optimizer = structlearn.optimizer(resumed, m.auto(pretrained=False))
     resumed.load_state_dict(model.state_dict())
     optimizer.load_state_dict(state)
-    assert optimizer.rule == rule
-    assert (rate(optimizer, resumed.trunk[0]) > 0.01) == (rule >= 3)
-    assert ("ignores the option pretrained" in caplog.text) == (rule == 2)
+    assert rate(optimizer, resumed.trunk[0]) > 0.01
 
 
 @pytest.mark.parametrize("lr_scale", [0.5, 1.0])

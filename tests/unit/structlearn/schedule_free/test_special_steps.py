@@ -30,10 +30,10 @@ def test_steps_far_below_the_spacing_of_16_bits_add_up_as_in_float32(dtype, is_m
     torch.testing.assert_close(moved[1], moved[0], rtol=0, atol=torch.finfo(dtype).eps / 2)
 
 
-def started(dtype=torch.float32, *, sparse=True, rows=900, rule=4):
+def started(dtype=torch.float32, *, sparse=True, rows=900):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Embedding(rows, 8, sparse=sparse), nn.Linear(8, 1)).to(dtype)
-    return model, structlearn.optimizer(model, m.auto(rule=rule))
+    return model, structlearn.optimizer(model, m.auto())
 
 
 def train(model, optimizer, steps):
@@ -46,9 +46,8 @@ def train(model, optimizer, steps):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("sparse", [False, True])
-@pytest.mark.parametrize("rule", [2, 3, 4])
-def test_a_resumed_training_has_the_same_bits(dtype, sparse, rule):
-    whole, resumed = started(dtype, sparse=sparse, rule=rule), started(dtype, sparse=sparse)
+def test_a_resumed_training_has_the_same_bits(dtype, sparse):
+    whole, resumed = started(dtype, sparse=sparse), started(dtype, sparse=sparse)
     train(*whole, range(10))
     for part, state in zip(resumed, copy.deepcopy([part.state_dict() for part in whole]), strict=True):
         part.load_state_dict(state)

@@ -10,7 +10,6 @@ from torch.optim import SGD, AdamW, lr_scheduler
 
 import structlearn
 from structlearn import methods as m
-from structlearn.schedule_free.old_rules.probe import rate_from_loss
 from structlearn.training.user_loop import late_parameters
 
 INPUTS = torch.randn(40, 32, 6, generator=torch.Generator().manual_seed(0))
@@ -97,15 +96,6 @@ def test_a_script_that_adds_its_group_again_before_the_load_resumes_exactly():
     run.model.load_state_dict(weights)
     run.active_optimizer.load_state_dict(state)
     assert_same(train(run).export_model(), train(whole).export_model())
-
-
-def test_auto_chooses_its_rate_again_for_an_unfrozen_trunk_and_keeps_the_initial_loss():
-    run = train(started(m.auto(rule=1), model=network(frozen=True, width=1024)), range(20))
-    probe = copy.copy(run.acting[0].probe)
-    unfreeze(run)
-    train(run, range(20, 40))
-    assert run.acting[0].probe.loss == probe.loss
-    assert run.learning_rate < rate_from_loss(probe, 20) / 1.5
 
 
 def test_an_added_group_with_an_ordinary_rate_gets_that_of_auto():
