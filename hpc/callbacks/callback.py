@@ -59,6 +59,9 @@ class Callback:
     layers only later, give them a group with ``lr: 0`` and raise it in a hook. Configured groups come after those of
     the other parameters. With ``auto``, the default optimizer, ``lr`` is a factor on the rate that it chooses.
 
+    A hook may write to the weights. With ``auto`` and ``schedule_free``, a written entry is its own average, so masks
+    and clamps hold in the evaluated and exported model. A tensor that is wholly rewritten in each step has no average.
+
     A callback may also have ``metrics(self)``, which returns numbers or scalar tensors by name. The run records them
     after ``on_epoch_end``, and with ``record.every_steps`` also after the last ``on_step_end`` of each row.
 
@@ -92,7 +95,7 @@ class Callback:
         """Act after the evaluation of an epoch.
 
         The model is in eval mode, with the evaluated weights: the ranks' consensus, or the average of ``ema`` or
-        ``swa``. Do not change them.
+        ``swa``. Do not change them; to write to the weights between epochs, use :meth:`on_epoch_start`.
         """
 
     def on_train_end(self, context: CallbackContext) -> None:

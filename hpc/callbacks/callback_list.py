@@ -13,9 +13,17 @@ from structlearn.hpc.callbacks.custom_callback import CustomCallback, OptimizerE
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.files.record import Record
 from structlearn.pruning.cut_decision import Decision
+from structlearn.torch_utils.weight_writes import WeightWrites
 
 ENDED_BY_CALLBACK: Final = "callback"
 _OUTSIDE_STEPS: Final = frozenset({"on_train_start", "on_epoch_start", "on_epoch_end"})
+_WITH_TRAINING_WEIGHTS: Final = (
+    "on_train_start",
+    "on_epoch_start",
+    "on_step_start",
+    "on_after_backward",
+    "on_step_end",
+)
 
 
 class RecordingCallback(Callback):
@@ -62,6 +70,23 @@ class CallbackList:
         self.after_hook: Callable[[], None] = lambda: None
         self._training = False
         self._started_epoch = 0
+
+    def follow_writes(self, writes: WeightWrites) -> None:
+        """Let the optimizer's average follow what the user's hooks and forward passes write into the weights."""
+
+        def watch(_context: CallbackContext) -> None:
+            writes.watch()
+
+        def settle(_context: CallbackContext) -> None:
+            writes.settle()
+
+        for hook in _WITH_TRAINING_WEIGHTS:
+            calls, of_user = self._hooks[hook], sum(hook in each.hooks for each in self.custom)
+            # One span holds these two and the passes between them, so that a hook may undo a perturbation.
+            if hook == "on_step_start" or of_user:
+                calls.insert(len(calls) - of_user, watch)
+            if hook == "on_after_backward" or (of_user and hook != "on_step_start"):
+                calls.append(settle)
 
     def _call(self, hook: str) -> None:
         for each in self._hooks[hook]:

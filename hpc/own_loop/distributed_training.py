@@ -222,6 +222,7 @@ class DistributedTraining(Training):
 
     def _after_step(self, *_: Any) -> None:
         assert self._group is not None
+        self._loop.settle_writes()  # an empty step has not done that
         self._group.after_step()
 
     def wrap(self, wrapper: Callable[..., nn.Module], /, *arguments: Any, **options: Any) -> WrappedModel:

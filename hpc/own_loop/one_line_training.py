@@ -71,6 +71,7 @@ class OneLineReplica(Replica):
         assert self.group is not None
         if self.group.is_suspended and not self.is_finished:
             self.restore_training_weights()
+            self.settle_writes()
             self.group.steps, self._guard.device = self.own_steps, next(self.model.parameters()).device
             with self._guard.communicating():
                 self.group.wake()

@@ -12,6 +12,7 @@ from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 from structlearn.torch_utils.shards import local_shard, part_for, shard_like
 from structlearn.torch_utils.spectral_norm import spectral_norms
+from structlearn.torch_utils.weight_writes import WeightWrites
 
 LEAD: Final = "lead"
 """Key of a parameter's state: the parameter minus its average."""
@@ -61,6 +62,9 @@ class OptimizerAverage(WeightAverage):
     """The averaged weights of a model that an :class:`AveragingOptimizer` trains.
 
     The model's BatchNorm statistics belong to the training weights. Whoever calls :meth:`finalize` recomputes them.
+
+    Attributes:
+        writes: Finds the weights that the user has written. Whoever runs the loop tells it when to watch.
     """
 
     in_optimizer = True
@@ -72,11 +76,23 @@ class OptimizerAverage(WeightAverage):
         self.frozen: list[str] = []
         self.values: dict[str, Tensor] = {}
         self._norms = tracking_batch_norms(model)
+        self.writes = WeightWrites(model, self._stored_lead, lambda: self.steps)
 
     def bind(self, optimizer: Optimizer) -> None:
         """Remember the optimizer, which holds the difference between the weights and their average."""
         assert isinstance(optimizer, AveragingOptimizer)
         self.optimizer = optimizer
+        optimizer.register_state_dict_post_hook(self._save_shown_leads, prepend=True)
+        optimizer.register_load_state_dict_post_hook(lambda _: self.writes.forget(), prepend=True)
+
+    def _save_shown_leads(self, optimizer: Optimizer, saved: dict[str, Any]) -> None:
+        with self.writes.paused():
+            if not self.writes.found:
+                return
+            for group, saved_group in zip(optimizer.param_groups, saved["param_groups"], strict=True):
+                for parameter, index in zip(group["params"], saved_group["params"], strict=True):
+                    if (lead := self.lead(parameter)) is not None:
+                        saved["state"][index] = {**saved["state"][index], LEAD: lead}
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Count the step."""
@@ -85,12 +101,20 @@ class OptimizerAverage(WeightAverage):
 
     def lead(self, parameter: Tensor) -> Tensor | None:
         """Return a parameter minus its average; None if it has taken no step."""
+        return self.writes.shown_lead(parameter)
+
+    def _stored_lead(self, parameter: Tensor) -> Tensor | None:
         return self.optimizer.lead(parameter)
+
+    def apply_writes(self) -> None:
+        """Take the lead from the weights that the user has written."""
+        self.writes.apply()
 
     @torch.no_grad()
     def finalize(self, model: nn.Module) -> None:
         """Turn the weights of the model, or of a copy of it, into their average."""
-        parameters, leads = dict(model.named_parameters()), self.leads()
+        with self.writes.paused():
+            parameters, leads = dict(model.named_parameters()), self.leads()
         for name, lead in leads.items():
             # Through `.data` the version counter does not change, so a graph that has saved the weight stays valid.
             weight = parameters[name]
@@ -117,7 +141,8 @@ class OptimizerAverage(WeightAverage):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that the optimizer does not have."""
-        return {"values": dict(self.values), "steps": self.steps, "frozen": list(self.frozen)}
+        state = {"values": dict(self.values), "steps": self.steps, "frozen": list(self.frozen)}
+        return state | {"written": written} if (written := self.writes.tracked) else state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
@@ -126,3 +151,4 @@ class OptimizerAverage(WeightAverage):
             saved = shard_like(state["values"][name], own)
             self.values[name] = own.copy_(saved) if own.shape == saved.shape else saved.to(own, copy=True)
         self.steps, self.frozen = int(state["steps"]), list(state["frozen"])
+        self.writes.tracked = list(state.get("written", ()))

@@ -37,6 +37,9 @@ class WeightAverage(StepHook):
         found = ((name, self.lead(parameter)) for name, parameter in self.model.named_parameters())
         return {name: lead for name, lead in found if lead is not None}
 
+    def apply_writes(self) -> None:
+        """Follow what the user has written into the weights, before the library changes them or the leads."""
+
     def begin_level(self, step: int) -> None:
         """Take note that the training heads for its next size after this step."""
 

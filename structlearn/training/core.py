@@ -494,6 +494,7 @@ class TrainingCore:
             self.replicas.restart_from_mean()
             return
         assert self._optimizer is not None
+        self.average.apply_writes()
         optimizer_traits(self._optimizer).init_state()
         parameters, leads = dict(self.model.named_parameters()), self.average.leads()
         with self._merged_average(self.average, self.replicas):
@@ -531,6 +532,8 @@ class TrainingCore:
     def follow(self, decision: Decision) -> Cut:
         """Apply a pruning decision to the model, the optimizer's state, and all methods."""
         with self._copyable():
+            if self.average is not None:
+                self.average.apply_writes()
             shifts: Mapping[str, Tensor] = {}
             if decision.head is not None:
                 cut: Cut = model_traits(self.model).keep_head(decision.head, self._optimizer)

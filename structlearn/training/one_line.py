@@ -54,11 +54,8 @@ def optimizer(
       statistics by forward passes. Reads that recur every four steps or more often get the running statistics instead.
       An additional read for a checkpoint still gets fitted ones. So does every rarer read, which slows down a script
       that updates a moving average (EMA) from the `state_dict` every tenth step.
-    - Values that the script writes into the model in training mode count as training weights. `state_dict` does not
-      return them as they are, and a warning says so. If the script copies an EMA into the model to save it, call
-      ``model.eval()`` before that, or give this function the parameters instead of the model.
-    - The final weights of `auto` are an average, which does not obey a clamp or a mask that the script applies to the
-      weights in training mode. Apply it again after ``model.eval()``.
+    - The script may write to the weights. A written entry is its own average, so masks and clamps hold in the final
+      weights too. A tensor that is wholly rewritten in each step, as by a projection, has no average.
     - The model may be wrapped, compiled, moved or cast, before or after this call.
     - When another optimizer takes over, from this function or from torch, it begins at the final weights.
     - In a torch.distributed group, all ranks call this, and train one model.

@@ -37,7 +37,7 @@ def test_auto_stays_within_its_launches_and_bytes():
     tokens = torch.randint(64, (8, 32), device="cuda")
     counts = counted_steps.count_auto(OperatorCounter(), model, (tokens, tokens))
     assert any("matrix" in line for line in counts.launches)
-    assert counts.launches.total() <= 124
+    assert counts.launches.total() <= 132  # 8 of them look for writes to the weights
     assert bytes_per_weight(counts, model) <= 184
 
 

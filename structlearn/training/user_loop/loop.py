@@ -9,9 +9,9 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from structlearn.interfaces.averaging_optimizer import OptimizerAverage
 from structlearn.interfaces.replicas import Replicas
 from structlearn.interfaces.weight_average import WeightAverage
-from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.swa import UniformAverage
 from structlearn.rebuild.stock_saving import override_save_pretrained
 from structlearn.regularizers import Regularizers
@@ -165,14 +165,23 @@ class UserLoop:
         """Let `eval()` and `state_dict()` of the model use the average, if the optimizer holds one."""
         if self.evaluation is not None:
             self.evaluation.remove()
-        if self.core.average is not None and self.core.average.in_optimizer:
+        if isinstance(self.core.average, OptimizerAverage):
             self.evaluation = AveragedEvaluation(self.core.average)
             self.core.acting.append(self.evaluation)
             optimizer.register_step_pre_hook(self.evaluation.restore)  # before a closure computes the gradients
+            optimizer.register_step_post_hook(torch.compiler.disable(self._watch_writes))  # after cuts and exchanges
             if not self.core.setting.has_run:  # copies of run.model keep the training weights, as released
                 self._plain_copies.before_copying = self.evaluation.before_copying
-                if not any(isinstance(method, ExchangeMethod) for method in self.core.methods):  # these write too
-                    optimizer.register_step_post_hook(torch.compiler.disable(self.evaluation.overwritten.after_step))
+
+    def _watch_writes(self, *_: Any) -> None:
+        """Count all changes of the weights as the script's, until the next step."""
+        if self.evaluation is not None:
+            self.evaluation.writes.watch()
+
+    def settle_writes(self) -> None:
+        """Let the average follow the script's writes, and count no further changes until a step has ended."""
+        if self.evaluation is not None:
+            self.evaluation.writes.settle()
 
     @property
     def _can_be_cut(self) -> bool:

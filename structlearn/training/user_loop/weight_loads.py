@@ -8,8 +8,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn.interfaces.averaging_optimizer import OptimizerAverage
 from structlearn.interfaces.step_hook import StepHook
-from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
 from structlearn.torch_utils.shards import copy_if_sharded, full_tensor, has_shards, is_sharded, shard_like
 from structlearn.training.user_loop.given_parameters import BareParameters
@@ -84,8 +84,8 @@ class WeightLoads(ModelHooks):
         return handles
 
     @property
-    def _average(self) -> WeightAverage | None:
-        return next((hook for hook in self._hooks() if isinstance(hook, WeightAverage) and hook.in_optimizer), None)
+    def _average(self) -> OptimizerAverage | None:
+        return next((hook for hook in self._hooks() if isinstance(hook, OptimizerAverage)), None)
 
     def before_step(self) -> None:
         """Note that the training has moved on from any state that was loaded."""
@@ -130,6 +130,14 @@ class WeightLoads(ModelHooks):
         self._restore_training_values(loaded)
         if self._expected and not are_different(take_fingerprint(self._model), self._expected, DEVICE_TOLERANCE):
             self._resumed = None
+        self._watch_writes()
+
+    def _watch_writes(self) -> None:
+        """Count changes from now on as the script's writes, unless the weights of a saved training may follow."""
+        if (average := self._average) is not None:
+            average.writes.forget()
+            if self._resumed is None and self.has_stepped:
+                average.writes.watch()
 
     @torch.no_grad()
     def _restore_training_values(self, loaded: nn.Module) -> None:
@@ -165,6 +173,9 @@ class WeightLoads(ModelHooks):
         overwritten = {name: value for name, value in state.items() if id(value) in own}
         state.update({name: value.detach().clone() for name, value in overwritten.items()})
         self._before()
+        if (average := self._average) is not None:
+            average.writes.apply()
+            average.writes.forget()
         if self.has_stepped and self._resumed is None:
             self._earlier = {parameter: parameter.detach().clone() for parameter in module.parameters()}
             for parameter in overwritten.values():
@@ -183,6 +194,7 @@ class WeightLoads(ModelHooks):
                 hook.after_init()
         else:
             is_new = self._settle(earlier)
+            self._watch_writes()
         self._after(is_new)
 
     def _settle(self, earlier: Mapping[Tensor, Tensor]) -> bool:

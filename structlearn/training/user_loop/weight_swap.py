@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from structlearn.interfaces.averaging_optimizer import OptimizerAverage
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.fsdp_modules import reshard
@@ -47,7 +48,7 @@ class WeightSwap:
         refit: Fits the BatchNorm statistics of the model to the weights that it holds.
     """
 
-    def __init__(self, average: WeightAverage, refit: Callable[[], None]) -> None:
+    def __init__(self, average: OptimizerAverage, refit: Callable[[], None]) -> None:
         self._average, self._refit = average, refit
         self._parameters: dict[Tensor, Tensor] = {}
         """The training weights of each parameter, while it holds the average."""
@@ -77,6 +78,9 @@ class WeightSwap:
         """Give the model the average. Without `refits`, it gets copies of its running BatchNorm statistics."""
         self._take_edits()
         reshard(self._average.model)
+        self._average.writes.pause()
+        if is_written := bool(self._average.writes.found):  # no version counter may show this, or its undoing
+            self.forget()
         model, leads = self._average.model, self._average.leads()
         parameters, buffers = dict(model.named_parameters()), fitted_buffers(self._average)
         # The user may have moved, cast or edited the weights since the last evaluation.
@@ -94,6 +98,8 @@ class WeightSwap:
                     self._refit()
                     self._fitted = {name: model.get_buffer(name) for name in buffers}
                 loaded = self._fitted if refits or is_fitted else {name: model.get_buffer(name) for name in buffers}
+            if is_written:
+                self.forget()
             if refits:  # only now: a forward pass may write to a momentum encoder
                 self._versions = self._present_versions()
             for name, buffer in buffers.items():
@@ -118,20 +124,24 @@ class WeightSwap:
     def keep_average(self) -> None:
         """Overwrite the training weights with the average that the model holds."""
         reshard(self._average.model)
+        self._average.writes.settle()
         for lead in self._average.leads().values():
             lead.zero_()
         self._buffers = {}
         self.restore()
         self.forget()
+        self._average.writes.forget()
 
     def _take_edits(self) -> None:
         """Apply edits of the last state dict's tensors, which in plain PyTorch are those of the model."""
         while self._handed_over:
             parameter, average = self._handed_over.popitem()
-            lead = self._average.lead(parameter)
-            if (average._version or local_shard(average)._version) and lead is not None:  # noqa: SLF001
-                parameter.data.copy_(training_weight(average, lead, parameter.data))
-                self.forget()
+            if not (average._version or local_shard(average)._version):  # noqa: SLF001
+                continue
+            with self._average.writes.paused():
+                if (lead := self._average.lead(parameter)) is not None:
+                    parameter.data.copy_(training_weight(average, lead, parameter.data))
+                    self.forget()
 
     def restore(self, *, keeps_edits: bool = True) -> None:
         """Give the model its training weights back. With `keeps_edits`, they follow edits and casts of the average."""
@@ -159,6 +169,7 @@ class WeightSwap:
             if name in self._buffers:
                 buffer.data = self._buffers[name].to(buffer)
         self._parameters, self._buffers, self.holds_average = {}, {}, False
+        self._average.writes.resume()
         torch.clear_autocast_cache()
 
 

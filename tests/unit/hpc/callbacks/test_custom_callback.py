@@ -74,6 +74,24 @@ def test_a_resumed_callback_ends_as_that_of_a_whole_run(tmp_path, named):
     assert seen(tmp_path / "broken") == seen(tmp_path / "whole") | {"began": 14}
 
 
+def test_a_callback_may_mask_and_clamp_the_weights_of_auto(tmp_path, named):
+    stop, values = StopRequest(), {"optimizer": {"name": "auto"}, "epochs": 2}
+
+    def constrain(_, context):
+        first, last = (each.data for each in context.model.parameters() if each.dim() > 1)
+        first[:, ::2] = 0
+        last.clamp_(-0.05, 0.05)
+        stop.requested = context.step == 14 and context.run_dir.name == "broken"
+
+    writer = named(structlearn.Callback, on_step_end=constrain)
+    whole = train(tmp_path / "whole", writer, **values)
+    first, last = (each for each in structlearn.load(tmp_path / "whole").parameters() if each.dim() > 1)
+    assert not first[:, ::2].any()
+    assert last.abs().max().item() == pytest.approx(0.05)
+    train(tmp_path / "broken", writer, stop=stop, **values)
+    np.testing.assert_equal(train(tmp_path / "broken", writer, **values), whole)
+
+
 @pytest.mark.parametrize(("when", "steps"), [({"step": 13}, [10, 13]), ({"epoch": 1}, [10])])
 def test_a_callback_ends_the_run_with_an_evaluation(when, steps, tmp_path):
     rows = train(tmp_path, {"name": "counting:Stop", **when}, evaluation={"every_epochs": 3})

@@ -198,7 +198,7 @@ def test_inputs_of_a_custom_class_are_used_but_stay_out_of_the_state():
     assert torch.load(io.BytesIO(file.getvalue()), weights_only=True)["acting"][-1] == {"inputs": []}
 
 
-@pytest.mark.parametrize("pruning", [m.bn_lasso(), m.shrinknets(), m.scalp()], ids=lambda each: each.name)
+@pytest.mark.parametrize("pruning", [m.bn_lasso(strength=1e-4), m.shrinknets(), m.scalp()], ids=lambda each: each.name)
 @pytest.mark.parametrize("method", [FAST, m.auto()], ids=lambda each: each.name)
 def test_a_cut_of_unused_units_keeps_the_averaged_function(method, pruning):
     run = train(prepared(method, pruning), 12)

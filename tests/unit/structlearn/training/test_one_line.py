@@ -106,7 +106,8 @@ def test_a_torch_optimizer_among_the_methods_is_returned_and_prunes():
 @pytest.mark.parametrize(
     "method",
     [
-        *(m.scala(), m.alrao(), m.label_smoothing(), m.shade(), m.ema(), m.swa(steps=9), m.norm(), m.snip(share=0.5)),
+        *(m.scala(), m.alrao(), m.label_smoothing(), m.shade(), m.ema(), m.swa(steps=9), m.snip(share=0.5)),
+        m.norm(strength=1e-3),
         *(m.auto(weight_decay="auto"), m.budget(flops=0.5, distill=True), m.budget(sizes=(0.5, 0.2)), m.l2_penalty()),
     ],
     ids=lambda method: method.name,
