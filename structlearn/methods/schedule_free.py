@@ -86,8 +86,8 @@ class auto(ScheduleFreeMethod):
     et al. 2024), in blocks of up to 160. Both axes are rotated if the first step multiplies the average weight by at
     least 16 rows (samples, tokens or pixels, of all accumulated batches and ranks). A model that you compile yourself,
     or parameters without their model, count as 1,024 rows a rank, and the first step says so. Under a run's
-    `compute.compile` the rows are counted. Embeddings, vectors and trained layers keep Adam's direction. The gradient
-    is clipped at twice its highest recent norm.
+    `compute.compile` the rows are counted. Embeddings, vectors, adapters and trained layers keep Adam's direction. The
+    gradient is clipped at twice its highest recent norm.
 
     **Layers.** Each layer counts as trained or as new. It is trained if a weight matrix has a stronger direction than
     random draws have, and new if its values look like an initialization. Other layers follow a neighbor. The first step
@@ -96,31 +96,21 @@ class auto(ScheduleFreeMethod):
     **Rate.** For either kind of layer, let w be the median root mean square of its initial matrices, and d their
     typical shorter side. Frozen layers do not count.
 
-    A model trains from scratch if all its matrices are new, and it is no linear probe and has no opponent. Then:
-
-    - A matrix with n inputs gets the lower of w and 0.2 b / sqrt(n). For a convolution, n is its input channels times
-      its kernel's size, but at least the n of the model's typical matrix or convolution. Pruning does not change n.
-    - Other parameters, such as biases and stacks of matrices, get that rate for n = d.
+    - New parameters get the lowest of w, 0.2 b / sqrt(d) and 0.015.
+    - In a model without trained matrices or an opponent, a matrix with n inputs gets the lower of w and
+      0.2 b / sqrt(n) instead. For a convolution, n is its input channels times its kernel's size, but at least the n of
+      the model's typical matrix or convolution. For a matrix of a layer that is not one of torch's, n is its longer
+      side. n is at least 32, and pruning does not change it.
     - The batch factor b is sqrt(rows / d), or with layer normalization sqrt(rows / (12 d)), but at most 1. It is 1
-      if the rows cannot be counted, as in a model that you compile yourself.
-    - The rates warm up over 50 steps, or with layer normalization 50 + d / 2. The first step says so if the training is
-      known to be shorter.
-
-    In other models:
-
-    - New layers get the lowest of w, 0.2 / sqrt(d) and 0.015. Beside trained matrices they get at most 3 / n, where n
-      is their typical number of input features or channels, and beside frozen ones 6 / n. Adapters, such as LoRA's,
-      get at most 0.5 / n.
+      beside trained matrices, and if the rows cannot be counted, as in a model that you compile yourself.
+    - Beside trained matrices, new parameters get at most 3 / n, where n is their typical number of input features or
+      channels, and beside frozen ones 6 / n. Adapters, such as LoRA's, get at most 0.5 / n.
     - Trained layers get 0.003 w (with BatchNorms: 0.012 w), but no more than the lower of 0.2 / sqrt(d) and 0.015.
     - If one new linear layer holds the only trainable matrix, as in a linear probe, it gets 0.2 / sqrt(1 + s). Here s
       is the mean squared norm of its inputs in the first step, but at most their number. A model that you compile
       yourself does not show these inputs, and gets the rate of other new layers.
-    - Against an opponent, a new model with layer normalization and d above 400 needs 8 (d - 400) rows in a step. With
-      fewer, its rate is multiplied by the root of their share, but at least by 0.2.
-    - The rates warm up over 200 rate / w steps, at least 10. Fine-tuning and linear probes take 10.
-
-    In all models:
-
+    - The rates warm up over 10 steps. With a new layer normalization they take d / 2 if that is more, unless trained
+      matrices take steps. The first step says so if the training is known to be shorter.
     - A new embedding table gets 0.001 sqrt(rows) times its own root mean square, if that is more than new biases get.
       The factor is at most 0.1, and at least 0.025 in a model without new matrices.
     - The rates are divided by sqrt(1 + step / 1000).
@@ -158,7 +148,7 @@ class auto(ScheduleFreeMethod):
       than a hundredth of the highest one gets that fraction of the rate.
     - Two optimizers train against each other if the backward pass of one goes through the other's model, which takes no
       step from it, and is called both on the first model's outputs and on data: a GAN, or an actor and its critic. Beta
-      is then 0.1, new layers get a tenth of the rate for "other models" above, and a warning says so. `adversarial`
+      is then 0.1, all new parameters get a tenth of the first rate above, and a warning says so. `adversarial`
       replaces this guess. Cooperating models that step in turn can be mistaken for such a pair if one of them is
       compiled, is frozen during the other's step, or has a torch optimizer.
     - Any loss will do, and so will your own clipping.

@@ -12,7 +12,6 @@ from structlearn.schedule_free.rate_rule import (
     batch_factor,
     choose_warmup,
     rows_for_full_rate,
-    trains_from_scratch,
 )
 
 MAX_NAMES: Final = 4
@@ -112,7 +111,7 @@ def describe_details(model: ModelFacts, optimizer: AutoOptimizer) -> list[str]:
 
 
 def _describe_batch_factor(model: ModelFacts) -> list[str]:
-    if not trains_from_scratch(model):
+    if not rows_for_full_rate(model):
         return []
     text = f"The full rates need a gradient from {rows_for_full_rate(model)} rows."
     if model.has_counted_rows:

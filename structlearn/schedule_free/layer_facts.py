@@ -6,15 +6,26 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from statistics import median
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.parametrize import ParametrizationList
 
 from structlearn.inspection.trained_layers import Verdict, declared_layers, judge_layers, named_layers
 from structlearn.schedule_free.row_count import own_matrices
 from structlearn.torch_utils.shards import full_tensor
-from structlearn.torch_utils.transposed_linear import input_axis
+from structlearn.torch_utils.transposed_linear import TransposedLinear, input_axis
+
+_KNOWN_LAYOUTS: Final = (
+    nn.Linear,
+    TransposedLinear,
+    nn.RNNBase,
+    nn.RNNCellBase,
+    nn.MultiheadAttention,
+    ParametrizationList,
+)
+"""Any other layer may store its matrix either way round, so the longer side counts as its inputs."""
 
 
 @dataclass
@@ -91,7 +102,7 @@ def collect_facts(model: nn.Module, verdicts: dict[str, Verdict]) -> dict[str, P
 
 def _fan_in(weight: Tensor, layer: nn.Module) -> int:
     if weight.dim() == 2:
-        return weight.shape[input_axis(layer)]
+        return weight.shape[input_axis(layer)] if isinstance(layer, _KNOWN_LAYOUTS) else max(weight.shape)
     return weight.shape[1:].numel() if hasattr(layer, "kernel_size") else 0
 
 

@@ -54,9 +54,16 @@ class ModelFacts:
         return self.probe_squared_norm is not None
 
     @property
-    def has_layer_norm(self) -> bool:
-        """Whether the model has layer normalization, as transformers do. Many define their own class for it."""
-        return any(type(module).__name__.endswith(("LayerNorm", "RMSNorm")) for module in self._model.modules())
+    def has_trained_matrices(self) -> bool:
+        """Whether any matrix is trained, frozen or not."""
+        return any(facts.is_trained and facts.width for facts in self.parameters.values())
+
+    @property
+    def has_new_layer_norm(self) -> bool:
+        """Whether a layer normalization trains from scratch, as in a new transformer. Many have their own class."""
+        kept = {weight for weight, facts in self.parameters.items() if facts.is_trained or facts.is_frozen}
+        norms = (layer for layer in self._model.modules() if type(layer).__name__.endswith(("LayerNorm", "RMSNorm")))
+        return any(kept.isdisjoint(norm.parameters()) for norm in norms)
 
     def typical(self, *, trained: bool) -> TypicalWeights:
         """Return the typical matrix of the trained or of the new layers."""

@@ -1,8 +1,11 @@
 """All formulas for the learning rates of `auto` and their warm-up. `methods.auto` states them for users.
 
 A step moves each weight by about the rate, whatever the scale of the loss. So the rate is at most the typical
-weight. A whitened step changes a layer's outputs by the rate times the root of its width, which bounds it too. A model
-that trains from scratch gets these two bounds for each matrix. Fine-tuning and opponents get one rate with a cap.
+weight. A whitened step changes a layer's outputs by the rate times the root of its inputs, which bounds it too. A model
+that trains from scratch gets these two bounds for each matrix.
+
+All else shares one rate with a cap. A vector's step is not whitened: it shifts all of a layer's outputs at once, for
+every sample, so a narrow model does not bear a longer one. Without the cap, policy gradients collapse.
 
 A briefly trained model keeps the low rate of trained layers, and the first message names the option that raises it.
 Rejected: a rate that rises while successive steps agree, which stays far too low for such a model; and one that grows
@@ -13,7 +16,8 @@ A few steep directions can hold nearly all of a gradient, and swing at any rate,
 physics-informed network does. Successive gradients then oppose each other while the flat directions still need long
 steps. A higher beta damps the swing, so the rate follows beta only where that is very high, as in a fit without noise.
 
-Rejected: a rate for each matrix from its own weights, which is worse for MLPs and no better for CNNs; a longer average,
+Rejected: a rate for each matrix from its own weights, which is worse for MLPs and no better for CNNs; a rate for each
+vector from its length or from the lowest rate of any matrix, which leaves a policy's spread too fast; a longer average,
 which harms short runs and precise fits; a rate that never follows beta, which harms precise fits; the cosine of
 successive directions in place of gradients; a transformer's need of rows for all models, which harms an LSTM; and
 momentum within the matrix step with higher rates for vectors, which together harm precise fits.
@@ -24,12 +28,20 @@ from typing import Final
 
 from torch import Tensor
 
-from structlearn.schedule_free.layer_facts import find_adapters, median_width, rounded_scale, typical_inputs
+from structlearn.schedule_free.layer_facts import (
+    TypicalWeights,
+    find_adapters,
+    median_width,
+    rounded_scale,
+    typical_inputs,
+)
 from structlearn.schedule_free.model_facts import ModelFacts
 
 WIDTH_RATE: Final = 0.2
 HIGHEST_RATE: Final = 0.015
-"""The cap of the rates, except in a model that trains from scratch and in a linear probe."""
+"""The cap of the shared rate."""
+MIN_INPUTS: Final = 32
+"""A matrix with fewer inputs gets the rate for so many. Higher rates gain nothing in small regressions."""
 PRETRAINED_RATE: Final = 0.003
 """The rate of trained layers, relative to their typical weight."""
 BATCH_NORM_FACTOR: Final = 4.0
@@ -51,21 +63,14 @@ MIN_TABLE_RATE: Final = 0.025
 
 TRANSFORMER_ROWS_PER_WIDTH: Final = 12
 """For its full rate, a model needs a row in a step for each unit of its width, and a transformer so many."""
-NARROW_WIDTH: Final = 400
-ROWS_PER_WIDTH: Final = 8
-"""For its capped rate, a new transformer needs so many rows in a step for each unit of width above the narrow one."""
-MIN_BATCH_FACTOR: Final = 0.2
 
 DECAY_STEPS: Final = 1000
 """The rate falls with the root of 1 + steps / this. Noise then moves the weights by the logarithm of a run's length."""
 FULL_RATE_SHARE: Final = 0.04
 """The rate falls with the root of 1 - beta only below this."""
-BASE_WARMUP: Final = 50
-WARMUP_PER_WIDTH: Final = 0.5
-"""A transformer warms up for longer. Other models gain nothing by that, and their short runs lose much."""
-WARMUP_SPAN: Final = 200
-"""A capped rate's warm-up would take so many steps to reach the typical weight. A steeper one harms attention."""
 MIN_WARMUP: Final = 10
+WARMUP_PER_WIDTH: Final = 0.5
+"""A new transformer warms up for longer: a steep start harms attention. Other models' short runs lose much by that."""
 
 
 # --- what the optimizer gets ---------------------------------------------------------------------------------
@@ -76,7 +81,7 @@ def choose_rates(model: ModelFacts) -> tuple[float, dict[Tensor, float]]:
 
     The main rate is that of the trained layers if any of them takes steps, and otherwise that of new vectors.
     """
-    shared = {False: _rate_of_new_layers(model), True: _capped_rate(model, trained=True)}
+    shared = {False: _rate_of_new_layers(model), True: _rate_of_trained_layers(model)}
     rates = {parameter: shared[facts.is_trained] for parameter, facts in model.parameters.items()}
     rates |= table_rates(model) | _adapter_rates(model) | _matrix_rates(model)
     main = shared[model.fine_tunes]
@@ -90,36 +95,30 @@ def rate_after(initial: float, step: int, lead_share: float) -> float:
 
 def choose_warmup(model: ModelFacts) -> int:
     """Return the number of steps over which the rates rise."""
-    if trains_from_scratch(model):
-        width = model.typical(trained=False).width if model.has_layer_norm else 0
-        return BASE_WARMUP + int(WARMUP_PER_WIDTH * width)
-    if model.is_linear_probe or find_adapters(model.parameters):
-        return MIN_WARMUP
-    rate, typical = _capped_rate(model, trained=model.fine_tunes), model.typical(trained=model.fine_tunes)
-    return max(MIN_WARMUP, round(WARMUP_SPAN * rate / typical.scale))
+    tunes_matrices = any(
+        facts.width and facts.is_trained and not facts.is_frozen for facts in model.parameters.values()
+    )
+    width = model.typical(trained=False).width if model.has_new_layer_norm and not tunes_matrices else 0
+    return max(MIN_WARMUP, int(WARMUP_PER_WIDTH * width))
 
 
 # --- the rates of each kind of parameter ---------------------------------------------------------------------
-
-
-def trains_from_scratch(model: ModelFacts) -> bool:
-    """Return whether all matrices of a model are new, it is no linear probe, and it has no opponent."""
-    verdicts = {facts.is_trained for facts in model.parameters.values() if facts.width}
-    return verdicts == {False} and not (model.is_linear_probe or model.has_opponent)
 
 
 def _opponent_factor(model: ModelFacts) -> float:
     return OPPONENT_FACTOR if model.has_opponent else 1.0
 
 
-def _capped_rate(model: ModelFacts, *, trained: bool) -> float:
-    """Return one rate for the trained or the new layers, from their initial weights alone."""
-    typical = model.typical(trained=trained)
-    rate = min(typical.scale, WIDTH_RATE / math.sqrt(typical.width), HIGHEST_RATE) * _opponent_factor(model)
-    if not trained:
-        return rate
+def _shared_rate(model: ModelFacts, typical: TypicalWeights) -> float:
+    """Return the rate that some layers' typical matrix bears, up to the cap."""
+    rate = min(typical.scale, WIDTH_RATE * batch_factor(model) / math.sqrt(typical.width), HIGHEST_RATE)
+    return rate * _opponent_factor(model)
+
+
+def _rate_of_trained_layers(model: ModelFacts) -> float:
+    typical = model.typical(trained=True)
     factor = BATCH_NORM_FACTOR if 2 * model.batch_norms >= typical.matrices else 1.0
-    return min(factor * PRETRAINED_RATE * typical.scale, rate)
+    return min(factor * PRETRAINED_RATE * typical.scale, _shared_rate(model, typical))
 
 
 def _rate_of_new_layers(model: ModelFacts) -> float:
@@ -127,30 +126,25 @@ def _rate_of_new_layers(model: ModelFacts) -> float:
     if model.probe_squared_norm is not None:
         # A step changes the outputs by the rate times the norm of the inputs, in which the bias counts as a 1.
         return rounded_scale(WIDTH_RATE / math.sqrt(1 + model.probe_squared_norm)) * _opponent_factor(model)
-    typical, members = model.typical(trained=False), model.parameters.values()
-    if trains_from_scratch(model):
-        return min(typical.scale, WIDTH_RATE * batch_factor(model) / math.sqrt(typical.width))
-    rate = _capped_rate(model, trained=False)
-    if any(facts.is_trained and facts.width for facts in members):
-        inputs = typical_inputs([facts for facts in members if not facts.is_trained])
-        limit = INPUTS_RATE if model.fine_tunes else FROZEN_INPUTS_RATE
-        rate = min(rate, limit / inputs * _opponent_factor(model))
-    elif model.rows and model.has_layer_norm:
-        rate *= _capped_batch_factor(typical.width, model.rows)
-    return rate
+    rate = _shared_rate(model, model.typical(trained=False))
+    if not model.has_trained_matrices:
+        return rate
+    inputs = typical_inputs([facts for facts in model.parameters.values() if not facts.is_trained])
+    limit = INPUTS_RATE if model.fine_tunes else FROZEN_INPUTS_RATE
+    return min(rate, limit / inputs * _opponent_factor(model))
 
 
 def _matrix_rates(model: ModelFacts) -> dict[Tensor, float]:
     """Return the rates of the matrices and convolutions of a model that trains from scratch."""
     matrices = {weight: facts for weight, facts in model.parameters.items() if facts.fan_in and not facts.is_table}
-    if not matrices or not trains_from_scratch(model):
+    if not matrices or model.has_trained_matrices or model.is_linear_probe or model.has_opponent:
         return {}
     typical = model.typical(trained=False)
     width_rate = WIDTH_RATE * batch_factor(model)
     typical_fan_in = median_width([(facts.fan_in, facts.size) for facts in matrices.values()])
     rates = {}
     for weight, facts in matrices.items():
-        fan_in = max(facts.fan_in, typical_fan_in) if facts.is_kernel else facts.fan_in
+        fan_in = max(facts.fan_in, MIN_INPUTS, typical_fan_in if facts.is_kernel else 0)
         rates[weight] = min(typical.scale, width_rate / math.sqrt(fan_in))
     return rates
 
@@ -179,18 +173,13 @@ def table_rates(model: ModelFacts) -> dict[Tensor, float]:
 
 
 def rows_for_full_rate(model: ModelFacts) -> int:
-    """Return the rows in a step that a model from scratch needs for its full rates."""
-    return model.typical(trained=False).width * (TRANSFORMER_ROWS_PER_WIDTH if model.has_layer_norm else 1)
+    """Return the rows in a step that a model needs for its full rates; 0 if any number will do."""
+    if model.has_trained_matrices or model.is_linear_probe:
+        return 0
+    return model.typical(trained=False).width * (TRANSFORMER_ROWS_PER_WIDTH if model.has_new_layer_norm else 1)
 
 
 def batch_factor(model: ModelFacts) -> float:
     """Return the factor by which small batches lower its rates, once the first step has shown their rows."""
-    if not model.has_counted_rows:
-        return 1.0
-    return math.sqrt(min(model.rows / rows_for_full_rate(model), 1.0))
-
-
-def _capped_batch_factor(width: int, rows: float) -> float:
-    """Return the factor on the capped rate of a new transformer, such as one that has an opponent."""
-    needed = ROWS_PER_WIDTH * (width - NARROW_WIDTH)
-    return 1.0 if rows >= needed else max(math.sqrt(rows / needed), MIN_BATCH_FACTOR)
+    needed = rows_for_full_rate(model)
+    return math.sqrt(model.rows / needed) if model.has_counted_rows and 0 < model.rows < needed else 1.0

@@ -19,6 +19,7 @@ from structlearn.inspection.weight_decay import no_decay_parameters
 from structlearn.interfaces.process_group import Collectives
 from structlearn.schedule_free.auto_optimizer import FULL_SHARE, AutoOptimizer
 from structlearn.schedule_free.gradient_checks import gradient_norm, is_measured, measurement_interval
+from structlearn.schedule_free.layer_facts import find_adapters
 from structlearn.schedule_free.model_facts import ModelFacts
 from structlearn.schedule_free.rate_rule import table_rates
 from structlearn.schedule_free.row_count import UNKNOWN_ROWS, RowCounter, own_matrices
@@ -58,7 +59,10 @@ class StepControl:
         """The norm and a sample of the gradient before a measured step."""
 
     def assign_roles(self, model: ModelFacts) -> None:
-        """Give only new layers matrix steps and the default weight decay. That would keep a probe's weights small."""
+        """Give only new layers matrix steps and the default weight decay.
+
+        The decay would keep a probe's weights small. Adapters learn faster along Adam's direction.
+        """
         layers = list(self._model.modules())
         exempt = set(no_decay_parameters(self._model, "weights"))
         exempt |= {parameter for parameter, facts in model.parameters.items() if facts.is_trained or facts.is_table}
@@ -66,7 +70,7 @@ class StepControl:
         tied = {weight for table in tables for weight in table.parameters()}
         matrices = {weight for layer in layers for weight in own_matrices(layer)} - exempt
         weights = {weight for name, weight in self._model.named_parameters() if _is_layer_weight(name)}
-        self.optimizer.matrices = set(matrices - tied)
+        self.optimizer.matrices = set(matrices - tied - set(find_adapters(model.parameters)))
         self.optimizer.decayed = set() if model.is_linear_probe else set(weights & matrices)
         self.optimizer.decayed_tables = set(table_rates(model))
 
