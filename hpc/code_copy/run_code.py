@@ -239,7 +239,7 @@ def _unobserved_code(names: Collection[str], earlier: dict[str, list[str]], iden
 
 def _recorded_checksums(sweep_dir: Path, identifier: str, files: Collection[str]) -> dict[str, str]:
     """Return the checksums that some files have in a lost snapshot, as far as its runs have recorded them."""
-    checksums = {}
+    checksums: dict[str, str] = {}
     for path in sweep_dir.glob(f"*/{CODE_FILE}"):
         code = RunCode.read(path.parent)
         if code and code.snapshot == identifier:

@@ -13,26 +13,19 @@ from torch.utils.data import Subset
 
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data.dataset import RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.sample_history import sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
-from structlearn.hpc.runtime.errors import ConfigError
 
 READ_OVERLAP_KEY: Final = "leaves_out_read_overlap"
 """Key in a dataset's metadata: training leaves out held-out samples that only reading them has shown."""
 _COMPARED_SAMPLES: Final = 32
 _MIN_AGREEMENT: Final = 0.9
 """Not all, since equal inputs may have several labels."""
-
-
-def refuse_overlap(config: DataConfig, fault: str, advice: str) -> str:
-    """Raise ConfigError for an overlap that cannot be left out. If ``data.overlap`` allows it, return a note."""
-    if config.overlap == "refuse":
-        raise ConfigError(f"{fault}; {advice}. To score samples that were trained on, set data.overlap: allow")
-    return f"{fault}, so the scores are too good"
 
 
 def mark_overlap(source: RawDataset, config: DataConfig, prior: PriorTraining) -> RawDataset:

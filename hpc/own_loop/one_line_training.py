@@ -21,7 +21,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.own_loop.distributed_training import DistributedTraining, find_difference
 from structlearn.hpc.own_loop.rank_group import FINISH, LAST_STEP, RankGroup
-from structlearn.hpc.own_loop.replica import Replica, broadcast_state, broadcast_tensors
+from structlearn.hpc.own_loop.replica import Replica, broadcast_tensors
 from structlearn.interfaces.process_group import is_distributed
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.torch_utils.example_inputs import Example
@@ -170,11 +170,8 @@ class OneLineTraining(DistributedTraining):
     def _share_evaluation(self, group: RankGroup) -> None:
         """Agree on all that an evaluation uses besides the weights."""
         broadcast_tensors(self.model.buffers(), group.comm, "hear the buffers of the first rank")
-        evaluation = self._loop.evaluation
-        if evaluation is not None:
-            state = broadcast_state(evaluation.state_dict(), group.comm, "hear the inputs for BatchNorm", root=0)
-            if state["inputs"]:  # objects of the script's own classes cannot be sent
-                evaluation.load_state_dict(state)
+        if self._loop.evaluation is not None:
+            self._loop.evaluation.pool_statistics(self.replicas.all_reduce)
 
     def finish(self) -> None:
         """Give all ranks the final model, and end the exchange for good. Collective."""

@@ -11,8 +11,6 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-import torch
-
 _FactsByName = Mapping[str, Mapping[str, Any]]
 _PROBE_RATE: Final = 0.2
 """A linear probe stored this over the root of 1 plus the squared norm of its inputs."""
@@ -28,7 +26,7 @@ def upgrade_optimizer_state(state: dict[str, Any]) -> dict[str, Any]:
         return state
     groups = [{**group, "default_decay": 0.0, "lead_share": 1 - group["betas"][0]} for group in state["param_groups"]]
     states = {
-        index: {**entries, **{key: torch.zeros_like(entries[key]) for key in entries.keys() & {"step", "exp_avg_sq"}}}
+        index: {**entries, **{key: entries[key].clone().zero_() for key in entries.keys() & {"step", "exp_avg_sq"}}}
         for index, entries in state["state"].items()
     }
     return {**state, "param_groups": groups, "state": states}
@@ -47,13 +45,13 @@ def upgrade_hook_state(
     if "facts" in state:
         return state, {}
     facts = _upgrade_facts(state, present)
-    control = {**(state.get("control") or _control_for_rule_1()), "repeated_warmup": None}
+    control = {**(state.get("control") or _control_for_rule_1(state)), "repeated_warmup": None}
     upgraded = {"rank_factor": {}, "lr_scale": lr_scale, **state, "facts": facts, "control": control, "scale": None}
     if not state.get("control"):
         upgraded["health"] = {**state["health"], "usual_norm": 0.0}  # it could be far below an ordinary norm
         if state["pending"] is not None:  # the norm and the first losses, in place of two norms and a cosine
             norm = float(state["pending"][0])
-            upgraded["pending"] = torch.tensor([norm, norm, math.nan], device="cpu")
+            upgraded["pending"] = state["pending"].new_tensor([norm, norm, math.nan])
     return upgraded, _earlier_rates(state, facts["parameters"])
 
 
@@ -97,7 +95,7 @@ def _earlier_rates(state: Mapping[str, Any], parameters: _FactsByName) -> dict[s
     return rates
 
 
-def _control_for_rule_1() -> dict[str, Any]:
+def _control_for_rule_1(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of a step control that has seen no step."""
     return {
         "rows": 0.0,
@@ -106,7 +104,7 @@ def _control_for_rule_1() -> dict[str, Any]:
         "earlier": {},
         "lead_share": _FIRST_LEAD_SHARE,
         "decay_factor": 1.0,
-        "peak_norm": torch.zeros((), device="cpu"),
+        "peak_norm": state["losses"].new_zeros(()),
         "stacks": [],
     }
 

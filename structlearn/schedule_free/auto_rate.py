@@ -269,7 +269,10 @@ class AutoRate(LastGoodState, RateControl):
         measured = torch.stack(self._measured)
         if self.steps % SNAPSHOT_EVERY == 0 and not self.health.diverged:
             # Exploded weights have no gradient on a batch that they classify correctly.
-            measured = measured.where(self._are_weights_sound(), math.inf)
+            unsound = self._are_weights_sound().logical_not().float().reshape(1)
+            if self.replicas.divides_work:  # a rank that recovered alone would leave the others waiting
+                self.replicas.all_reduce_(unsound)
+            measured = measured.where(unsound == 0, math.inf)
             self._take_snapshot(measured[0] < self._limit(SUSPICIOUS))
         self._pending, self.health.measured_step = DelayedRead(measured), self.steps
 

@@ -64,7 +64,7 @@ class StepControl:
         The decay would keep a probe's weights small. Adapters learn faster along Adam's direction.
         """
         layers = list(self._model.modules())
-        exempt = set(no_decay_parameters(self._model, "weights"))
+        exempt = set[Tensor](no_decay_parameters(self._model, "weights"))
         exempt |= {parameter for parameter, facts in model.parameters.items() if facts.is_trained or facts.is_table}
         tables = [layer for layer in layers if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
         tied = {weight for table in tables for weight in table.parameters()}

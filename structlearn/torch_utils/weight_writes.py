@@ -69,7 +69,7 @@ class _Sample:
         return None if now.is_cpu and now.equal(self._kept) else now.sub_(self._kept).abs_()
 
     def _parts(self) -> tuple[Tensor, ...]:
-        return self._kept.split(self._sizes)
+        return torch.split(self._kept, self._sizes)
 
     def _change_of_moved(self, parameter: Tensor, kept: Tensor, layout: tuple[torch.Size, tuple[int, ...]]) -> Tensor:
         """Compare a parameter that may have another device or dtype. In another layout, the entries are others."""

@@ -14,7 +14,7 @@ import numpy as np
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.data.split_overlap import refuse_overlap
+from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.trees.stream import CHUNK, EpochRefusedError, UserStream
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.data.trees.tree_samples import MAX_HASHED_SAMPLES, TreeSamples, evenly_spaced

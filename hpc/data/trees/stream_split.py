@@ -12,8 +12,8 @@ from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.augmented_test import AUGMENTED_TEST_KEY, AUGMENTED_TEST_NOTE
 from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
+from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.prior_training import PriorTraining
-from structlearn.hpc.data.split_overlap import refuse_overlap
 from structlearn.hpc.data.stratified_sampling import Indices, Split
 from structlearn.hpc.data.train_test_split import Partition
 from structlearn.hpc.data.trees.stream import EpochRefusedError, StreamSamples, UserStream

@@ -15,7 +15,7 @@ In any other state an event does nothing, and so does each before the first step
 two events, ``weight_swap.py`` moves the tensors, and ``averaged_statistics.py`` fits the BatchNorms.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any, Final
@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from structlearn.interfaces.averaging_optimizer import BATCH_NORM_SAMPLES, OptimizerAverage
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.structure import Cut
-from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.batch_norm_statistics import pool_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.fsdp_modules import reshard
 from structlearn.torch_utils.model_hooks import EagerHook, Handle
 from structlearn.torch_utils.shards import full_tensor, is_sharded
@@ -211,8 +211,21 @@ class AveragedEvaluation(ModelUses, StepHook):
         """Return the BatchNorm statistics of the average. This and the model's `state_dict` share one fit."""
         if not (self._average.steps and self._has_statistics and self.inputs.has_calls):
             return dict(self._saved_statistics)
+        return self._read_statistics()
+
+    def pool_statistics(self, total: Callable[[Tensor], Tensor]) -> None:
+        """Evaluate with the BatchNorm statistics of all ranks' inputs, until new ones replace them. Collective."""
+        if self._norms:
+            self._swap.forget()
+            self._saved_statistics = self._read_statistics(total)
+            self.inputs.load_state_dict(self.inputs.state_dict())  # it has no inputs
+            self._swap.forget()
+
+    def _read_statistics(self, total: Callable[[Tensor], Tensor] | None = None) -> dict[str, Tensor]:
         with self.training_weights():
             self._swap.load_average()
+            if total is not None:
+                pool_batch_norm_statistics(self._model, total)
             statistics = {
                 name: buffer.detach().clone()
                 for prefix, norm in tracking_batch_norms(self._model).items()

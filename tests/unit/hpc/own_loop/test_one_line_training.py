@@ -1,16 +1,11 @@
 """`structlearn.optimizer` with an exchange, in a script that no launcher has started."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 from torch import nn
 
 import structlearn
 from structlearn import methods as m
-from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.own_loop import one_line_training
-from structlearn.training.user_loop.recent_inputs import BatchNormInputs
 
 pytestmark = pytest.mark.device_ci
 
@@ -32,12 +27,15 @@ def test_a_script_alone_trains_as_without_an_exchange(exchange):
     torch.testing.assert_close(trained(exchange), trained(), rtol=0, atol=0)
 
 
-def test_a_rank_takes_the_first_ranks_inputs_for_batch_norm(monkeypatch):
-    model = nn.BatchNorm1d(2)
-    first, own = BatchNormInputs(model, 4), BatchNormInputs(model, 4)
-    first.keep((torch.ones(4, 2),), {})
-    own.keep((torch.zeros(4, 2),), {})
-    monkeypatch.setattr(one_line_training, "broadcast_state", lambda *_, **__: first.state_dict())
-    training = SimpleNamespace(model=model, _loop=SimpleNamespace(evaluation=own))
-    one_line_training.OneLineTraining._share_evaluation(training, SimpleNamespace(comm=SingleProcess()))
-    torch.testing.assert_close(own.state_dict(), first.state_dict(), rtol=0, atol=0)
+def test_the_final_model_has_the_batch_norm_statistics_of_all_ranks():
+    torch.manual_seed(0)
+    model, own, other = nn.BatchNorm1d(2), torch.randn(64, 2), 3 + 2 * torch.randn(64, 2)
+    run = structlearn.prepare(model, m.auto())
+    optimizer = run.optimizer()
+    run.model(own).square().mean().backward()
+    optimizer.step()
+    of_other = torch.stack([torch.ones(2), other.mean(0), other.var(0), other.mean(0).square()])
+    run._loop.evaluation.pool_statistics(lambda sums: sums + of_other)
+    both, state = torch.cat([own, other]), run.model.state_dict()
+    torch.testing.assert_close(state["running_mean"], both.mean(0))
+    torch.testing.assert_close(state["running_var"], both.var(0), rtol=0.02, atol=0)
