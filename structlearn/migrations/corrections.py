@@ -60,6 +60,11 @@ def _may_share_buffers(run: BegunRun) -> bool:
     return run.ranks > 1 and (_has_custom_model(run) or has_custom_regularizer)
 
 
+def _may_write(run: BegunRun) -> bool:
+    has_code = _has_custom_model(run) or bool(run.config["callbacks"])
+    return has_code and run.config["optimizer"]["name"] in {"auto", "schedule_free"}
+
+
 def _may_recompute(run: BegunRun) -> bool:
     return _has_custom_model(run) and bool(run.config["regularizers"])
 
@@ -124,6 +129,9 @@ CORRECTIONS: Final = (
         16,
         "now keeps the parameter hooks and the changed attributes of a model, and the mode and the state of a loss",
         _has_custom_modules,
+    ),
+    Correction(
+        16, "now keeps in the averaged model what a callback or a forward pass writes to the weights", _may_write
     ),
     Correction(16, "now lets any buffers that training changes follow rank 0", _may_share_buffers),
     Correction(16, "now gives regularizers the right gradients under any activation checkpointing", _may_recompute),
