@@ -36,8 +36,11 @@ def check_versions(records: Records, runs: pd.DataFrame, column_key: str) -> lis
         **{name: sources[name].to_numpy() for name in sources}, **{CODE_FILES: code}
     )
     harmless, declared = records.study.harmless, set()
+    # Files of one name in two folders, such as folds, are no versions of each other.
+    facts["root"] = runs["config.data.root"].map(str) if "config.data.root" in runs else ""
     for _, column in facts.groupby(column_key, sort=False):
-        declared |= _check_files(column, DATA_FILES, harmless)
+        for _, of_root in column.groupby("root", sort=False):
+            declared |= _check_files(of_root, DATA_FILES, harmless)
         declared |= _mixed(column[CODE_FILES], HarmlessEdits()) - _mixed(column[CODE_FILES], harmless)
     for _, cell in facts.groupby("group", sort=False):
         if len(cell) > 1 and (cell[DATA_FILES] != "").any():

@@ -56,7 +56,7 @@ NON_IDENTITY_KEYS: Final = frozenset(
 )
 """Keys that do not affect the result of a run: with other values it is the same experiment, and is resumed.
 
-``data.root`` may change too, except for its last component if it names the user's own files (`DataFacts`).
+``data.root`` may change too, except for its last components if it names the user's own files (`DataFacts`).
 ``compute.threads`` may not, because it changes the order of sums, nor may ``record.every_steps``: the record would
 change its interval halfway.
 """

@@ -36,7 +36,7 @@ from structlearn.hpc.data.workers.pool import CHANNELS_PER_WORKER, WorkerJob, Wo
 from structlearn.hpc.images.bit_depth import PixelRanges, describe_ranges, range_fits
 from structlearn.hpc.images.content_hash import Keys, content_keys, keys_checksum
 from structlearn.hpc.images.file_scan import IMAGE_EXTENSIONS, MAX_NAMES_SHOWN, is_image, scan_images, skipped_note
-from structlearn.hpc.images.image_folder import ImageFolder
+from structlearn.hpc.images.image_folder import ImageFolder, check_classes_differ
 from structlearn.hpc.images.image_source import ImageListing, ImageSource, NameArray
 from structlearn.hpc.images.imagenet import are_wordnet_ids
 from structlearn.hpc.images.inspection import find_obviously_damaged, measure_ranges
@@ -329,6 +329,12 @@ def read_image_dataset(
         columns=_named_columns(config), read_table=partial(read_path_table, encoding=config.encoding),
         encoding=config.encoding,
     )  # fmt: skip
+    if (
+        isinstance(config, CustomImages)
+        and config.similar_classes == "refuse"
+        and not (prior.resumed or prior.evaluated)
+    ):
+        check_classes_differ(config.root, source.listing.classes)
     if check_files and not isinstance(source, PackedFile) and len(source.listing) <= MAX_PRECHECKED_FILES:
         _check_not_damaged(source, config)
     if comm is None:

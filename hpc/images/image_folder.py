@@ -138,16 +138,17 @@ def class_groups(part: str, by_class: Mapping[int, Sequence[bytes]]) -> list[Cla
     return [ClassGroup(part, label, NameArray.from_names(by_class[label])) for label in sorted(by_class)]
 
 
-def _lookalike_notes(root: Path, classes: Sequence[str]) -> list[str]:
-    """Warn of classes whose names differ only in spaces or invisible characters. A stored run has them as two."""
+def check_classes_differ(root: str, classes: Sequence[str]) -> None:
+    """Raise ConfigError if names of classes differ only in letter case, spaces or invisible characters."""
     by_look: dict[str, list[str]] = {}
     for name in classes:
         visible = "".join(character for character in name if unicodedata.category(character) != "Cf")
-        by_look.setdefault(" ".join(visible.split()), []).append(name)
-    groups = [" and ".join(map(repr, names)) for names in by_look.values() if len(names) > 1]
-    if not groups:
-        return []
-    return [f"{root}: {format_some(groups)} look the same, but count as different classes; spell each class one way"]
+        by_look.setdefault(" ".join(visible.casefold().split()), []).append(name)
+    if groups := [" and ".join(map(repr, names)) for names in by_look.values() if len(names) > 1]:
+        raise ConfigError(
+            f"{root}: the classes {format_some(groups)} differ only in spelling; spell each class one way or, if they "
+            f"are different classes, set data.similar_classes: allow"
+        )
 
 
 def build_listing(
@@ -160,7 +161,7 @@ def build_listing(
     """
     if len(classes) < 2:
         raise ConfigError(f"{root}: there is one class only, {classes[0]}; needed: two or more, {LAYOUT_ADVICE}")
-    all_notes = [*notes, *skipped_note(root, skipped), *_lookalike_notes(root, classes)]
+    all_notes = [*notes, *skipped_note(root, skipped)]
     if elsewhere := {group.label for group in groups if group.part != "train"}:
         lonely = [name for label, name in enumerate(classes) if label not in elsewhere]
         all_notes += (

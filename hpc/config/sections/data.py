@@ -8,6 +8,7 @@ from typing import Annotated, Final, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Tag
 from pydantic_core import PydanticCustomError
 
+from structlearn.arguments.root_names import name_root
 from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data_common import (
@@ -118,6 +119,8 @@ class SequenceFiles(DataSection):
     """Keys common to text and token ids."""
 
     root: PathText
+    root_folders: Natural = 0
+    """How many folders above the last name in `root` tell your data apart, as for `tabular`."""
     length: Count = 50
     """Characters or tokens in a sample. With more than 2,000,000 training samples, or a large corpus of tokens, a run
     does not record them, so one that starts from its weights cannot keep them out of its scores."""
@@ -138,7 +141,7 @@ class SequenceFiles(DataSection):
     @property
     def facts(self) -> DataFacts:
         """The samples are windows of `length` tokens or characters."""
-        user_files = {"root": Path(self.root).name}
+        user_files = {"root": name_root(self.root, self.root_folders)}
         return DataFacts("tokens", "sequence", user_files, self.length, test_fraction=None, excludes_overlap=False)
 
 
@@ -217,7 +220,8 @@ class Columns:
     ignore: tuple[ColumnName, ...] = ()
     """Names of columns to leave out."""
     categorical: tuple[ColumnName, ...] = ()
-    """Names of columns to treat as categories, even if their values are numbers, or many."""
+    """Names of columns to treat as categories, even if their values are numbers, or many. A target must be named if
+    two of its classes differ only in spelling, such as `a` and `A`."""
     keep: tuple[ColumnName, ...] = ()
     """Names of columns that are inputs although they number the rows, such as the step of a time series."""
 
@@ -258,6 +262,9 @@ class Tabular(DataSection):
     root: PathText
     """A file, which is split by the seed; or a folder of files with `train`, `test` and optionally `valid`, `val` or
     `dev` in their names, or with `NAME.data` and `NAME.test`."""
+    root_folders: Natural = 0
+    """How many folders above the last name in `root` tell your data apart, in a run's id and in tables. With 0, they
+    may move anywhere. Folds such as `f1/data.csv` and `f2/data.csv` need 1, which a sweep over them sets itself."""
     encoding: TextEncoding = "utf-8"
     """The encoding of text and JSON files, by any of Python's names: `cp1252` for Excel's CSV on a Western Windows,
     `cp1251` on a Cyrillic one, `utf-16` for its Unicode text. `utf-8` skips a byte-order mark. The encoding is never
@@ -297,7 +304,8 @@ class Tabular(DataSection):
     @property
     def facts(self) -> DataFacts:
         """The samples are rows, or the arrays of an .npz file."""
-        return DataFacts("arrays", self.task, {"root": Path(self.root).name}, None, self.test, excludes_overlap=True)
+        user_files = {"root": name_root(self.root, self.root_folders)}
+        return DataFacts("arrays", self.task, user_files, None, self.test, excludes_overlap=True)
 
 
 def _is_collate_name(value: str) -> bool:

@@ -1,10 +1,10 @@
 """The section ``data`` for images that are files: class folders, tar shards, a table of paths, or one packed file."""
 
-from pathlib import Path
 from typing import Annotated, Final, Literal
 
 from pydantic import Field, Strict
 
+from structlearn.arguments.root_names import name_root
 from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.sections.data_common import (
     ColumnName,
@@ -195,13 +195,19 @@ class CustomImages(ImageFolders):
     """
 
     name: Literal["images"] = "images"
+    root_folders: Natural = 0
+    """How many folders above the last name in `root` tell your data apart, as for `tabular`."""
     columns: ImageColumns = NO_COLUMNS
     """The columns of a table of paths and labels."""
+    similar_classes: Literal["refuse", "allow"] = "refuse"
+    """What happens if names of classes differ only in letter case, spaces or invisible characters, such as `cat` and
+    `Cat`. `refuse`: a new run does not start. `allow`: they are different classes."""
 
     @property
     def facts(self) -> DataFacts:
         """A folder and its packed file are the same data."""
-        return image_facts({"root": Path(self.root).name.removesuffix(".h5")}, self.test, excludes_overlap=True)
+        name = name_root(self.root, self.root_folders).removesuffix(".h5")
+        return image_facts({"root": name}, self.test, excludes_overlap=True)
 
 
 @section

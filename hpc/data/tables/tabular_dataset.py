@@ -236,8 +236,7 @@ def _encode_parts(
         ]
         notes = [*notes, *_encoding_notes(columns, sum((Counter(unknown) for _, unknown in encodings), Counter[str]()))]
         details = layout._replace(columns=columns).to_metadata()
-    words = [labels, *(column.values for column in layout.columns if column.values)]
-    alike = [group for values in words for group in group_spellings(values).values() if len(group) > 1]
+    alike = [group for column in layout.columns for group in group_spellings(column.values).values() if len(group) > 1]
     notes = [
         *notes,
         *(f"{quote_short(one)} and {quote_short(other)} count as two values" for one, other, *_ in alike[:3]),

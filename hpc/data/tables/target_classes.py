@@ -32,6 +32,13 @@ def check_classes(table: Table, names: Sequence[str], *, sure: bool) -> None:
         raise RunError(f"{target} is {names[0]!r} in every row; name a column with two classes or more")
     if sure:
         return
+    spellings: dict[str, str] = {}
+    for name in names:
+        if (other := spellings.setdefault(cells.fold_spelling(name), name)) != name:
+            raise RunError(
+                f"{target} has the classes {cells.quote_short(other)} and {cells.quote_short(name)}, which differ only "
+                f"in spelling; spell each class one way or, if they are two, name it in data.columns.categorical"
+            )
     many = f"{target} has {len(names)} distinct values in {rows} rows, such as {names[0][:40]}"
     amounts = [name for name in names if cells.is_amount(name)]
     if len(amounts) >= 0.9 * len(names) and _looks_like_measurements(table, amounts):

@@ -1,7 +1,7 @@
 """Load a sweep file, validate it, and expand its variants, grid, zip, random search and seeds into runs."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -22,6 +22,7 @@ from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, Code, script_has_code_key
 from structlearn.jobs.sweep.file.combinations import Combination, list_combinations
 from structlearn.jobs.sweep.file.common_samples import choose_common_samples
+from structlearn.jobs.sweep.file.data_roots import count_needed_folders
 from structlearn.jobs.sweep.file.defaults import load_defaults_version
 from structlearn.jobs.sweep.file.exchange_in_label import show_exchange_options
 from structlearn.jobs.sweep.file.exclude_rules import expand_exclude_rule
@@ -149,7 +150,25 @@ def load_sweep_source(path: Path, overrides: Sequence[str] = (), *, defer_inputs
     """Load and check a sweep file with its overrides, but not yet its runs. Raises ConfigError."""
     kind: RunKind[Any] = ScriptKind() if has_command(path, overrides) else TrainingKind(defer_inputs=defer_inputs)
     source = parse_sweep(kind, *kind.load_values(path, overrides))
-    return _with_common_samples(source) if isinstance(kind, TrainingKind) else source
+    return _with_common_samples(_with_distinct_roots(source)) if isinstance(kind, TrainingKind) else source
+
+
+def _with_distinct_roots(source: SweepSource) -> SweepSource:
+    """Set ``data.root_folders`` if runs on different data of one name would have one id."""
+    typed, folders = source.values | source.sections, 0
+    sweep_text = str(source.sections.get("sweep"))
+    if "root" not in sweep_text or "root_folders" in str(typed):
+        return source
+    with suppress(ConfigError):  # the expansion reports it, with the runs that it concerns
+        unchecked = parse_sweep(TrainingKind(defer_inputs=True), source.folder, typed)
+        built = (build_run(unchecked, each, latest_defaults_version()) for each in unchecked.combinations())
+        runs = [(run.id, run.config.data) for run in cast("Iterable[SweepRun]", built)]
+        if all(hasattr(data, "root_folders") for _, data in runs):
+            folders = count_needed_folders(runs)
+    if not folders:
+        return source
+    set_dotted_key(typed, "data.root_folders", folders)
+    return parse_sweep(source.kind, source.folder, typed)
 
 
 def _with_common_samples(source: SweepSource) -> SweepSource:

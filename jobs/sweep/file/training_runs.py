@@ -17,7 +17,6 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings, single_rank_warnings
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.checks.worker_checks import check_workers_fit
-from structlearn.hpc.config.data_files.copies import are_copies
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.frozen_config import check_run_folder, freeze_config, load_frozen_config
 from structlearn.hpc.config.identity import run_identity
@@ -39,6 +38,7 @@ from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.run_folder import has_finished, has_results
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
+from structlearn.jobs.sweep.file.data_roots import are_copies
 from structlearn.jobs.sweep.file.defaults import (
     changed_optimizer_warnings,
     keep_begun_defaults,
@@ -353,16 +353,13 @@ class TrainingKind:
         if root == other:
             return
         if (other, root) not in self._are_copies:
-            try:
-                self._are_copies[other, root] = are_copies(earlier.config.data, run.config.data)
-            except OSError as error:
-                raise ConfigError(
-                    f"data.root: cannot compare {other} with {root} ({error}); make both readable"
-                ) from None
+            self._are_copies[other, root] = are_copies(earlier.config.data, run.config.data)
         if not self._are_copies[other, root]:
+            is_own = "root" in run.config.data.facts.user_files
+            remedy = "raise data.root_folders" if is_own else "make a sweep with a run_dir of its own for each"
             raise ConfigError(
                 f"data.root: {other} and {root} hold different files, but their runs would coincide, because a run's "
-                f"id leaves out the data's folder; make a sweep with a run_dir of its own for each"
+                f"id leaves out the data's folder; {remedy}"
             )
 
     def defaults_version(self, runs: Sequence[SweepRun], requested: int) -> int:

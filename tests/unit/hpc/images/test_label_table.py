@@ -1,10 +1,15 @@
 """Validation images in one folder get their classes from a table, as in Tiny ImageNet."""
 
+from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from structlearn.hpc.config.sections.data_images import CustomImages
+from structlearn.hpc.data.image_dataset import read_image_dataset
+from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.tables import read_path_table
 from structlearn.hpc.images.open_dataset import open_images
 from structlearn.hpc.runtime.errors import ConfigError
@@ -77,9 +82,13 @@ def test_images_without_a_row_are_counted(tmp_path):
     assert any("1 image" in note and "val_annotations.txt" in note for note in notes)
 
 
-@pytest.mark.parametrize(("other", "warns"), [("sea\xa0lion", True), ("sea li\u200bon", True), ("sea lions", False)])
-def test_classes_that_look_the_same_are_shown_with_their_difference(tmp_path, other, warns):
+@pytest.mark.parametrize("other", ["sea\xa0lion", "sea li\u200bon", "Sea Lion", "sea lions"])
+def test_classes_that_look_the_same_need_to_be_allowed(tmp_path, other):
     write_files(tmp_path, "a.jpg", "b.jpg")
     (tmp_path / "images.csv").write_text(f"path,label\na.jpg,sea lion\nb.jpg,{other}\n", "utf-8")
-    listing = open_images(tmp_path / "images.csv", imagenet=False, read_table=read_path_table).listing
-    assert any(repr(other) in note for note in listing.notes) == warns
+    config = CustomImages(root=str(tmp_path / "images.csv"))
+    read = partial(read_image_dataset, seed=0, check_files=False)
+    with nullcontext() if other == "sea lions" else pytest.raises(ConfigError, match=r"data\.similar_classes"):
+        read(config)
+    assert len(read(replace(config, similar_classes="allow")).labels) == 2
+    assert len(read(config, prior=PriorTraining(resumed=True)).labels) == 2

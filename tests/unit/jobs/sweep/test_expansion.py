@@ -116,7 +116,7 @@ def test_combinations_that_are_one_run_are_one_run(tmp_path) -> None:
         ("text", "lstm", "book.txt", "book.txt"),
     ],
 )
-def test_copies_of_a_dataset_run_once_and_other_data_of_that_name_are_refused(tmp_path, data, model, root, file):
+def test_copies_of_a_dataset_run_once_and_other_data_of_that_name_run_too(tmp_path, data, model, root, file):
     roots = [str(tmp_path / name / root) for name in ("one", "other")]
     content = "1,a\n2,b\n" * 5000
     for name in ("one", "other"):
@@ -130,7 +130,9 @@ def test_copies_of_a_dataset_run_once_and_other_data_of_that_name_are_refused(tm
     assert f"{roots[1]} is taken for a copy of {roots[0]}" in warning
     for changed in (content[:-2] + "a\n", content + "3,b\n"):
         (tmp_path / "other" / file).write_text(changed)
-        assert f"data.root: {roots[0]} and {roots[1]} hold different files" in told(tmp_path, **sections)
+        assert len(sweep(tmp_path, **sections).run_ids) == 4
+    sections["data"]["root_folders"] = 0
+    assert "raise data.root_folders" in told(tmp_path, **sections)
 
 
 def test_a_file_without_a_sweep_is_one_run(tmp_path) -> None:

@@ -219,10 +219,19 @@ def test_a_begun_run_keeps_its_row_numbers() -> None:
     assert data.load_dataset(section(), 0, prior).fingerprint() == begun.fingerprint()
 
 
-def test_spellings_are_told() -> None:
-    write(x=range(1, 22), y=["cat", "Cat", "dog"] * 7)
+def test_spellings_of_a_category_are_told() -> None:
+    write(x=["cat", "Cat", "dog"] * 7, y=["a", "c", "b"] * 7)
     (note,) = data.load_dataset(section(), 0).notes
     assert "'Cat' and 'cat' count as two values" in note
+
+
+@pytest.mark.parametrize("classes", [["Cat", "cat", "dog"], ["No", "no", "yes"]])
+def test_classes_that_differ_in_spelling_need_to_be_declared(classes: list[str]) -> None:
+    write(x=[0.5, 1.5, 4.0] * 7, y=classes * 7)
+    with pytest.raises(RunError, match=rf"{classes[0]!r} and {classes[1]!r}.*data.columns.categorical"):
+        data.load_dataset(section(), 0)
+    assert data.load_dataset(section(columns={"categorical": ["y"]}), 0).metadata()["labels"] == classes
+    assert data.load_dataset(section(), 0, data.PriorTraining(resumed=True)).metadata()["labels"] == classes
 
 
 def test_new_rows_are_read_as_those_of_the_training(capsys: pytest.CaptureFixture[str]) -> None:
