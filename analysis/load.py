@@ -27,11 +27,14 @@ from structlearn.analysis.records.discovery import (
     scan_runs,
 )
 from structlearn.analysis.records.listed_rows import copy_shared_runs, join_metrics, restore_variant
-from structlearn.analysis.records.reader import Columns, RunRecord
+from structlearn.analysis.records.reader import Columns, RunRecord, parse_code_files
 from structlearn.analysis.records.record_schema import (
     AXIS,
+    CODE_FILES,
     COMMUNICATION,
     CUSTOM_METHODS,
+    DATA_FILES,
+    FILE_VERSIONS,
     HAS_USER_ROOT,
     LOGGED,
     METRICS,
@@ -72,6 +75,7 @@ from structlearn.analysis.records.sweep_files import (
 )
 from structlearn.analysis.run_costs import first_training_costs
 from structlearn.analysis.tuned_keys import find_tuned_keys
+from structlearn.arguments.code_versions import mixed_files
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
 
 _FRAME_DTYPES: dict[str, dict[str, str]] = {
@@ -297,7 +301,22 @@ def _add_study_columns(records: Records) -> Records:
         columns[TUNED_KEYS] = find_tuned_keys(records.runs, records.study)
     if any(cell.sources for cell in records.study.cells):
         columns |= first_training_costs(records)
-    return replace(records, runs=records.runs.assign(**columns))
+    return replace(records, runs=records.runs.assign(**columns, **_version_columns(records)))
+
+
+def _version_columns(records: Records) -> dict[str, list[str]]:
+    """Return the column `file_versions`, if it is due. Records without `data_files` could declare no edit harmless."""
+    data_files = dict(zip(records.sources["run"], records.sources[DATA_FILES], strict=True))
+    code_files = records.runs[CODE_FILES].fillna("") if CODE_FILES in records.runs else [""] * len(records.runs)
+    texts = list(zip(code_files, map(data_files.__getitem__, records.runs["run"]), strict=True))
+    versions = {
+        (code, data): records.study.harmless.merge((parse_code_files(code) or {}) | (parse_code_files(data) or {}))
+        for code, data in set(texts)
+        if data
+    }
+    if not mixed_files(versions.values()):
+        return {}
+    return {FILE_VERSIONS: [json.dumps(versions.get(pair, {})) for pair in texts]}
 
 
 def _read_study(

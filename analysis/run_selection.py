@@ -164,7 +164,7 @@ def arrange_runs(
     runs = grouping.group_runs(runs, _group_names(runs, names)).assign(**{grouping.ARRANGED_COLUMN: True})
     rows = pd.DataFrame({name: runs["run"].map(position) for name, position in positions.items()}, index=runs.index)
     if "best" in rows:
-        ranking = tables.rank_settings(tables.group_table(runs))
+        ranking = tables.rank_settings(tables.average_settings(runs))
         rows["best"] = np.argsort(ranking)[pd.factorize(runs["group"])[0]]
     runs = runs.loc[rows.sort_values(list(positions), kind="stable").index].reset_index(drop=True)
     if options.columns:

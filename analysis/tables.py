@@ -1,5 +1,6 @@
 """Summary tables of runs and settings, and the ranking of settings."""
 
+import json
 from collections import Counter
 from typing import Any
 
@@ -27,11 +28,12 @@ from structlearn.analysis.grouping import (
 )
 from structlearn.analysis.metric_columns import ACCURACIES, Ranking, metric_columns, monitored
 from structlearn.analysis.records.column_table import model_sizes, yields_name
-from structlearn.analysis.records.record_schema import LOGGED, PHASES
+from structlearn.analysis.records.record_schema import FILE_VERSIONS, LOGGED, PHASES
 from structlearn.analysis.records.sweep_files import STAGE
 from structlearn.analysis.run_costs import CostRecords, total_spent
 from structlearn.analysis.seed_statistics import mean_and_std
 from structlearn.analysis.what_ran import fact_columns
+from structlearn.arguments.code_versions import list_files, mixed_files
 
 _SCORE_COLUMNS = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
 _TOP5_COLUMNS = ("test_top5_accuracy", "valid_top5_accuracy")
@@ -77,7 +79,24 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per setting: mean and sample standard deviation over its finished runs, and the excluded runs.
 
     The trials of a sweep with `tune` are left out. If all runs are trials, it shows them, with a column `stage`.
+
+    Raises:
+        ValueError: The runs of a setting have trained on several versions of the data or the code.
     """
+    if FILE_VERSIONS in runs:
+        grouped = group_runs(final_runs(runs))
+        for name, texts in grouped[is_averaged(grouped)].groupby("group", sort=False)[FILE_VERSIONS]:
+            if len(texts) > 1 and (changed := mixed_files(map(json.loads, texts.dropna().unique()))):
+                raise ValueError(
+                    f"{list_files(changed)} changed between the runs of {name or 'the table'}, so their results cannot "
+                    f"be combined. Submit the sweep's file with --outdated or --harmless, or select the runs of one "
+                    f"version by their column {FILE_VERSIONS}"
+                )
+    return average_settings(runs)
+
+
+def average_settings(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the `group_table` for callers that compare the versions of data and code themselves."""
     runs = final_runs(runs)
     frame = add_total(group_runs(runs), "seconds")
     chosen = varied_columns(runs)
@@ -111,7 +130,7 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
 def settings_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the `group_table`, and after its keys what else differs: ranks, exchange, and a variant's optimizer."""
     runs = final_runs(runs)
-    table, settings = group_table(runs), group_runs(runs).groupby("group", sort=False)
+    table, settings = average_settings(runs), group_runs(runs).groupby("group", sort=False)
     for name in fact_columns(runs):
         if name not in table:
             # The seeds of a setting differ in their exchange if each has chosen its own.

@@ -4,7 +4,6 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from pathlib import PurePath
 from typing import Final
 
 import pandas as pd
@@ -23,6 +22,7 @@ from structlearn.analysis.records.sweep_files import TUNED_KEYS
 from structlearn.analysis.run_selection import label_runs
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.what_ran import list_names
+from structlearn.arguments.root_names import name_root
 
 SCRIPT_TASK_COLUMNS: Final = tuple(
     f"config.{key}" for key in ("data", "dataset", "dataset.name", "task", "task.name", "env", "env_id", "environment")
@@ -34,6 +34,7 @@ _METHOD_DATA_KEYS: Final = frozenset(
     {"augment", "batch_size", "carry", "centre", "continue_order", "contrast_norm", "grow", "normalize", "size", "zca"}
     | {"collate", "convert_inputs", "convert_targets", "encode_targets", "move_channels", "standardize_targets"}
     | {"length", "placement", "prefetch", "root", "stage", "threads", "train_crop_size", "validation", "workers"}
+    | {"root_folders", "similar_classes"}
 )
 """The keys of `data` that say where a method finds its samples, and how it takes them. Any other changes the task."""
 
@@ -63,7 +64,7 @@ class ComparableRuns:
     @cached_property
     def settings(self) -> pd.DataFrame:
         """The `group_table` of the runs, with the name of each setting as index."""
-        return tables.group_table(self.runs).set_axis(list(self.runs["group"].unique()))
+        return tables.average_settings(self.runs).set_axis(list(self.runs["group"].unique()))
 
     @cached_property
     def ranked(self) -> pd.DataFrame:
@@ -185,7 +186,9 @@ def _split_by_data(runs: pd.DataFrame, names: SettingLabels) -> list[tuple[str, 
             data[name] = data[name].astype(object).mask(comparable)
     within, whole = ["config.data.name"], data.copy()
     if "config.data.root" in data:  # as in the identity of a run: the same file may lie elsewhere, or be packed
-        data["config.data.root"] = data["config.data.root"].map(_file_name, na_action="ignore")
+        folders = runs.get("config.data.root_folders", pd.Series(0, runs.index))
+        data["config.data.root"] = list(map(_file_name, data["config.data.root"], folders, strict=True))
+        data = data.drop(columns="config.data.root_folders", errors="ignore")
     apart = within + [
         name
         for name in data.columns
@@ -224,8 +227,10 @@ def _names_task(runs: pd.DataFrame, key: str) -> bool:
     return bool(by_value["group"].nunique().max() > 1)
 
 
-def _file_name(root: object) -> str:
-    return PurePath(str(root)).name.removesuffix(".h5")
+def _file_name(root: object, folders: float | None) -> object:
+    if not isinstance(root, str):
+        return root
+    return name_root(root, int(folders) if folders and pd.notna(folders) else 0).removesuffix(".h5")
 
 
 def _is_searched_option(runs: pd.DataFrame, name: str) -> bool:

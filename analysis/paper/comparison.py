@@ -10,6 +10,7 @@ import pandas as pd
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.comparable_runs import ComparableRuns, find_data_keys, has_user_root, split_by_task
+from structlearn.analysis.compare.one_kind_of_score import use_common_subsets
 from structlearn.analysis.evaluated_scores import describe_evaluated_scores
 from structlearn.analysis.hidden_secrets import describe_hidden_keys, hide_secrets
 from structlearn.analysis.load import Records, load
@@ -176,6 +177,10 @@ def read_comparison(given: Records, options: ReportOptions, against: str = "") -
     hidden = hide_secrets(given)
     loaded, texts = select_answer(hidden, options.answer)
     comparison = compare_records(loaded, *arrange_records(loaded, options), options, against)
+    compared = pd.concat([comparison.runs, comparison.rivals]).drop_duplicates("run")
+    if (alike := use_common_subsets(loaded, compared, COLUMN)) is not loaded:
+        loaded = alike
+        comparison = compare_records(loaded, *arrange_records(loaded, options), options, against)
     texts += describe_earlier_scores(loaded.runs, comparison.records.runs)
     advice = list(map(Note.advice, [*texts, *describe_hidden_keys(given, hidden)]))
     evaluated = map(Note.advice, describe_evaluated_scores(loaded, group_by_cell(comparison.runs)))

@@ -107,6 +107,8 @@ SOURCE_ATTRIBUTES: Final = (
 """They are also columns of `Records.sources`."""
 AXIS: Final = "axis"
 """The attribute with the unit of a run's length: tokens, steps or epochs. `run_axis.py` reads it."""
+FILE_VERSIONS: Final = "file_versions"
+"""A column of `Records.runs` if they have several versions of a file: each run's, after harmless edits, as JSON."""
 HAS_USER_ROOT: Final = "has_user_root"
 """The attribute that is 1 if `data.root` names the user's files. `Records.runs` has it, if any record does."""
 SCRIPT_SECONDS: Final = "seconds"

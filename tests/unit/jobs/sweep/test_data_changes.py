@@ -11,10 +11,12 @@ import pytest
 from structlearn import analysis
 from structlearn.analysis.paper.comparison import load_comparison
 from structlearn.analysis.report_options import OptionError
+from structlearn.analysis.tables import group_table
 from structlearn.hpc.code_copy import data_checksums
 from structlearn.hpc.code_copy.data_checksums import data_checksum
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.trained.whole_scores import score_other_models
 from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.submit import submit_sweep
@@ -204,3 +206,39 @@ def test_large_data_cost_a_bounded_number_of_listings_and_bytes(monkeypatch):
         file.write(b"1")
     assert before != data_checksum(["packed.h5"])
     Path("packed.h5").unlink()
+
+
+def test_folds_of_one_name_are_datasets_of_their_own():
+    roots = ["f1/table.csv", "f2/table.csv"]
+    for version, root in enumerate(roots):
+        write_data(version)
+        Path(root).parent.mkdir()
+        Path("table.csv").rename(root)
+    values = TRAINING | {"sweep": {"grid": {"data.root": roots}}}
+    assert submit(values, 1) == submit(values, 1) == 0
+    comparison = load_comparison("runs", with_failed=True)
+    assert len(comparison.tasks) == 2
+    assert sorted(comparison.runs["config.data.root"]) == roots
+    assert len(group_table(analysis.load("runs").runs)) == 2
+
+
+def test_group_table_forms_no_mean_over_two_versions():
+    for seed in (0, 1):
+        write_data(seed)
+        assert submit(TRAINING | {"run_dir": f"runs/{seed}"}, [seed]) == 0
+    runs = analysis.load("runs").runs.assign(averaged=True)
+    with pytest.raises(ValueError, match=r"table\.csv changed"):
+        group_table(runs)
+    assert group_table(runs[:1])["test_loss"].tolist() == runs["test_loss"][:1].tolist()
+
+
+def test_a_mean_is_of_subsets_until_all_runs_have_whole_scores():
+    write_data(0)
+    assert submit(TRAINING | {"evaluation": {"samples": 3}}, 2) == 0
+    runs = analysis.load("runs").runs
+    for name, is_last in zip(runs["run"], (False, True), strict=True):
+        score_other_models(Path("runs", name))
+        stored = analysis.load("runs").runs["test_loss"].tolist()
+        assert stored != runs["test_loss"].tolist()
+        shown = load_comparison("runs", with_failed=True).runs["test_loss"]
+        assert sorted(shown) == sorted(stored if is_last else runs["test_loss"])
