@@ -1,8 +1,8 @@
 """Conversion of inputs of any dtype to the dtype and value range that a model was trained on.
 
 Equal values give equal model inputs. The exception is pixels, which come either as bytes or divided by 255: if the
-values show that training used one form and the inputs have the other, they are converted. A run that
-converts no inputs only gives them the type that training had.
+values show that training used one form and the inputs have the other, they are converted. Inputs that are clearly on
+yet another scale are refused. A run that converts no inputs only gives them the type that training had.
 """
 
 from collections.abc import Callable, Mapping
@@ -22,6 +22,9 @@ ValueRange = Literal["bytes", "bytes/255", "unit"]
 """Integers from 0 to 255; those divided by 255; other numbers from 0 to 1."""
 _ROUNDING: Final = 0.07  # of a byte that was divided by 255 and stored as float16
 _SAMPLED_VALUES: Final = 1 << 18  # values
+_MAX_SHIFT: Final = 3
+"""Noise or a shift may change the size of inputs by up to this factor. Beyond it, they are on another scale."""
+_MAX_STANDARDIZED: Final = 8
 
 
 def value_range(inputs: Rows) -> ValueRange | None:
@@ -77,6 +80,9 @@ def input_converter(
         config: the run's ``data`` section.
         metadata: the metadata of the run's training data.
         what: name of the inputs in messages, in the plural.
+
+    Raises:
+        ConfigError: the inputs are on another scale, which cannot be converted.
     """
 
     def to_tokens(inputs: Tensor) -> Tensor:
@@ -103,19 +109,24 @@ def _pixel_converter(
         if examples.dtype != torch.uint8 and (white <= 1 or given not in {"unit", "bytes/255"}):
             print_notice(f"{what} are scaled with {black:g} as black and {white:g} as white, as in training")
             return lambda inputs: ((inputs.double() - black) * (255 / (white - black))).float()
-    if trained == "bytes" and examples.numel() and (examples.min() < 0 or examples.max() > 255):
-        print_notice(
-            f"{what} are from {float(examples.min()):g} to {float(examples.max()):g}, but the training "
-            f"inputs were from 0 to 255; they are used as they are, so give them on that scale, not normalized"
-        )
-    if given and (trained == "bytes") != (given == "bytes"):
-        ours, theirs = ("0 to 1", "0 to 255") if trained == "bytes" else ("0 to 255", "0 to 1")
-        differ = f"{what} are from {ours}, but the training inputs were from {theirs}"
-        if given == "bytes/255":
-            print_notice(f"{differ}, so they are multiplied by 255")
-            return lambda inputs: (inputs.float() * 255).round_()
-        if trained == "bytes/255":
-            print_notice(f"{differ}, so they are divided by 255")
-            return lambda inputs: inputs.float() / 255
-        print_notice(f"{differ}; they are used as they are, so scale them if they mean the same")
+    if trained == "bytes" and given == "bytes/255":
+        print_notice(f"{what} are from 0 to 1, but those of training were from 0 to 255, so they are multiplied by 255")
+        return lambda inputs: (inputs.float() * 255).round_()
+    if trained == "bytes/255" and given == "bytes":
+        print_notice(f"{what} are from 0 to 255, but those of training were from 0 to 1, so they are divided by 255")
+        return lambda inputs: inputs.float() / 255
+    if trained and examples.numel():
+        _check_scale(_sampled_rows(examples).double(), trained, given, metadata, what)
     return lambda inputs: inputs if inputs.dtype == torch.uint8 else inputs.float()
+
+
+def _check_scale(values: Tensor, trained: str, given: str | None, metadata: Mapping[str, Any], what: str) -> None:
+    """Raise ConfigError if values are far above the range of training, or are fractions or standardized for bytes."""
+    top, least, most = 255 if trained == "bytes" else 1, float(values.min()), float(values.max())
+    typical = sum(float(torch.tensor(metadata[key]).abs().max()) for key in ("mean", "std"))
+    is_standardized = least < 0 and max(-least, most) < min(_MAX_STANDARDIZED, typical / _MAX_SHIFT)
+    if float(values.abs().mean()) > _MAX_SHIFT * top or (trained == "bytes" and (given == "unit" or is_standardized)):
+        raise ConfigError(
+            f"{what} are from {least:g} to {most:g}, but those of training were within 0 to {top}; give them on the "
+            f"scale of training, and leave their normalization to the run"
+        )

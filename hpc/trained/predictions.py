@@ -184,9 +184,9 @@ def predict(
     """Return the predictions of a run's trained model, on a GPU if there is one.
 
     Equal values give equal results in any dtype. Pixels from 0 to 1 are converted, with a note, for a model that was
-    trained on uint8, and the reverse, if their values show it; otherwise a doubtful range gets a warning. For a model
-    trained on images of more than 8 bits, arrays other than uint8 are scaled like those images. A run without
-    `data.convert_inputs` scales no pixels: its model gets the given values, in the type of training.
+    trained on uint8, and the reverse, if their values show it. Inputs that are clearly on yet another scale are
+    refused. For a model trained on images of more than 8 bits, arrays other than uint8 are scaled like those images. A
+    run without `data.convert_inputs` scales no pixels: its model gets the given values, in the type of training.
 
     Args:
         run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.

@@ -126,9 +126,21 @@ def test_pixels_are_converted_between_bytes_and_fractions(
     assert loss(run_dir, ByIndex(given, KINDS[:30])) == pytest.approx(score)
 
 
-def test_other_fractions_for_a_model_of_bytes_get_a_warning(run_of: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    predict(run_of("bytes"), PIXELS / 300)
-    assert "from 0 to 1, but the training inputs were from 0 to 255; they are used as" in capsys.readouterr().err
+@pytest.mark.parametrize(
+    ("name", "inputs"),
+    [("bytes", PIXELS / 300), ("bytes", (PIXELS - 128.0) / 74), ("bytes", PIXELS * 256.0), ("scaled", PIXELS * 0.9)],
+)
+def test_inputs_on_another_scale_are_refused(name: str, inputs: Any, run_of: Run) -> None:
+    with pytest.raises(ConfigError, match="scale of training"):
+        predict(run_of(name), inputs)
+    with pytest.raises(ConfigError, match="scale of training"):
+        loss(run_of(name), (inputs, KINDS))
+
+
+@pytest.mark.parametrize(("name", "white"), [("bytes", 255), ("scaled", 1)])
+def test_noisy_inputs_are_scored(name: str, white: int, run_of: Run) -> None:
+    noise = np.random.default_rng(1).normal(size=PIXELS.shape)
+    assert np.isfinite(loss(run_of(name), (white * (PIXELS / 255 + noise), KINDS)))
 
 
 def test_the_columns_of_a_custom_frame_are_found_by_name(run_of: Run, tmp_path: Path) -> None:
