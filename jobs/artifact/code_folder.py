@@ -89,7 +89,10 @@ class _FileSorter:
             return "secret"
         if original in self._presets or (not is_used and _has_site_settings(self._version.files[file])):
             return "cluster settings"
-        return "data" if self._project.is_data(original) or self._is_other_data(file) else ""
+        if self._project.is_data(original) or self._is_other_data(file):
+            return "data"
+        is_unread = not is_used and may_be_data(file)
+        return "read by no run" if is_unread and not self._version.files[file].read_bytes().startswith(b"#!") else ""
 
     def _is_other_data(self, file: str) -> bool:
         if file.endswith(SOURCE_SUFFIXES):
@@ -105,7 +108,7 @@ class _FileSorter:
 def may_be_data(file: str) -> bool:
     """Return whether only its author can tell if a small text file is data: it may as well be a list of classes."""
     is_code = file.endswith((*SOURCE_SUFFIXES, *SETTINGS_SUFFIXES)) and not file.endswith(".json")
-    return not is_code and PurePath(file).stem.lower() not in {"readme", "license", "requirements"}
+    return not is_code and not PurePath(file).name.lower().startswith(("readme", "licen", "copying", "requirements"))
 
 
 def _has_site_settings(file: Path) -> bool:

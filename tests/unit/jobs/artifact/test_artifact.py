@@ -284,7 +284,9 @@ def test_each_row_of_a_script_repeats_with_its_own_code(project, monkeypatch, ca
     review = collect()
     summary = json.loads(capsys.readouterr().out)
     assert summary["mentions"]["code/project/src/pack/__init__.py"] == ["me@home.org"]
-    assert summary["possible_data"] == ["code/shared/patients.txt", "code-2/shared/patients.txt"]
+    assert summary["possible_data"] == []
+    assert {"code/shared/patients.txt", "code-2/shared/patients.txt"} <= summary["left_out"].keys()
+    assert "code/shared/README.md" in summary["own_files"]
     assert summary["code_bytes"] == sum((review / file).stat().st_size for file in summary["own_files"])
     assert not re.findall(rb"alice|dissertation|acct77|hunter2|VALUE = 300", all_bytes())
     for top in ("code", "code-2"):
