@@ -26,7 +26,6 @@ from structlearn.hpc.recovery.foreign_errors import is_caused_by_stop, shorten_e
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import is_resumable
-from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.object_names import remember_objects, using_objects
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -62,8 +61,6 @@ def train_objects(values: dict[str, Any], progress: str, check_start: Callable[[
         signal.raise_signal(signal.SIGTERM)  # now for the caller's handler
     elif stop.requested:
         raise KeyboardInterrupt(f"the run in {run_dir} has stopped; make the same call again to resume")
-    elif run.model is not None:
-        print_notice(f"the given model is unchanged; structlearn.load({str(run_dir)!r}) returns the trained one")
     return run_dir
 
 

@@ -94,11 +94,10 @@ def test_the_loaded_model_has_the_recorded_score(keys):
         assert functional.cross_entropy(model(X[160:]), Y[160:]).item() == pytest.approx(summary["test_loss"], 1e-4)
 
 
-def test_a_copy_is_trained_from_the_given_weights(capsys):
+def test_a_copy_is_trained_from_the_given_weights():
     net = Net()
     before = deepcopy(net)
     train(model={"name": net, "freeze": ["hidden.*"]})
-    assert "the given model is unchanged" in capsys.readouterr().err
     torch.testing.assert_close(net.state_dict(), before.state_dict(), rtol=0, atol=0)
     trained = structlearn.load("r")
     assert type(trained) is Net
