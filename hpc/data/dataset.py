@@ -179,6 +179,7 @@ class RawDataset:
         overlap: indices of the samples of ``train`` that must not be trained on, since ``valid`` or ``test`` has them.
         chosen: what the reader has found for keys of the section ``data`` that may be null.
         keys: the hashes of the samples of ``train``, ``valid`` and ``test``, if the user's code was run to find them.
+        originals: for each sample of ``train``, the index of its first copy; None if no sample is a copy.
     """
 
     train: Samples
@@ -192,6 +193,7 @@ class RawDataset:
     overlap: Sequence[int] = ()
     chosen: Mapping[str, Any] = field(default_factory=dict)
     keys: Keys | None = None
+    originals: Indices | None = None
 
 
 @dataclass(frozen=True, eq=False)

@@ -52,12 +52,14 @@ from structlearn.hpc.data.channels_first import move_table_channels
 from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, ImageSteps, fit_zca, load_zca
+from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.plain_notes import byte_notes
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedData, PriorTraining
 from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.sample_identity import with_checksums
-from structlearn.hpc.data.split_overlap import mark_overlap
+from structlearn.hpc.data.split_overlap import mark_copies, mark_overlap
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
+from structlearn.hpc.data.text_overlap import check_text_overlap
 from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset, unknown_history_warning
 from structlearn.hpc.data.trees.batcher import sole_input
 from structlearn.hpc.data.trees.stream import StreamSamples
@@ -118,6 +120,8 @@ def load_dataset(
     if isinstance(config, CustomData):
         dataset = with_checksums(dataset)
     if pretrained is not None:
+        if not prior.resumed:
+            _refuse_unknown_split(dataset, config, pretrained)
         dataset = _with_earlier_training(dataset, pretrained)
     dataset = _with_preprocessing(dataset, ImageSteps.from_config(config), prior, comm)
     if not len(dataset.valid) and not len(dataset.test):
@@ -140,10 +144,28 @@ def _split(
         assert isinstance(config, CustomData)
         return split_stream(source, config, seed, prior, limits)
     if config.facts.excludes_overlap:
-        source = mark_overlap(source, config, prior)
+        source = mark_copies(mark_overlap(source, config, prior), config, prior)
+    elif config.facts.inputs == "tokens" and not prior.resumed:
+        source = check_text_overlap(source, config)
     if isinstance(config, CustomData):
         source, config = without_augmented_test(source, config, prior, comm)
     return source, split_dataset(source, config, seed, prior)
+
+
+def _refuse_unknown_split(dataset: DataSet, config: DataConfig, pretrained: PretrainedData) -> None:
+    """Raise ConfigError if samples are held out from data like those of the weights, whose samples are not known."""
+    is_drawn = any(len(part) for name, part in dataset.parts().items() if name not in {"train", *dataset.published})
+    if pretrained.history is not None or dataset.train.is_stream or not is_drawn:
+        return
+    classes = dataset.labels if dataset.task == "classification" else ()
+    columns, earlier = dataset.details.get("columns", []), pretrained.metadata
+    is_alike = (dataset.name, list(dataset.labels)) == (earlier["name"], earlier["labels"])
+    if is_alike and columns == earlier.get("columns", []) and not all(map(str.isdecimal, (*columns, *classes))):
+        fault = (
+            f"{pretrained.key}: {pretrained.source} was trained on data with these columns and classes, but its split "
+            f"cannot be reproduced, so this run may hold out samples that it was trained on"
+        )
+        refuse_overlap(config, fault, "give the folder of its run, which lists them, or your own held-out splits")
 
 
 def _with_earlier_training(dataset: DataSet, pretrained: PretrainedData) -> DataSet:

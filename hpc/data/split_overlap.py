@@ -1,7 +1,7 @@
-"""Find the training samples that are also in a validation or test part that the user has split off.
+"""Find samples that occur twice: in the training part, or also in a part that the user has split off.
 
 Subsets of one dataset, or of two copies of it, are compared by their indices, and other samples by the hashes of their
-inputs. Training leaves those out.
+inputs. Training leaves out those of held-out parts, and the split keeps the other copies together.
 """
 
 from dataclasses import replace
@@ -12,10 +12,12 @@ import torch
 from torch.utils.data import Subset
 
 from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.config.sections.data_images import ImageNet
+from structlearn.hpc.data.chance_matches import COPIES_KEY, exceeds_chance, exceeds_own_repeats
 from structlearn.hpc.data.dataset import RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.prior_training import PriorTraining
-from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
+from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.sample_history import sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
@@ -24,6 +26,7 @@ from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
 READ_OVERLAP_KEY: Final = "leaves_out_read_overlap"
 """Key in a dataset's metadata: training leaves out held-out samples that only reading them has shown."""
 _COMPARED_SAMPLES: Final = 32
+_SMALL_SAMPLE_BYTES: Final = 256
 _MIN_AGREEMENT: Final = 0.9
 """Not all, since equal inputs may have several labels."""
 
@@ -45,6 +48,9 @@ def mark_overlap(source: RawDataset, config: DataConfig, prior: PriorTraining) -
         if must_read and prior.has_begun_without(READ_OVERLAP_KEY):
             continue
         overlap, held = _find_overlap(train, part, hashed)
+        if not len(overlap) and part in hashed and _looks_for_copies(config, prior):
+            overlap, held = _find_copies(train, part, hashed)
+            details |= {COPIES_KEY: True} if len(overlap) else {}
         if not len(overlap):
             continue
         fault = f"data: the parts overlap: {len(overlap):,} of the {len(train):,} training samples are also in {name!r}"
@@ -60,13 +66,53 @@ def mark_overlap(source: RawDataset, config: DataConfig, prior: PriorTraining) -
     return replace(source, overlap=left_out.tolist(), notes=(*source.notes, *notes), details=details, keys=keys)
 
 
+def mark_copies(source: RawDataset, config: DataConfig, prior: PriorTraining) -> RawDataset:
+    """Return a dataset with its ``originals``. Equal inputs with other targets are repeated measurements, no copies."""
+    train = source.train
+    if not _looks_for_copies(config, prior):
+        return source
+    if source.keys is None and source.finish is None and _is_slow_to_hash(train):
+        parts = (part for part in (train, source.valid, source.test) if part)
+        source = replace(source, keys=np.concatenate(list(map(sample_keys, parts))))
+    keys = sample_keys(train) if source.keys is None else source.keys[: len(train)]
+    distinct = _count_distinct(keys)
+    if distinct == len(keys) or not exceeds_chance(1 - distinct / len(keys), distinct, train, keys):
+        return source
+    originals = _positions(keys, keys)
+    copies = np.flatnonzero(originals != np.arange(len(keys)))
+    if not _compare_samples(train, copies, train, originals[copies])[1]:
+        return source
+    return replace(source, originals=originals, details={**source.details, COPIES_KEY: True})
+
+
+def _is_slow_to_hash(part: Samples) -> bool:
+    """Return whether the hashes are worth their memory until the run's history needs them."""
+    if isinstance(part, TensorSamples):
+        return part.is_lazy and part.nbytes > _SMALL_SAMPLE_BYTES * len(part)
+    return isinstance(part, TreeSamples)
+
+
+def _count_distinct(keys: Keys) -> int:
+    """Count them in less memory than `np.unique` takes."""
+    ordered = np.sort(keys)
+    return len(keys) - int(np.count_nonzero(ordered[1:] == ordered[:-1]))
+
+
+def _looks_for_copies(config: DataConfig, prior: PriorTraining) -> bool:
+    """Return whether every copy counts. ImageNet keeps the few that it is published with, and a begun run its split."""
+    return not isinstance(config, ImageNet) and not prior.has_begun_without(COPIES_KEY)
+
+
 def share_dataset(first: Samples, second: Samples) -> bool:
     """Return whether two parts are read from one object of the user's, perhaps through Subsets."""
     return _origin(first)[0] is _origin(second)[0]
 
 
 def _find_overlap(train: Samples, part: Samples, hashed: dict[Samples, Keys]) -> tuple[Indices, Indices]:
-    """Return the training samples that a part has too, and where it has them. Hashes are kept in `hashed`."""
+    """Return the training samples that a part has too, and where, if the indices or the number of matches show it.
+
+    Hashes are kept in `hashed`.
+    """
     (base, rows), (part_base, part_rows) = _origin(train), _origin(part)
     shared = np.flatnonzero(np.isin(rows, part_rows))
     if part_base is base:
@@ -79,7 +125,25 @@ def _find_overlap(train: Samples, part: Samples, hashed: dict[Samples, Keys]) ->
     for each in (train, part):
         if each not in hashed:
             hashed[each] = sample_keys(each)
-    equal = _equal_inputs(hashed[train], hashed[part])
+    if not exceeds_own_repeats(np.isin(hashed[part], hashed[train]).mean(), hashed[train]):
+        return shared[:0], shared[:0]
+    return _equal_inputs(train, part, hashed)
+
+
+def _find_copies(train: Samples, part: Samples, hashed: dict[Samples, Keys]) -> tuple[Indices, Indices]:
+    """Return the same as `_find_overlap`, however few the samples are, if their values show that they are copies."""
+    equal, held = _equal_inputs(train, part, hashed)
+    share, count = np.isin(hashed[part], hashed[train]).mean(), _count_distinct(hashed[train])
+    is_unlikely = len(equal) > 0 and exceeds_chance(share, count, train, hashed[train])
+    if is_unlikely and _compare_samples(train, equal, part, held)[1]:
+        return equal, held
+    return equal[:0], held[:0]
+
+
+def _equal_inputs(train: Samples, part: Samples, hashed: dict[Samples, Keys]) -> tuple[Indices, Indices]:
+    """Return the training samples whose inputs a part has too, and where it has them."""
+    in_memory = train.in_memory and part.in_memory
+    equal = np.flatnonzero(np.isin(hashed[train], hashed[part]))
     held = _positions(hashed[train][equal], hashed[part])
     # Generated samples are equal wherever their seeds are, and the keys of a large dataset stand for its indices.
     if len(equal) and not in_memory and (part.draws_at_random() or not _are_same_samples(train, equal, part, held)):
@@ -88,7 +152,7 @@ def _find_overlap(train: Samples, part: Samples, hashed: dict[Samples, Keys]) ->
 
 
 def _positions(values: Indices | Keys, among: Indices | Keys) -> Indices:
-    """Return the position of each value in an array that has them all."""
+    """Return the first position of each value in an array that has them all."""
     order = np.argsort(among, kind="stable")
     return order[np.searchsorted(among, values, sorter=order)]
 
@@ -119,15 +183,6 @@ def _hash_inputs_and_targets(part: Samples, index: Indices) -> Keys:
         assert chosen.strata is not None
         samples = zip(chosen.sample_keys(), chosen.strata, strict=True)
     return np.array([[hash_tree(inputs), hash_tree(targets)] for inputs, targets in samples], np.uint64)
-
-
-def _equal_inputs(train: Keys, held: Keys) -> Indices:
-    """Return the training samples whose inputs are held out, unless such duplicates are usual in these data."""
-    counts = np.unique(train, return_counts=True)[1]
-    duplicated_share = counts[counts > 1].sum() / len(train)
-    if np.isin(held, train).mean() <= CHANCE_SHARE + 2 * duplicated_share:
-        return np.empty(0, np.int64)
-    return np.flatnonzero(np.isin(train, held))
 
 
 def _origin(part: Samples) -> tuple[Any, Indices]:

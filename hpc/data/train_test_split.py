@@ -15,10 +15,11 @@ import torch
 
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data.chance_matches import COPIES_KEY
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, Task
 from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.prior_training import PretrainedData, PriorTraining
-from structlearn.hpc.data.sample_hashing import Keys
+from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices, Split, compact_range, hold_out
 from structlearn.hpc.runtime.errors import ConfigError
@@ -58,6 +59,9 @@ def split_dataset(source: RawDataset, config: DataConfig, seed: int, prior: Prio
     indices, split_seed, notes = splitter.by_seed(seed), seed, list[str]()
     if prior.sources:
         indices, split_seed, notes = _follow_sources(splitter, prior.sources, indices, seed)
+    elif source.originals is not None and (source.valid is None or source.test is None):
+        copies = len(source.originals) - len(np.unique(source.originals))
+        notes.append(f"data: {copies:,} samples are copies of others; the split keeps each with its original")
     split = Split(indices, splitter.samples, split_seed, prior.data_seed(config, seed), bool(prior.sources))
     return Partition(tuple(map(splitter.select, indices)), split, tuple(notes))
 
@@ -128,7 +132,7 @@ class _Splitter:
         self.valid = None if source.valid is None or config.validation == 0 else np.arange(ends[0], ends[1])
         self.test = None if source.test is None else np.arange(ends[1], ends[2])
         self._strata = _strata_of(source.train, source.task)
-        self._overlap, self._keys = source.overlap, source.keys
+        self._overlap, self._keys, self._originals = source.overlap, source.keys, source.originals
 
     @cached_property
     def keys(self) -> Keys:
@@ -168,10 +172,14 @@ class _Splitter:
         roles, held = roles[self.pool], dict[SampleRole, Indices]()
         for role, count in wanted.items():
             before = np.flatnonzero(roles == role)
-            held[role] = self._hold_out(before, min(count, len(before)), seed, 2)[1]
+            keeps_all = count > 0 and self._originals is not None  # copies make the sizes of parts inexact
+            held[role] = before if keeps_all else self._hold_out(before, min(count, len(before)), seed, 2)[1]
         unseen = np.flatnonzero((roles == SampleRole.UNUSED) | (roles == SampleRole.TEST))
         unseen = np.setdiff1d(unseen, held[SampleRole.TEST])
-        lacking = {role: count - len(held[role]) for role, count in wanted.items()}
+        if self._originals is not None:
+            taken = np.concatenate([np.flatnonzero(roles == SampleRole.TRAIN), *held.values()])
+            unseen = unseen[np.isin(self._originals[unseen], self._originals[taken], invert=True)]
+        lacking = {role: max(0, count - len(held[role])) for role, count in wanted.items()}
         spare = math.ceil(len(unseen) * max(0.5, sum(wanted.values()) / len(self.pool)))  # the others are trained on
         for role, count in lacking.items():
             share = count * spare // max(sum(lacking.values()), spare, 1)
@@ -185,9 +193,16 @@ class _Splitter:
         return self._training_subset(train, seed), valid, held[SampleRole.TEST] if self.test is None else self.test
 
     def _hold_out(self, index: Indices, count: int, seed: int, stream: int) -> tuple[Indices, Indices]:
+        """Return the kept and the held-out samples. Copies stay together, so with them `count` is approximate."""
         if not count:
             return index, index[:0]
-        return hold_out(self._strata[index], count, make_generator(seed, "split", stream), index)
+        generator = make_generator(seed, "split", stream)
+        if self._originals is None:
+            return hold_out(self._strata[index], count, generator, index)
+        originals = np.unique(self._originals[index])
+        count = max(1, count * len(originals) // len(index))
+        is_held = np.isin(self._originals[index], hold_out(self._strata[originals], count, generator, originals)[1])
+        return index[~is_held], index[is_held]
 
     def _training_subset(self, train: Indices, seed: int) -> Indices:
         if self._overlap:
@@ -274,9 +289,10 @@ def _without_trained(
     """Return the validation and test samples without those that a source has trained on; and notes.
 
     Raises:
-        ConfigError: that would leave none, or less than half of the split of another source that is `followed`.
+        ConfigError: that would leave none, or less than half of the split of another source that is `followed`. Or
+            many would have to be cut out of a text whose state is carried.
     """
-    identifies = source.history is not None and source.history.identifies_samples
+    identifies = source.history is not None and (source.history.identifies_samples or COPIES_KEY in source.metadata)
     removable = identifies and not config.carries_state
     cleaned, notes = [], []
     for name, index in zip(("validation", "test"), parts, strict=True):
@@ -289,7 +305,7 @@ def _without_trained(
             f"{name} samples"
         )
         is_most = identifies and trained.mean() > 0.5
-        if is_most and (trained.all() or not removable):
+        if identifies and (trained.all() or (not removable and trained.mean() > CHANCE_SHARE)):
             advice = f"give other {name} samples, or set data.{name}: 0"
             notes.append(refuse_overlap(config, fault, advice))
         elif is_most and source is not followed and config.overlap == "refuse":
@@ -299,7 +315,7 @@ def _without_trained(
             )
         elif removable:
             notes.append(f"{fault}; they are left out")
-        else:
+        elif not identifies:  # otherwise these are a few phrases that any two texts share
             notes.append(f"{fault}; the {name} scores may be too good. Give other {name} samples")
     return cleaned, notes
 

@@ -28,7 +28,7 @@ class DataFacts(NamedTuple):
     test_fraction: float | None
     """The part that is held out if the data have no test split; None: a fifth, or none beside a validation split."""
     excludes_overlap: bool
-    """Whether to search given validation and test splits for training samples, and leave those out of training."""
+    """Whether to search the samples for copies, so that none is both trained on and held out."""
 
 
 @section
@@ -47,7 +47,8 @@ class DataSection:
     """What happens if held-out samples cannot be kept from training: if most training samples are also in your own
     validation or test split, or if `model.weights` or a teacher has trained on the samples that would be scored.
     `refuse`: the run does not start. `allow`: it scores them, as for a check that a model can fit its training samples.
-    A smaller overlap is left out in either case."""
+    A smaller overlap is left out in either case. A held-out text that is mostly in the training text is refused, too.
+    Of other data, `evaluate` leaves out the samples that were trained on; with `allow` it scores all."""
     partition: Annotated[PartitionConfig | None, IfNull(reason="each epoch deals all samples to the ranks")] = None
     """Give each rank a fixed share of the training samples; null: each epoch deals one shuffle of all samples to the
     ranks. Its `name` is `dirichlet`, `random` or `package.module:function`.

@@ -80,7 +80,8 @@ def test_tasks_and_types(load_custom: Loaded, one: Any, task: str, shape: Any, o
     assert made.target_count == len(made.train) * (5 if task == "sequence" else 1)
 
 
-def test_targets_that_are_known_are_not_read(load_custom: Loaded) -> None:
+def test_targets_that_are_known_are_not_read(load_custom: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("structlearn.hpc.data.trees.pair_samples.MAX_HASHED_SAMPLES", N)  # or they are read for copies
     told = Samples(plain, targets=CLASSES.tolist(), classes=["cat", "dog", "bird"])
     made = load_custom({"train": told, "test": Subset(told, range(5, 30))})  # type: ignore[arg-type]
     assert made.labels == ("cat", "dog", "bird")

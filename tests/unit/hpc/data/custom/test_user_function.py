@@ -14,9 +14,9 @@ from structlearn.hpc.runtime.errors import ConfigError
 
 N = 40
 ROWS = np.linspace(0, 1, 3 * N).reshape(N, 3)
-IMAGES = np.arange(N * 2 * 4 * 5, dtype=np.uint8).reshape(N, 2, 4, 5)
+IMAGES = (np.arange(N * 2 * 4 * 5) % 251).astype(np.uint8).reshape(N, 2, 4, 5)
 CLASSES = np.arange(N) % 4
-TOKENS = np.arange(N * 6).reshape(N, 6) % 11
+TOKENS = np.random.default_rng(0).integers(11, size=(N, 6))
 
 Loaded = Callable[..., DataSet]
 

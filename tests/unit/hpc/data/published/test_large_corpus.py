@@ -39,7 +39,7 @@ def corpus(tmp_path, monkeypatch):
     folder.mkdir()
     for number, ids in enumerate(np.split(IDS, 3)):
         ids.tofile(folder / f"train_{number}.bin")
-    IDS[:2000].tofile(folder / "val_0.bin")
+    IDS[:2000][::-1].tofile(folder / "val_0.bin")
     return folder
 
 
@@ -87,7 +87,7 @@ def test_a_start_on_40_gb_reads_a_few_megabytes(tmp_path, monkeypatch, name):
     assert next(loader.training_batches(10**6))[0].shape == loader.first_batch()[0].shape == (4, 1024)
     assert sum(map(len, saliency_batch_indices(data, 4, 0))) == 100
     assert len(load_dataset(section(config.root, length=1024, train_size=50), 0).train) == 50
-    assert sum(read) < 12 * 10**6
+    assert sum(read) < 14 * 10**6
 
 
 def test_the_checks_of_a_sweep_read_the_headers_of_many_shards_once(corpus, monkeypatch):
@@ -197,5 +197,5 @@ def test_ranks_and_resumes_take_the_batches_of_one_rank(corpus, carry):
 def test_the_first_samples_are_scored_whatever_the_seed(corpus):
     for seed in (0, 1):
         limited = limit_evaluation_samples(load(corpus, seed), section(corpus), 10, seed, "first")
-        assert limited.valid.targets[:].flatten().tolist() == IDS[1:71].tolist()
+        assert limited.valid.targets[:].flatten().tolist() == IDS[:2000][::-1][1:71].tolist()
         assert limited.split.indices[1].tolist() == list(range(len(limited.train), len(limited.train) + 10))

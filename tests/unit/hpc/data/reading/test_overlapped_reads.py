@@ -68,7 +68,8 @@ def tokens(tmp_path):
     for number, ids in enumerate(np.split(IDS, [20_001, 20_004])):
         ids.tofile(tmp_path / f"train_{number}.bin")
     IDS[:3000].tofile(tmp_path / "val.bin")
-    return lambda **keys: TokenFiles(root=str(tmp_path), length=7, vocab_size=len(IDS), **{"batch_size": 4, **keys})
+    common = {"root": str(tmp_path), "length": 7, "vocab_size": len(IDS), "batch_size": 4, "overlap": "allow"}
+    return lambda **keys: TokenFiles(**common | keys)
 
 
 def loader_of(config, rank=0, world_size=1, **options):

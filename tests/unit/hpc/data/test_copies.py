@@ -1,0 +1,94 @@
+"""Copies of a sample are never both trained on and scored. Inputs that are equal by chance are no copies."""
+
+import cv2
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import TensorDataset
+
+from structlearn.hpc.config.sections.data import CustomData, TokenFiles
+from structlearn.hpc.config.sections.data_images import CustomImages
+from structlearn.hpc.data import PriorTraining, load_dataset, text_overlap
+from structlearn.hpc.data.published import token_ids
+from structlearn.hpc.runtime.errors import ConfigError
+
+RNG = np.random.default_rng(0)
+X, Y = RNG.normal(size=(100, 5)).astype(np.float32), RNG.integers(2, size=100)
+BEGUN = PriorTraining(resumed=True, recorded={})
+FORMS = {
+    "arrays": lambda x, y: (x, y),
+    "Dataset": lambda x, y: TensorDataset(torch.from_numpy(x), torch.from_numpy(y)),
+    "dicts": lambda x, y: [{"x": torch.from_numpy(row), "labels": int(label)} for row, label in zip(x, y, strict=True)],
+}
+
+
+@pytest.fixture
+def load(monkeypatch):
+    def load_samples(samples, *prior, **keys):
+        monkeypatch.setitem(globals(), "made", lambda: samples)
+        return load_dataset(CustomData(name=f"{__name__}:made", **keys), 0, *prior)
+
+    return load_samples
+
+
+def indices(dataset):
+    return [index.tolist() for index in dataset.split.indices]
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_copies_stay_in_one_part_unless_the_run_has_begun_otherwise(load, form):
+    samples = FORMS[form](np.tile(X, (3, 1)), np.tile(Y, 3))
+    dataset = load(samples)
+    assert [len({number % 100 for number in part}) for part in indices(dataset)] == [72, 8, 20]
+    assert indices(load(samples, PriorTraining(resumed=True, recorded=dataset.metadata()))) == indices(dataset)
+    distinct = FORMS[form](np.concatenate([X, X + 1, X + 2]), np.tile(Y, 3))
+    assert indices(load(samples, BEGUN)) == indices(load(distinct))
+
+
+@pytest.mark.parametrize(
+    ("inputs", "has_noise"),
+    [(RNG.integers(3, size=(300, 4)), False), (RNG.integers(5, size=(2000, 8)), False), (np.tile(X, (3, 1)), True)],
+    ids=["few categories", "rare matches", "repeated measurements"],
+)
+def test_inputs_that_repeat_without_being_copies_keep_their_split(load, inputs, has_noise):
+    assert len(np.unique(inputs, axis=0)) < len(inputs)
+    samples = inputs.astype(np.float32), np.arange(len(inputs)) // 7 % 2 if has_noise else inputs[:, 0] % 2
+    assert indices(load(samples)) == indices(load(samples, BEGUN))
+
+
+def test_copies_of_image_files_stay_in_one_part(tmp_path):
+    for number in range(30):
+        (folder := tmp_path / str(number % 2)).mkdir(exist_ok=True)
+        for copy in "ab":
+            cv2.imwrite(str(folder / f"{number}{copy}.png"), np.full((8, 8, 3), number, np.uint8))
+    dataset = load_dataset(CustomImages(root=str(tmp_path), size=8), 0)
+    assert sum(len(set(part.sample_keys())) for part in dataset.parts().values()) == 30
+
+
+@pytest.mark.parametrize(
+    ("train", "test", "left"),
+    [(np.r_[:100, :50], np.r_[70:100], 120), (np.r_[:51], np.r_[50:100], 50)],
+    ids=["oversampled", "one sample"],
+)
+def test_training_leaves_out_the_samples_of_a_given_test_split(load, train, test, left):
+    parts = {"train": (X[train], Y[train]), "test": (X[test], Y[test])}
+    dataset = load(parts, validation=0.0)
+    assert len(dataset.train) == left
+    assert len(load(parts, PriorTraining(resumed=True, recorded=dataset.metadata()), validation=0.0).train) == left
+    assert len(load(parts, BEGUN, validation=0.0).train) == len(train)
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_test_text_that_was_left_in_the_training_text_is_refused(is_large, tmp_path, monkeypatch):
+    if is_large:
+        monkeypatch.setattr(token_ids, "MAX_SMALL_TOKENS", 100)
+        monkeypatch.setattr(text_overlap, "_LARGE_END_TOKENS", 600)
+    ids = np.random.default_rng(0).integers(60, size=9000, dtype=np.uint16)
+    for name, piece in {"train": ids[:6000], "val": ids[6000:7000], "test": ids[7000:]}.items():
+        np.save(tmp_path / f"{name}.npy", piece)
+    config = TokenFiles(root=str(tmp_path), length=20)
+    load_dataset(config, 0)
+    np.save(tmp_path / "test.npy", ids[4003:6000])
+    with pytest.raises(ConfigError, match="of the test text"):
+        load_dataset(config, 0)
+    assert len(load_dataset(config, 0, BEGUN).test) == 99
