@@ -15,7 +15,7 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.metrics.score_code import ScoreCode, find_score_code, read_score_code
 from structlearn.hpc.trained.export_model import make_exportable
 from structlearn.hpc.trained.latency import record_latency
-from structlearn.hpc.trained.score_samples import parse_metrics, score_model, score_splits
+from structlearn.hpc.trained.score_samples import parse_metrics, score_model, score_splits, without_training_samples
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score
 from structlearn.hpc.trained.stored_scores import has_more_samples, name_other_data, store_scores
 from structlearn.hpc.trained.trained_model import TrainedModel
@@ -72,7 +72,7 @@ class RunEvaluator:
             _check_recorded_loss(model)
         model.add_metrics(self.metrics)
         finished.objects.update(self._current_metrics)
-        splits = splits_to_score(model, self.data)
+        splits = without_training_samples(splits_to_score(model, self.data))
         scores = score_splits(splits)
         was_limited = not self.has_other_data and any(has_more_samples(model, scores, split.name) for split in splits)
         if self.metrics or self.has_other_data or self._last_epoch or was_limited:

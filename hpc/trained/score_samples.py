@@ -9,6 +9,7 @@ from structlearn.hpc.config.python_values import convert_argument, find_objects
 from structlearn.hpc.config.sections.metrics import MetricConfig
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.config.user_paths import expand_user_path
+from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.ensemble import RunFolders, find_members, score_ensemble
@@ -28,7 +29,8 @@ def evaluate(
 
     Other data are normalized like the run's, and their columns and classes are matched by name. Images get the run's
     size and crop, also under another `name`. The validation and test splits are scored; without such splits, all
-    samples count as the test split.
+    samples count as the test split. Samples that the model was trained on are left out, unless `data` has
+    {"overlap": "allow"}.
 
     Args:
         run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.
@@ -48,6 +50,7 @@ def evaluate(
     Raises:
         RunError: the run has not ended, or its data have changed.
         ConfigError: there is no run, or the data do not fit the model, or the members do not fit each other.
+            Or the model was trained on all these samples.
     """
     data = convert_argument("data", data)
     further = parse_metrics(metrics)
@@ -74,7 +77,7 @@ def parse_metrics(metrics: Any) -> tuple[MetricConfig, ...]:
 
 def score_model(network: TrainedModel, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return the scores of :func:`evaluate` for a model that is already loaded."""
-    return score_splits(splits_to_score(network, data))
+    return score_splits(without_training_samples(splits_to_score(network, data)))
 
 
 def score_splits(splits: Sequence[ScoredSplit]) -> dict[str, Any]:
@@ -82,23 +85,31 @@ def score_splits(splits: Sequence[ScoredSplit]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     task = None
     for split in splits:
-        if not split.is_held_out:
-            _warn_if_trained_on(split)
         task = task or split.task()
         found |= split.score(split.network.model, task)
     return found
 
 
-def _warn_if_trained_on(split: ScoredSplit) -> None:
-    these = f"these {len(split.samples):,} {split.name} samples"
-    if count := int(split.network.trained_on(split.samples).sum()):
-        split.network.scored_training_samples[split.name] = count
-        print_notice(
-            f"{count:,} of {these} were trained on, so the score is too good; without other data, "
-            f"evaluate scores the run's own held-out samples"
-        )
-    elif len(split.samples) == split.network.about["split"].get("samples"):
-        print_notice(
-            f"{these} are as many as the run had in all. If they are edited or resized copies of those, "
-            f"the score includes training samples and is too good"
-        )
+def without_training_samples(splits: Sequence[ScoredSplit]) -> list[ScoredSplit]:
+    """Leave the samples that the model was trained on out of other data, unless ``data.overlap`` allows them.
+
+    Raises:
+        ConfigError: none remain.
+    """
+    kept = []
+    for split in splits:
+        trained = None if split.is_held_out else split.network.trained_on(split.samples)
+        if trained is None or not trained.any():
+            kept.append(split)
+            continue
+        count = int(trained.sum())
+        fault = f"data: {count:,} of these {len(trained):,} {split.name} samples were trained on"
+        if split.config.overlap == "allow" or (trained.all() and not kept and split is splits[-1]):
+            print_notice(refuse_overlap(split.config, fault, "give other samples"))
+            split.network.scored_training_samples[split.name] = count
+            kept.append(split)
+            continue
+        print_notice(f"{fault}; they are left out")
+        if not trained.all():
+            kept.append(split.at(split.positions[~trained]))
+    return kept

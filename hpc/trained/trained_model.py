@@ -22,6 +22,7 @@ from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data import BatchLoader, ReadLimits
+from structlearn.hpc.data.chance_matches import COPIES_KEY, exceeds_chance, exceeds_own_repeats
 from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.corrected_reading import CORRECTED_READING, check_names_decoded_alike, describe_misfit
 from structlearn.hpc.data.custom.class_names import KEPT_CLASSES_KEY
@@ -227,9 +228,7 @@ class TrainedModel:
         """
         inherited, labels = data_inheritance.load_inheritance(self.run_dir), self.about["labels"]
         zca = None if self.finished.preprocessing is None else self.finished.preprocessing.zca
-        prior = replace(
-            inherited, resumed=True, classes=labels, zca=zca, outputs=len(labels), recorded=self.about
-        )
+        prior = replace(inherited, resumed=True, classes=labels, zca=zca, outputs=len(labels), recorded=self.about)
         with using_objects(self.finished.objects):
             found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
         found = recognize_run_data(found, self.run_dir, lambda: self.fingerprint)
@@ -268,9 +267,15 @@ class TrainedModel:
 
     def trained_on(self, samples: Samples) -> npt.NDArray[np.bool_]:
         """Return a mask of the samples that the weights were trained on; all False if that cannot be known."""
-        if self.history is None or not self.history.identifies_samples:
+        history, has_copies = self.history, COPIES_KEY in self.about
+        if history is None or not (has_copies or history.identifies_samples):
             return np.zeros(len(samples), np.bool_)
-        return np.equal(self.history.roles_of(sample_keys(samples)), SampleRole.TRAIN)
+        keys, trained = sample_keys(samples), history.keys[history.roles == SampleRole.TRAIN]
+        found = np.isin(keys, trained)
+        if has_copies or not found.any() or exceeds_own_repeats(found.mean(), trained):
+            return found
+        is_text = self.config.data.facts.inputs == "tokens"  # any two texts share a few phrases
+        return found & (not is_text and exceeds_chance(found.mean(), len(trained), samples, keys))
 
     def batches(self, samples: Samples, config: DataConfig, scaler: TargetScaler | None = None) -> Iterator[Batch]:
         """Yield batches of samples in order, normalized as in training.

@@ -180,10 +180,13 @@ def test_weights_and_a_teacher_of_different_splits_are_refused(fit):
     assert split_of("second").test == split_of("first").test - split_of("teacher").train
 
 
-def test_it_is_said_if_the_trained_samples_are_not_known(fit, tmp_path):
+def test_an_export_is_refused_on_its_grown_table(fit, tmp_path):
     fit("first", table("rows.csv", rows(200)))
     export_run(tmp_path / "first", "safetensors", tmp_path / "first.safetensors")
-    said = fit("second", table("rows.csv", rows(250)), "first.safetensors")
+    data = table("rows.csv", rows(250))
+    with pytest.raises(ConfigError, match="folder of its run"):
+        build_components(configure("second", data, "first.safetensors"), SingleProcess(), StopRequest(), print)
+    said = fit("second", data | {"overlap": "allow"}, "first.safetensors")
     assert "not known which samples first.safetensors was trained on" in said
 
 
@@ -304,10 +307,24 @@ def test_evaluate_says_how_many_of_other_samples_were_trained_on(listed, fit, ca
         (tmp_path / "first" / SAMPLES_FILE).unlink()
     evaluate("first", table("new.csv", rows(50, 1000)))
     assert "trained on" not in capsys.readouterr().err
-    evaluate("first", table("rounded.csv", rows(200).round(2)))
-    assert "includes training samples" in capsys.readouterr().err
-    evaluate("first", {"test": 0.5})
+    assert evaluate("first", {"test": 0.5})["test_samples"] == 56
     assert "144 of these 200 test samples were trained on" in capsys.readouterr().err
+    trained = rows(200)[rows(200)["id"].isin(split_of("first").train)]
+    mixed = evaluate("first", table("mixed.csv", pd.concat([trained[:2], rows(50, 1000)])))
+    assert mixed["test_loss"] == pytest.approx(evaluate("first", {"root": "new.csv"})["test_loss"])
+    with pytest.raises(ConfigError, match="144 of these 144"):
+        evaluate("first", table("trained.csv", trained))
+    assert evaluate("first", {"root": "trained.csv", "overlap": "allow"})["test_samples"] == 144
+
+
+def test_copies_keep_their_parts_under_other_weights_and_in_evaluate(fit):
+    data = table("rows.csv", pd.concat([rows(100), rows(100)[:40], rows(100)[:10]]))
+    fit("first", data)
+    fit("second", data, "first")
+    first = split_of("first")
+    assert first.train.isdisjoint(first.held)
+    assert split_of("second") == first
+    assert evaluate("first", table("once.csv", rows(100)))["test_samples"] == len(first.held)
 
 
 class Numbered(Dataset):

@@ -142,7 +142,7 @@ def test_other_data_count_whole_with_columns_and_classes_by_name(run_of, folder)
     few = KIND != 1  # in another order, the classes have other numbers
     names = [CLASSES[kind] for kind in KIND[few]]
     others = table(folder / "others.csv", ["kind", "c", "a", "b"], names, *X[few][:, [2, 0, 1]].T.tolist())
-    found = evaluate(run_of("classes"), {"root": str(others), "target": "kind"})
+    found = evaluate(run_of("classes"), {"root": str(others), "target": "kind", "overlap": "allow"})
     labels = load_finished_run(run_of("classes")).data["labels"]
     best = by_hand(run_of("classes"), X[few]).argmax(1)
     right = np.mean([labels[each] == name for each, name in zip(best, names, strict=True)])
@@ -152,7 +152,7 @@ def test_other_data_count_whole_with_columns_and_classes_by_name(run_of, folder)
 
 def test_prices_of_other_data_are_scored_in_their_units(run_of, folder):
     others = table(folder / "more.csv", [*COLUMNS, "price"], *X[:50].T.tolist(), PRICE[:50].tolist())
-    found = evaluate(run_of("prices"), {"root": str(others)})
+    found = evaluate(run_of("prices"), {"root": str(others), "overlap": "allow"})
     errors = by_hand(run_of("prices"), X[:50])[:, 0].double().numpy() - PRICE[:50]
     assert found["test_loss"] == pytest.approx(np.mean(errors**2), rel=1e-3)
     assert found["test_accuracy"] is None
@@ -160,7 +160,8 @@ def test_prices_of_other_data_are_scored_in_their_units(run_of, folder):
 
 def test_a_function_of_ones_own_gives_other_data_with_other_options(run_of):
     assert evaluate(run_of("own"), {"radius": 1.0}) == evaluate(run_of("own"))
-    found, inputs = evaluate(run_of("own"), {"radius": 0.5}), sys.modules["my_rings"].Rings(0.5)
+    found = evaluate(run_of("own"), {"radius": 0.5, "overlap": "allow"})
+    inputs = sys.modules["my_rings"].Rings(0.5)
     right = (by_hand(run_of("own"), inputs.x.numpy()).argmax(1) == inputs.targets).double().mean()
     assert (found["test_samples"], found["test_accuracy"]) == (200, pytest.approx(right.item()))
 

@@ -97,7 +97,7 @@ def outputs(run_dir: Path, inputs: Any) -> Any:
 
 def loss(run_dir: Path, samples: Any) -> float:
     SAMPLES["other"] = samples
-    return evaluate(run_dir, {"which": "other"})["test_loss"]
+    return evaluate(run_dir, {"which": "other", "overlap": "allow"})["test_loss"]
 
 
 @pytest.mark.parametrize("name", ["bytes", "floats", "tokens"])
@@ -173,19 +173,21 @@ def test_the_targets_of_a_regression_are_matched_by_name(run_of: Run, tmp_path: 
     pd.concat([SUMS[["q", "p"]], SHOPS, SUMS["p"].rename("r")], axis=1)[:30].to_csv(root, index=False)
     right = ((outputs(run_dir, root) - SUMS[:30].to_numpy()) ** 2).mean()
     for target in (["p", "q"], ["q", "p"], ["q", "r"]):
-        assert evaluate(run_dir, {"root": str(root), "target": target})["test_loss"] == pytest.approx(right, rel=1e-4)
+        found = evaluate(run_dir, {"root": str(root), "target": target, "overlap": "allow"})
+        assert found["test_loss"] == pytest.approx(right, rel=1e-4)
 
 
 def test_a_file_with_the_same_numbers_but_another_meaning_is_other_data(run_of: Run, tmp_path: Path) -> None:
     SHOPS[["time", "shop"]].assign(time=SHOPS["time"] + 50).to_csv(tmp_path / "later.csv", index=False)
-    assert evaluate(run_of("times"), {"root": str(tmp_path / "later.csv")})["test_samples"] == N
+    assert evaluate(run_of("times"), {"root": str(tmp_path / "later.csv"), "overlap": "allow"})["test_samples"] == N
 
 
 def test_only_the_classes_of_the_scored_files_matter(run_of: Run, tmp_path: Path) -> None:
     SHOPS[["time", "shop"]][:9].assign(shop="new").to_csv(tmp_path / "train.csv", index=False)
     SHOPS[["time", "shop"]].to_csv(tmp_path / "test.csv", index=False)
     right = (predict(run_of("times"), SHOPS)["class"] == SHOPS["shop"]).mean()
-    assert evaluate(run_of("times"), {"root": str(tmp_path)})["test_accuracy"] == pytest.approx(right)
+    found = evaluate(run_of("times"), {"root": str(tmp_path), "overlap": "allow"})
+    assert found["test_accuracy"] == pytest.approx(right)
 
 
 def test_a_text_is_scored_in_the_vocabulary_of_the_model(run_of: Run, tmp_path: Path) -> None:

@@ -143,6 +143,8 @@ def test_other_data_never_take_the_place_of_the_test_set_or_of_each_other():
     assert "flipped" not in (run_dirs()[0] / "scores.json").read_text()
     pd.read_csv("own.csv")[:100].to_csv("seen.csv", index=False)
     evaluate("--data", "seen.csv")
+    assert "training samples" not in said()
+    evaluate("--data.root", "seen.csv", "--data.overlap", "allow")
     assert "training samples" in said()
 
 
