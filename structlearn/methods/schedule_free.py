@@ -109,7 +109,7 @@ class auto(ScheduleFreeMethod):
     - If one new linear layer holds the only trainable matrix, as in a linear probe, it gets 0.2 / sqrt(1 + s). Here s
       is the mean squared norm of its inputs in the first step, but at most their number. A model that you compile
       yourself does not show these inputs, and gets the rate of other new layers.
-    - The rates warm up over 10 steps. With a new layer normalization they take d / 2 if that is more, unless trained
+    - The rates warm up over 10 steps. With a new layer normalization they take d / 3 if that is more, unless trained
       matrices take steps. The first step says so if the training is known to be shorter.
     - A new embedding table gets 0.001 sqrt(rows) times its own root mean square, if that is more than new biases get.
       The factor is at most 0.1, and at least 0.025 in a model without new matrices.

@@ -69,7 +69,7 @@ DECAY_STEPS: Final = 1000
 FULL_RATE_SHARE: Final = 0.04
 """The rate falls with the root of 1 - beta only below this."""
 MIN_WARMUP: Final = 10
-WARMUP_PER_WIDTH: Final = 0.5
+WIDTH_PER_WARMUP_STEP: Final = 3
 """A new transformer warms up for longer: a steep start harms attention. Other models' short runs lose much by that."""
 
 
@@ -99,7 +99,7 @@ def choose_warmup(model: ModelFacts) -> int:
         facts.width and facts.is_trained and not facts.is_frozen for facts in model.parameters.values()
     )
     width = model.typical(trained=False).width if model.has_new_layer_norm and not tunes_matrices else 0
-    return max(MIN_WARMUP, int(WARMUP_PER_WIDTH * width))
+    return max(MIN_WARMUP, width // WIDTH_PER_WARMUP_STEP)
 
 
 # --- the rates of each kind of parameter ---------------------------------------------------------------------

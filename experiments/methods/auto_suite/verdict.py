@@ -25,7 +25,7 @@ def rows(runs: pd.DataFrame) -> Iterator[list[str]]:
     yield ["---"] * 7
     for part, members in runs.groupby("config.part"):
         for score in members.dropna(axis="columns").filter(regex="_loss$"):
-            losses = members.pivot_table(score, "seed", "config.optimizer")
+            losses = members.pivot_table(score, "config.seed", "config.optimizer")
             yield [str(part), score.removesuffix("_loss"), *describe_task(losses)]
 
 
