@@ -24,15 +24,18 @@ ROUNDING: Final = 1e-4
 """A change below this fraction of the lead is no write. SAM leaves such changes when it takes its perturbation back."""
 PERIOD: Final = 16
 """After this many steps, the sample moves on to other entries, and a GPU sends what it has found."""
+MAX_SAMPLE: Final = 2**14
+"""A tensor's sample has about so many entries at most. A sparse step must not cost as much as its table has rows."""
 
 
 def _sample_view(tensor: Tensor, turn: int) -> Tensor:
-    """Return a view with an entry of each row and each column. Over the turns, it passes all entries."""
+    """Return a view with an entry of each row and each column, up to the limit. Over the turns, it passes all."""
     values = real_view(tensor.detach())
     values = values.permute(sorted(range(values.dim()), key=values.stride, reverse=True)).squeeze()
     rows = len(values) if values.dim() else 1
     columns = values.numel() // rows
-    stride = next(each for each in range(min(rows, columns), 0, -1) if math.gcd(each, columns) == 1)
+    longest = max(min(rows, columns), values.numel() // MAX_SAMPLE)
+    stride = next(each for each in range(longest, 0, -1) if math.gcd(each, columns) == 1)
     return values.reshape(-1)[turn % stride :: stride]
 
 

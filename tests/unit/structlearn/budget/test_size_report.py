@@ -25,7 +25,7 @@ def test_a_script_without_logging_shows_reach_and_widths_once(way, capsys):
     for _ in range(4):
         model(inputs).square().mean().backward()
         optimizer.step()
-    about_auto = optimizer.explain().split("\n\n")[0].splitlines() if way == "one line" else []
+    about_auto = optimizer.explain().split("\n\n")[0].splitlines() if way != "prepare" else []
     assert capsys.readouterr().err.replace("structlearn: auto", "auto").splitlines() == [
         "structlearn: pruning can remove 96 % of the FLOPs, and the budget needs 50 %",
         *about_auto,

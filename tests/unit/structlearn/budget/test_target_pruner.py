@@ -94,7 +94,7 @@ def test_a_penalty_that_is_too_slow_is_reported_and_the_size_is_met_by_its_score
 
 
 def test_the_first_step_is_the_methods_own_and_fine_tuning_has_no_penalty():
-    steered, constant = start(m.norm(target=TARGET), steps=8), start(m.norm())
+    steered, constant = start(m.norm(target=TARGET), steps=8), start(m.norm(strength=1e-3))
     train(steered, range(1)), train(constant, range(1))
     torch.testing.assert_close(steered.model.state_dict(), constant.model.state_dict(), rtol=0, atol=0)
     train(steered, range(1, 4))

@@ -23,7 +23,7 @@ METHODS = {
     "alrao": m.alrao(lr_max=0.1),
     "alrao_adam": m.alrao_adam(lr_max=0.01, eps=1e-3),
     "auto": m.auto(),
-    "bn_lasso": m.bn_lasso(),
+    "bn_lasso": m.bn_lasso(strength=1e-3),
     "bn_lasso_penalty": m.bn_lasso_penalty(),
     "budget": m.budget(parameters=0.9, until_step=1),
     "clip": m.clip(norm=0.01),

@@ -57,12 +57,12 @@ def test_alrao_adam_keeps_units_in_place_beside_a_penalty():
 @pytest.mark.parametrize(
     ("one", "other", "fits"),
     [
-        (m.norm(), m.l1_penalty(proximal=True), False),
-        (m.bn_lasso(), m.bn_lasso_penalty(proximal=True), False),
+        (m.norm(strength=1e-3), m.l1_penalty(proximal=True), False),
+        (m.bn_lasso(strength=1e-3), m.bn_lasso_penalty(proximal=True), False),
         (m.l1_penalty(proximal=True), m.group_lasso_penalty(proximal=True), False),
-        (m.norm(), m.l1_penalty(), True),
-        (m.norm(proximal=False), m.l1_penalty(proximal=True), True),
-        (m.bn_lasso(), m.l1_penalty(proximal=True), True),
+        (m.norm(strength=1e-3), m.l1_penalty(), True),
+        (m.norm(strength=1e-3, proximal=False), m.l1_penalty(proximal=True), True),
+        (m.bn_lasso(strength=1e-3), m.l1_penalty(proximal=True), True),
         (m.l1_penalty(proximal=True, factors={"0": 1.0}), m.l1_penalty(proximal=True, factors={"3": 1.0}), True),
     ],
 )
@@ -92,8 +92,11 @@ def test_scaled_layers_are_pruned_by_any_method(pruning):
     ("methods", "reason"),
     [
         ([m.scala(), m.scalp()], "each of scala, scalp puts layers behind a scaling"),
-        ([m.scala(), m.bn_lasso(scaling="uniform")], "each of scala, bn_lasso puts layers behind a scaling"),
-        ([m.norm(), m.shrinknets()], "each of norm, shrinknets decides which units go"),
+        (
+            [m.scala(), m.bn_lasso(strength=1e-3, scaling="uniform")],
+            "each of scala, bn_lasso puts layers behind a scaling",
+        ),
+        ([m.norm(strength=1e-3), m.shrinknets()], "each of norm, shrinknets decides which units go"),
         ([m.alrao(), m.alrao_adam()], "each of alrao, alrao-adam has an optimizer of its own"),
         ([m.auto(), m.alrao()], "has an optimizer of its own; take one of them"),
         ([m.schedule_free(), m.ema()], "exports an average of the weights; take one of them"),
@@ -105,5 +108,5 @@ def test_what_can_be_there_once_is_refused_twice(methods, reason):
 
 
 def test_scaled_layers_of_every_method_have_the_learning_rate_1():
-    run = structlearn.prepare(network(), m.bn_lasso(scaling="uniform"), example=torch.randn(2, 6))
+    run = structlearn.prepare(network(), m.bn_lasso(strength=1e-3, scaling="uniform"), example=torch.randn(2, 6))
     assert run.optimizer().param_groups[0]["lr"] == 1

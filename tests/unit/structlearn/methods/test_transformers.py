@@ -242,7 +242,7 @@ def test_shade_adds_the_variance_of_the_hidden_units(kind):
 @pytest.mark.parametrize("kind", ["vit", "torch"])
 def test_bn_lasso_is_refused(kind):
     with pytest.raises(ValueError, match="needs BatchNorm layers"):
-        prepared(kind, m.bn_lasso()).optimizer()
+        prepared(kind, m.bn_lasso(strength=1e-3)).optimizer()
 
 
 def test_a_tied_output_layer_starts_with_logits_of_variance_one_at_any_width():
@@ -260,7 +260,7 @@ def test_without_attention_torch_s_encoder_is_left_as_it_is():
 
 @pytest.mark.parametrize("kind", ["gpt2", "torch"])
 def test_scaled_layers_keep_their_function_when_the_width_is_reordered(kind):
-    run = prepared(kind, m.scala(), m.norm())
+    run = prepared(kind, m.scala(), m.norm(strength=1e-3))
     run.optimizer()
     before = checked_export(run, kind)
     run.follow(Decision(Plan({name: tuple(range(size))[::-1] for name, size in run.structure.widths.items()})))

@@ -37,18 +37,39 @@ def layers(*modules, std=0.08):
 
 
 def test_each_matrix_has_the_rate_of_its_inputs_up_to_the_typical_weight():
-    model = layers(nn.Linear(4, 100), nn.Linear(100, 64), nn.Linear(64, 64))
+    model = layers(nn.Linear(4, 100), nn.Linear(100, 64), nn.Linear(64, 64), std=0.03)
     found = rates(model, train(model, torch.randn(64, 4), pretrained=False))
-    assert found.pop("0.weight") == pytest.approx(0.08, rel=0.05)
-    assert found.pop("1.weight") == pytest.approx(0.2 / 10)
-    assert found == pytest.approx(dict.fromkeys(found, 0.2 / 8))
+    assert found.pop("0.weight") == pytest.approx(0.03, rel=0.05)
+    assert [found.pop("1.weight"), found.pop("2.weight")] == pytest.approx([0.2 / 10, 0.2 / 8])
+    assert found == pytest.approx(dict.fromkeys(found, 0.015))
+
+
+def test_a_policy_with_few_inputs_has_capped_rates():
+    model = layers(nn.Linear(4, 128), nn.Linear(128, 2), std=0.3)
+    found = rates(model, train(model, torch.randn(64, 4), pretrained=False))
+    assert list(found.values()) == pytest.approx([0.2 / math.sqrt(32), 0.015, 0.2 / math.sqrt(128), 0.015])
+
+
+class Graph(nn.Module):
+    def __init__(self, inputs, outputs):
+        super().__init__()
+        self.kernel = nn.Parameter(torch.empty(inputs, outputs))
+
+    def forward(self, inputs):
+        return inputs @ self.kernel
+
+
+def test_the_longer_side_of_a_custom_matrix_counts_as_its_inputs():
+    model = layers(Graph(400, 36), Graph(36, 100))
+    found = rates(model, train(model, torch.randn(64, 400), pretrained=False))
+    assert list(found.values()) == pytest.approx([0.2 / 20, 0.2 / 10])
 
 
 def test_a_convolution_counts_its_kernel_and_at_least_the_inputs_of_the_typical_matrix():
     model = layers(nn.Conv1d(1, 20, 4), nn.Conv1d(20, 64, 5), nn.Conv1d(64, 4, 4), nn.Flatten(), nn.Linear(4, 64))
     found = rates(model, train(model, torch.randn(64, 1, 11), pretrained=False))
     assert [found[f"{layer}.weight"] for layer in range(3)] == pytest.approx([0.2 / 10, 0.2 / 10, 0.2 / 16])
-    assert found["4.weight"] == pytest.approx(0.08, rel=0.05)
+    assert found["4.weight"] == pytest.approx(0.2 / math.sqrt(32))
 
 
 class Conv1D(TransposedLinear):
@@ -68,7 +89,7 @@ def test_the_linear_layers_of_gpt2_have_their_inputs_on_the_first_axis():
 def test_a_stack_of_matrices_has_the_typical_rate():
     model = layers(nn.Linear(64, 64), nn.Linear(64, 64))
     model.experts = nn.Parameter(0.08 * torch.randn(2, 30, 30))
-    assert rates(model, train(model, torch.randn(64, 64)))["experts"] == pytest.approx(0.2 / 8)
+    assert rates(model, train(model, torch.randn(64, 64)))["experts"] == pytest.approx(0.015)
 
 
 @pytest.mark.parametrize(
@@ -78,7 +99,7 @@ def test_small_batches_lower_the_rates_most_of_all_with_layer_normalization(has_
     model = layers(nn.Linear(64, 256), nn.LayerNorm(256) if has_norm else nn.ReLU(), nn.Linear(256, 64))
     found = rates(model, train(model, torch.randn(rows, 64)))
     assert [found["0.weight"], found["0.bias"], found["2.weight"]] == pytest.approx(
-        [factor * 0.2 / 8, factor * 0.2 / 8, factor * 0.2 / 16]
+        [factor * 0.2 / 8, min(factor * 0.2 / 8, 0.015), factor * 0.2 / 16]
     )
 
 
@@ -91,37 +112,37 @@ def test_rows_that_cannot_be_counted_lower_no_rate():
     assert rates(model, optimizer)["0.weight"] == pytest.approx(0.2 / 16)
 
 
-@pytest.mark.parametrize(("has_norm", "width", "steps"), [(True, 16, 58), (True, 400, 250), (False, 400, 50)])
+@pytest.mark.parametrize(("has_norm", "width", "steps"), [(True, 16, 10), (True, 300, 100), (False, 400, 10)])
 def test_the_warm_up_grows_with_the_width_of_a_transformer(has_norm, width, steps):
     between = nn.LayerNorm(width) if has_norm else nn.ReLU()
     model = layers(nn.Linear(width, width), between, nn.Linear(width, width), std=0.02)
     assert train(model, torch.randn(4, width)).param_groups[0]["warmup_steps"] == steps
 
 
-@pytest.mark.parametrize(("steps", "is_short"), [(None, False), (49, True), (50, False)])
+@pytest.mark.parametrize(("steps", "is_short"), [(None, False), (9, True), (10, False)])
 def test_the_account_has_the_batch_factor_and_says_if_the_training_ends_in_the_warm_up(steps, is_short, capsys):
     model = layers(nn.Linear(16, 16), nn.Linear(16, 16))
     account = train(model, torch.randn(4, 16), structlearn.optimizer(model, steps=steps)).explain()
     assert "from 16 rows. It has 4, so the batch factor is 0.5." in account
-    assert ("takes 50 steps, but this training has only 49" in capsys.readouterr().err) == is_short
+    assert ("takes 10 steps, but this training has only 9" in capsys.readouterr().err) == is_short
 
 
 def test_added_and_unfrozen_matrices_get_the_rates_of_their_inputs():
-    model, inputs = layers(nn.Linear(16, 64), nn.Linear(64, 64), nn.Linear(64, 100)), torch.randn(64, 16)
+    model, inputs = layers(nn.Linear(36, 64), nn.Linear(64, 64), nn.Linear(64, 100)), torch.randn(64, 36)
     model[0].requires_grad_(False)
     optimizer = train(model, inputs, steps=2)
     model[0].requires_grad_()
     optimizer.add_param_group({"params": list(model.append(nn.Linear(100, 3))[3].parameters())})
     found = rates(model, train(model, inputs, optimizer))
-    assert [found[f"{layer}.weight"] for layer in (0, 1, 3)] == pytest.approx([0.2 / 4, 0.2 / 8, 0.2 / 10], rel=0.01)
+    assert [found[f"{layer}.weight"] for layer in (0, 1, 3)] == pytest.approx([0.2 / 6, 0.2 / 8, 0.2 / 10], rel=0.01)
 
 
 def test_a_cut_leaves_the_rates_of_the_initial_inputs():
-    model, inputs = layers(nn.Linear(16, 100), nn.ReLU(), nn.Linear(100, 16)), torch.randn(64, 16)
+    model, inputs = layers(nn.Linear(36, 100), nn.ReLU(), nn.Linear(100, 16)), torch.randn(64, 36)
     optimizer = train(model, inputs, structlearn.optimizer(model, m.budget(flops=0.5), steps=20), steps=20)
     assert model[2].in_features <= 50
     found = rates(model, optimizer)
-    assert [found["0.weight"], found["2.weight"]] == pytest.approx([0.2 / 4, 0.2 / 10], rel=0.02)
+    assert [found["0.weight"], found["2.weight"]] == pytest.approx([0.2 / 6, 0.2 / 10], rel=0.02)
 
 
 @pytest.mark.parametrize(

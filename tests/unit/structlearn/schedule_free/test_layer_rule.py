@@ -60,9 +60,10 @@ def test_a_bottleneck_is_an_adapter_if_it_begins_at_zero_or_feeds_trained_layers
     model = nn.Sequential(fine_tuned().trunk, down, up, fine_tuned().trunk if kind == "inside" else nn.Identity())
     optimizer = train(model)
     assert [rate(optimizer, down), rate(optimizer, up)] == pytest.approx([expected] * 2)
+    assert (down.weight in optimizer.matrices) == (kind == "head")
 
 
-@pytest.mark.parametrize(("rows", "factor"), [(4, 0.2), (200, 0.5), (900, 1.0)])
+@pytest.mark.parametrize(("rows", "factor"), [(60, 0.1), (1500, 0.5), (7000, 1.0)])
 def test_a_wide_new_model_with_layer_norm_gets_a_lower_capped_rate_with_few_rows(rows, factor):
     model = nn.Sequential(nn.Linear(500, 500), nn.LayerNorm(500), nn.Linear(500, 3))
     optimizer = train(model, inputs=torch.randn(rows, 500), adversarial=True)
@@ -97,7 +98,7 @@ def test_a_trunk_that_is_unfrozen_after_a_probe_gets_the_rate_of_trained_layers(
     assert rate(optimizer, model.head) == rate(expected, together.head)
 
 
-@pytest.mark.parametrize(("rows", "expected"), [(100, 0.2 / 8), (2500, 0.05), (40_000, 0.1)])
+@pytest.mark.parametrize(("rows", "expected"), [(100, 0.015), (2500, 0.05), (40_000, 0.1)])
 def test_a_new_table_gets_its_rate_from_its_rows_and_unused_rows_stay(rows, expected):
     model = nn.Sequential(nn.Embedding(rows, 64), nn.Linear(64, 64))
     before = model[0].weight.detach().clone()

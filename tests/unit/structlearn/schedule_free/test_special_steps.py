@@ -101,11 +101,13 @@ def test_a_sparse_step_computes_nothing_of_the_size_of_the_table():
         def __torch_function__(self, function, _types, args=(), kwargs=None):
             result = function(*args, **(kwargs or {}))
             for tensor in result if isinstance(result, list | tuple) else [result]:
-                if isinstance(tensor, torch.Tensor) and not tensor.is_sparse and tensor.numel() >= 5000:
+                is_large = isinstance(tensor, torch.Tensor) and not tensor.is_sparse and tensor.numel() >= 50_000
+                if is_large and function.__name__ not in views:
                     names.add(function.__name__)
             return result
 
-    names, pair = set(), started(rows=5000)
+    views = {"detach", "permute", "squeeze", "reshape"}  # of which the search for writes takes its sample
+    names, pair = set(), started(rows=50_000)
     train(*pair, range(1))
     with LargeResults():
         train(*pair, range(1, 20))

@@ -426,7 +426,7 @@ def test_an_optimiser_needs_no_learning_rate():
         ([m.snip()], {"batches": [(torch.full((2, 10), math.nan), torch.ones(2).long())]}, "are not finite"),
         ([m.magnitude()], {}, "give one: prepare"),
         ([m.random(layers=["haed"])], {"example": torch.ones(2, 10)}, "did you mean 'head'"),
-        ([m.random(), m.norm()], {"example": torch.ones(2, 10)}, "take one of them"),
+        ([m.random(), m.norm(strength=1e-3)], {"example": torch.ones(2, 10)}, "take one of them"),
         ([m.random(), m.ticket()], {"example": torch.ones(2, 10)}, "take one of them"),
         ([m.ticket(share=0.5, rate=0.1, rounds=2)], {"example": torch.ones(2, 10)}, "leave one out"),
         ([m.ticket(rate=1e-9)], {"example": torch.ones(2, 10)}, "more than 1000 rounds"),

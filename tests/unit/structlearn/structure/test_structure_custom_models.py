@@ -71,9 +71,10 @@ def names(methods):
     return "+".join(each.name for each in methods)
 
 
+NORM = m.norm(strength=1e-3)
 METHODS = [
-    [m.norm()], [m.scalp()], [m.shrinknets()], [m.norm(), m.shade()], [m.norm(), m.maxmin()], [m.norm(), m.alrao()],
-    [m.norm(), m.reve(), m.dropout(), m.dropconnect()],
+    [NORM], [m.scalp()], [m.shrinknets()], [NORM, m.shade()], [NORM, m.maxmin()], [NORM, m.alrao()],
+    [NORM, m.reve(), m.dropout(), m.dropconnect()],
 ]  # fmt: skip
 
 
@@ -93,7 +94,7 @@ def test_inputs_by_name_get_noise():
 
 
 def test_an_argument_that_is_no_batch_stays_whole_in_the_trial_cut():
-    structlearn.prepare(Two(), m.norm(), example=(X, Z[0])).optimizer()
+    structlearn.prepare(Two(), m.norm(strength=1e-3), example=(X, Z[0])).optimizer()
 
 
 class Scaled(nn.Module):

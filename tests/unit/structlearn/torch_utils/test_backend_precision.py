@@ -56,7 +56,7 @@ class Recurrent(nn.Module):
 def prune():
     batches = [(torch.randn(4, 4), torch.tensor([0, 1, 0, 1]))]
     net = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 2))
-    structlearn.prepare(net, m.norm(), batches=batches).optimizer()
+    structlearn.prepare(net, m.norm(strength=1e-3), batches=batches).optimizer()
     structlearn.prepare(Recurrent(), m.snip(share=0.5), batches=batches)
 
 # Settings pile up: first in order, then in random mixtures.

@@ -80,7 +80,8 @@ def test_what_an_overridden_train_has_done_is_undone():
 
 
 METHODS = [
-    m.alrao(), m.scalp(), m.scala(), m.norm(), m.bn_lasso(), m.shrinknets(), m.shade(), m.reve(), m.maxmin(),
+    m.alrao(), m.scalp(), m.scala(), m.norm(strength=1e-3), m.bn_lasso(strength=1e-3), m.shrinknets(),
+    m.shade(), m.reve(), m.maxmin(),
     m.snip(share=0.5), m.obd(share=0.5), m.ticket(), m.ema(), m.dropout(), m.variational(), m.norm_noise(),
 ]  # fmt: skip
 

@@ -195,7 +195,7 @@ def test_inputs_of_a_custom_class_are_used_but_stay_out_of_the_state():
     model = run.export_model()
     torch.testing.assert_close(model[1].running_mean, (INPUTS[0] @ model[0].weight.T).mean(0))
     torch.save(run.state_dict(), file := io.BytesIO())
-    assert torch.load(io.BytesIO(file.getvalue()), weights_only=True)["acting"][-1] == {"inputs": []}
+    assert "inputs" not in torch.load(io.BytesIO(file.getvalue()), weights_only=True)["acting"][-1]
 
 
 @pytest.mark.parametrize("pruning", [m.bn_lasso(strength=1e-4), m.shrinknets(), m.scalp()], ids=lambda each: each.name)

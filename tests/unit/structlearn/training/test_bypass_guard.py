@@ -29,7 +29,8 @@ def step(model, optimizer):
 
 
 NEEDING = [
-    m.magnitude(share=0.3), m.ticket(), m.l2_penalty(strength=0.1), m.norm(), m.shrinknets(), m.ema(), m.swa(steps=3),
+    m.magnitude(share=0.3), m.ticket(), m.l2_penalty(strength=0.1), m.norm(strength=1e-3), m.shrinknets(),
+    m.ema(), m.swa(steps=3),
     m.clip(), m.alrao(), m.shade(), m.reve(), m.variational(strength=0.1), m.label_smoothing(), m.label_noise(),
     m.auto(), m.schedule_free(),
 ]  # fmt: skip

@@ -142,7 +142,7 @@ def test_all_new_parameters_are_trained():
 
 
 def test_the_rate_falls_in_fine_tuning_for_the_step_alone():
-    run = prepared(m.norm(patience=1, threshold=0.0, penalty="l2"))
+    run = prepared(m.norm(strength=1e-3, patience=1, threshold=0.0, penalty="l2"))
     optimizer = run.optimizer(torch.optim.SGD, lr=0.5)
     for _ in range(4):
         steps(run, optimizer)
@@ -333,7 +333,7 @@ def test_dropouts_before_different_layers_have_their_own_rates():
     [
         ([m.shade()], {"example": None}, r"shade: .*give one: prepare\(\.\.\., example="),
         ([m.l1_penalty()], {"samples": None}, r"l1: .*samples=len\(training_set\)"),
-        ([m.norm(), m.scalp()], {}, "each of norm, scalp decides which units go, .*; take one of them"),
+        ([m.norm(strength=1e-3), m.scalp()], {}, "each of norm, scalp decides which units go, .*; take one of them"),
         ([m.dropout(), m.dropout(rate=0.1)], {}, "dropout is there twice; give it once"),
         ([m.dropout(layers=["2"]), m.dropout(rate="auto", layers=["4"])], {}, "dropout is there twice"),
         ([m.alrao()], {"criterion": cross_entropy}, "has its own loss; leave criterion out and give task instead"),
@@ -362,7 +362,7 @@ def test_what_is_no_method_is_told(given, said):
 
 def test_methods_without_their_optimiser_are_told():
     """Whoever makes one by hand, perhaps of the network as it was before, would train without them."""
-    run = prepared(m.norm())
+    run = prepared(m.norm(strength=1e-3))
     with pytest.raises(RuntimeError, match=r"that run\.optimizer\(\.\.\.\) has made, and there is none yet"):
         run.loss(run.model(SAMPLES), CLASSES)
     with pytest.raises(RuntimeError, match="there is none yet"):
@@ -383,7 +383,7 @@ def test_a_regression_of_two_shapes_is_told():
 @pytest.mark.parametrize(
     ("method", "said"),
     [
-        (m.norm(mix=0.3), "mix: it is for the penalty sparse_group_lasso"),
+        (m.norm(strength=1e-3, mix=0.3), "mix: it is for the penalty sparse_group_lasso"),
         (m.shrinknets(threshold=0.3), "threshold: it is for the rule threshold, not for sign_variance"),
     ],
 )
@@ -605,7 +605,7 @@ def test_alrao_takes_networks_of_several_inputs():
             return self.last((self.one(left) + self.other(right)).relu())
 
     left, right = SAMPLES.chunk(2, 1)
-    run = prepared(m.alrao(heads=3), m.norm(), model=Two(), example=(left[:2], right[:2]))
+    run = prepared(m.alrao(heads=3), m.norm(strength=1e-3), model=Two(), example=(left[:2], right[:2]))
     optimizer = run.optimizer()
     for named in ({}, {"right": right}):
         run.loss(run.model(left, *() if named else (right,), **named), CLASSES).backward()
@@ -614,4 +614,4 @@ def test_alrao_takes_networks_of_several_inputs():
 
 
 def test_a_signature_shows_options_and_their_defaults():
-    assert str(inspect.signature(m.dropout)) == "(*, rate=0.5, layers=None)"
+    assert str(inspect.signature(m.dropout)) == "(*, rate=None, layers=None)"

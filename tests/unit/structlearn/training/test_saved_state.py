@@ -144,6 +144,7 @@ def test_the_optimizers_state_does_not_overwrite_weights_that_were_edited_in_the
     torch.testing.assert_close(run.export_model()[5].bias, weights["5.bias"])
 
 
+@pytest.mark.usefixtures("last_batch_only")
 def test_a_stage_with_more_methods_keeps_the_rate_and_the_average():
     first = train(started([m.auto()]), range(STOP))
     weights, state = saved(first)

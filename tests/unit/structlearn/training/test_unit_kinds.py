@@ -96,7 +96,7 @@ def test_a_cut_at_an_epochs_end_corrects_a_normalization_on_the_training_inputs(
         layers[1].weight.data[:4] = 0
         return layers
 
-    run = prepared(m.norm(), model)
+    run = prepared(m.norm(strength=1e-3), model)
     before = run.model(INPUTS[0])
     assert run.end_epoch(0.0).changed
     assert run.model[2].normalized_shape == (12,)

@@ -99,7 +99,8 @@ def test_a_constraint_holds_in_every_read_of_auto(write, steps):
     for weight in reads:
         again = weight.detach().clone()
         write(again, 0)
-        torch.testing.assert_close(weight, again)
+        # A step along the sphere leaves nothing to project, and its average lies within by the square of its length.
+        torch.testing.assert_close(weight, again, rtol=0, atol=1e-4 if write is project else 0)
 
 
 @AT_ONCE
