@@ -5,20 +5,13 @@ samples stay, since they only choose among models that all get them alike.
 """
 
 from dataclasses import replace
-from typing import Final
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.dataset import RawDataset
 from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.split_facts import AUGMENTED_TEST_KEY, AUGMENTED_TEST_NOTE
 from structlearn.hpc.data.split_overlap import share_dataset
-
-AUGMENTED_TEST_KEY: Final = "has_augmented_test"
-"""Key in a dataset's metadata: the run has no test samples for this reason."""
-AUGMENTED_TEST_NOTE: Final = (
-    "data: the run has no test score, because its test samples would be augmented at random like those of training, as "
-    "are any validation samples from the same source; return data sets for valid and test without the augmentation"
-)
 
 
 def without_augmented_test(

@@ -13,8 +13,6 @@ from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.tree_hash import split_sample
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
 
-COPIES_KEY: Final = "keeps_copies_together"
-"""Key in a dataset's metadata: its equal inputs are copies, and its split has kept them on one side."""
 _MARGIN: Final = 100
 """Matches must be so many times more frequent than by chance. Columns that depend on each other raise that chance."""
 _MIN_FILES: Final = 10

@@ -15,8 +15,8 @@ from typing import Any, Final, Self
 
 import torch
 
-from structlearn.hpc.data.augmented_test import AUGMENTED_TEST_KEY
 from structlearn.hpc.data.dataset import DataSet, Samples
+from structlearn.hpc.data.split_facts import AUGMENTED_TEST_KEY
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_search import find_held_out_again, stream_keys

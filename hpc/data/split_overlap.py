@@ -13,12 +13,13 @@ from torch.utils.data import Subset
 
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.sections.data_images import ImageNet
-from structlearn.hpc.data.chance_matches import COPIES_KEY, exceeds_chance, exceeds_own_repeats
+from structlearn.hpc.data.chance_matches import exceeds_chance, exceeds_own_repeats
 from structlearn.hpc.data.dataset import RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.sample_history import sample_keys
+from structlearn.hpc.data.split_facts import COPIES_KEY
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced

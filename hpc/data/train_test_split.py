@@ -15,12 +15,12 @@ import torch
 
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.data import DataConfig
-from structlearn.hpc.data.chance_matches import COPIES_KEY
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, Task
 from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.prior_training import PretrainedData, PriorTraining
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
+from structlearn.hpc.data.split_facts import COPIES_KEY
 from structlearn.hpc.data.stratified_sampling import Indices, Split, compact_range, hold_out
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import make_generator

@@ -22,13 +22,14 @@ from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data import BatchLoader, ReadLimits
-from structlearn.hpc.data.chance_matches import COPIES_KEY, exceeds_chance, exceeds_own_repeats
+from structlearn.hpc.data.chance_matches import exceeds_chance, exceeds_own_repeats
 from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.corrected_reading import CORRECTED_READING, check_names_decoded_alike, describe_misfit
 from structlearn.hpc.data.custom.class_names import KEPT_CLASSES_KEY
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, sample_shape
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
+from structlearn.hpc.data.split_facts import COPIES_KEY
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.data.trees.batcher import sole_input
 from structlearn.hpc.data.trees.part_collates import SOFT_LABELS_KEY

@@ -10,10 +10,10 @@ import numpy as np
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data.augmented_test import AUGMENTED_TEST_KEY, AUGMENTED_TEST_NOTE
 from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
 from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.split_facts import AUGMENTED_TEST_KEY, AUGMENTED_TEST_NOTE
 from structlearn.hpc.data.stratified_sampling import Indices, Split
 from structlearn.hpc.data.train_test_split import Partition
 from structlearn.hpc.data.trees.stream import EpochRefusedError, StreamSamples, UserStream

@@ -1,0 +1,12 @@
+"""What a dataset records about its split, whether it is read by index or as a stream."""
+
+from typing import Final
+
+COPIES_KEY: Final = "keeps_copies_together"
+"""Key in a dataset's metadata: its equal inputs are copies, and its split has kept them on one side."""
+AUGMENTED_TEST_KEY: Final = "has_augmented_test"
+"""Key in a dataset's metadata: the run has no test samples, because they would be augmented."""
+AUGMENTED_TEST_NOTE: Final = (
+    "data: the run has no test score, because its test samples would be augmented at random like those of training, as "
+    "are any validation samples from the same source; return data sets for valid and test without the augmentation"
+)
