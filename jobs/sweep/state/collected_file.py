@@ -57,6 +57,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final, Literal
 
@@ -71,7 +72,7 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.sweep.published_values.published import PUBLISHED_FILE
 from structlearn.jobs.sweep.state.attempts import ATTEMPTS_FILE
 from structlearn.jobs.sweep.state.run_states import RunStatus
-from structlearn.jobs.sweep.state.strip_paths import rewrite_texts, strip_folders
+from structlearn.jobs.sweep.state.strip_paths import STORED_FILE, rewrite_texts, strip_folders
 from structlearn.jobs.sweep.state.sweep_folder import METADATA_DIR, RUNS_FILE, SUBMISSIONS_FILE, SweepFolder
 
 VERSION_ATTRIBUTE: Final = "collected_version"
@@ -160,7 +161,7 @@ def write_collected_file(
             with create_hdf5_file(draft, "latest", packed) as file:
                 parts = _write_contents(file, packed, folder, states, hider)
             if hider.has_found:
-                rewrite_texts(draft, draft, hider.edit, columns=True)
+                rewrite_texts(draft, draft, partial(_hide_secrets, hider), columns=True)
             if strip_paths:
                 rewrite_texts(draft, draft, strip_folders)
             draft.replace(temporary)
@@ -202,20 +203,33 @@ def _write_contents(
 
 def _learn_secrets(hider: SecretHider, name: str, content: bytes, *, is_submitted: bool = False) -> None:
     """Note the secrets in a text file. A submitted sweep file may have some in a variant that has no run."""
+    from structlearn.jobs.sweep.state.stored_file import decode_object  # loads the sweep's parser
+
     text = content.decode(errors="replace")
     if name == CONFIG_FILE:
         hider.learn_config(text)
         return
     for document in text.splitlines() if name.endswith(".jsonl") else [text]:
         values: Any = document
-        with suppress(ValueError):
-            values = json.loads(document)
+        with suppress(ValueError, TypeError):
+            values = json.loads(document, object_hook=decode_object)
         if is_submitted:
             hider.learn_settings(values)
         else:
             hider.learn_messages(values)
         if name == TUNING_FILE and isinstance(values, dict):
             hider.learn_settings(values.get("files"))
+
+
+def _hide_secrets(hider: SecretHider, name: str, content: bytes) -> bytes:
+    """Return a text without its secrets. In a submitted sweep file, JSON's wrappers part some from their names."""
+    from structlearn.jobs.sweep.state.stored_file import decode_object, encode_values  # loads the sweep's parser
+
+    if name in {STORED_FILE, TUNING_FILE}:
+        with suppress(ValueError, TypeError):
+            values = json.loads(content, object_hook=decode_object)
+            return json.dumps(encode_values(hider.hide(values))).encode()
+    return hider.edit(name, content)
 
 
 def _read_run_files(run_dir: Path) -> _RunFiles:

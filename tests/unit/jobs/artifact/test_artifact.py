@@ -18,6 +18,7 @@ import pandas as pd
 import pytest
 
 from structlearn import analysis
+from structlearn.arguments.secrets import stand_in
 from structlearn.hpc.config.loading import config_to_yaml
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.artifact import archive, contents
@@ -28,7 +29,6 @@ from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.file.expansion import load_sweep, load_sweep_source
 from structlearn.jobs.sweep.state.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.state.stored_file import StoredFile
-from structlearn.jobs.sweep.state.strip_paths import STORED_FILE, strip_folders
 from structlearn.jobs.sweep.state.sweep_folder import Submission, SweepFolder
 
 pytestmark = pytest.mark.cpu("it packs files")
@@ -170,12 +170,15 @@ def test_a_path_with_a_variable_is_renamed_as_in_the_records(tmp_path, monkeypat
     assert "root: data/t.csv" in study or not is_set
 
 
-def test_stripping_a_stored_file_hides_a_secret_that_yaml_takes_for_a_word():
-    source = load_sweep_source(write_sweep({"command": "echo {password}", "password": "<04711>"}))
-    folder = SweepFolder(Path("runs"))
-    stored = (folder.stored_files / f"{StoredFile.of(source, source.file.resources).save(folder)}.json").read_bytes()
-    assert b"04711" in stored
-    assert json.loads(strip_folders(STORED_FILE, stored))["values"]["password"] == "hidden"
+@pytest.mark.parametrize("strip_paths", [False, True])
+def test_collecting_a_stored_file_hides_a_secret_that_yaml_takes_for_a_word(strip_paths):
+    pretend({"command": "echo {password}", "password": "<04711>"})
+    (stored,) = SweepFolder(Path("runs")).stored_files.iterdir()
+    assert b"04711" in stored.read_bytes()
+    collect_sweep(Path("runs"), Path("all.h5"), as_json=True, strip_paths=strip_paths)
+    with h5py.File("all.h5") as file:
+        collected = json.loads(b"".join(file["sweep/files"][stored.name][()]))
+    assert StoredFile.decode(collected).values["password"] == stand_in("04711")
 
 
 SWEEPS = {
