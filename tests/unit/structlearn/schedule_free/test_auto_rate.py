@@ -102,7 +102,7 @@ def test_healthy_training_from_a_zero_head_learns_and_only_states_its_rate(caplo
     nn.init.zeros_(model[3].weight)
     run = train(prepared(model=model), PROBE_STEPS + 2 * CHECK_EVERY)
     (message,) = caplog.messages
-    assert message.startswith("auto: chose the learning rate 0.024 to 0.033 for new layers: the whole model\n")
+    assert message.startswith("auto: chose the learning rate 0.015 to 0.029 for new layers: the whole model\n")
     assert run.export_model()(INPUTS).argmax(-1).equal(CLASSES)
 
 
@@ -184,6 +184,7 @@ def test_the_last_good_state_follows_a_cut():
 # --- resuming ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("last_batch_only")
 @pytest.mark.parametrize("make", [lambda: network(batch_norm=True), pretrained], ids=["batch_norm", "pretrained"])
 def test_a_training_that_is_resumed_again_and_again_ends_with_the_same_bits(make):
     """It stops in the probe, with a bad measurement pending, at a recovery, at a snapshot, and after the probe."""

@@ -169,7 +169,7 @@ def test_a_small_batch_takes_the_documented_steps_on_both_axes():
     inputs = torch.randn(16, 6).double().cumsum(1)
     targets = torch.randn(16, 5).double()
     optimizer, weight = structlearn.optimizer(model, m.auto(pretrained=False)), model[0].weight
-    initial, settings, history, rate = weight.detach().clone(), [], [], 0.2 / math.sqrt(6)
+    initial, settings, history, rate = weight.detach().clone(), [], [], 0.2 / math.sqrt(32)
     for step in range(1, 301):
         share = optimizer.lead_share
         settings.append((rate, 1 - share, optimizer.decay_of(weight, optimizer.param_groups[0])))
@@ -178,7 +178,7 @@ def test_a_small_batch_takes_the_documented_steps_on_both_axes():
         optimizer.step()
         optimizer.zero_grad()
         if step % (4 if step <= 200 else 16) == 0:
-            rate = 0.2 / math.sqrt(6 * (1 + step / 1000)) * math.sqrt(min(optimizer.lead_share / 0.04, 1))
+            rate = 0.2 / math.sqrt(32 * (1 + step / 1000)) * math.sqrt(min(optimizer.lead_share / 0.04, 1))
 
     def gradient_at(y):
         point, gradient = history.pop(0)
@@ -188,7 +188,7 @@ def test_a_small_batch_takes_the_documented_steps_on_both_axes():
     names = {"torch": torch}
     code = re.search(r"::\n\n(.*?)\n\n(?=\S)", schedule_free.__doc__, re.DOTALL)[1]
     exec(textwrap.dedent(code).replace("0.002)", "min(0.0004 / (1 - beta), 0.03))"), names)
-    _, y = names["train"](initial, gradient_at, settings, 50)
+    _, y = names["train"](initial, gradient_at, settings, 10)
     torch.testing.assert_close(y, weight)
     assert optimizer.lead_share < 0.04
 
