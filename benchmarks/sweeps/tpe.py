@@ -76,7 +76,7 @@ def measure_quality() -> None:
 def nearly_finished(folder: SweepFolder, settings: int, seeds: int, left: int) -> None:
     """Write the state of a search in which all but `left` settings are done. Their run folders are left out."""
     sweep = {"sampler": "tpe", "random": SPACE, "runs": settings, "seeds": seeds}
-    values = {"run_dir": str(folder.path), "sweep": sweep}
+    values = {"run_dir": str(folder.path), "optimizer": {"name": "sgd"}, "sweep": sweep}
     source = parse_sweep(TrainingKind(), folder.path, values)
     search, *_ = new_search(source, source.file.resources)
     drawn = sample_settings(SPACE, settings - left, 0)

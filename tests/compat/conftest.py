@@ -16,6 +16,7 @@ UPGRADE_STEPS = {
     ".regularise(": ".before_step(",
     ".plain(": ".export_model(",
     "methods.norm()": "methods.norm(strength=0.001)",
+    '**{"optimizer.lr": 0.05}': 'optimizer="sgd", lr=0.05',
     "\nimport analysis\n": "\nfrom structlearn import analysis\n",
 }
 """What the changelog tells users to replace in the programs that load their stored files."""
@@ -30,11 +31,22 @@ AUTO_CHECKS = {
     'difference = (train(model, optimizer) - torch.load("parameters-outputs.pt"': """\
 ends = train(model, optimizer), torch.load("parameters-outputs.pt", weights_only=True)
 now, before = (nn.functional.mse_loss(outputs, y) for outputs in ends)
-assert now < 1.05 * before, (now, before)
+model, optimizer = start()
+model.load_state_dict(state["model"])
+without_state = nn.functional.mse_loss(train(model, optimizer), y)
+assert now < (before + without_state) / 2, (now, before, without_state)
 sys.exit()
 """,
 }
-"""`auto` has had other rules up to 0.6.0. Before each of these comparisons of outputs, it gets one of the losses."""
+"""`auto` has had other rules up to 0.6.0. Before each of these comparisons of outputs, it gets one of the losses.
+
+The second program has lower rates today. It must end nearer to its stored loss than to that of a new optimizer.
+"""
+AUTO_BOUNDS = {
+    f"abs(train({name}, optimizer, 60) - stored) <": f"train({name}, optimizer, 60) - stored <"
+    for name in ("model", "run")
+}
+"""Under today's rule, these programs may end lower than they did."""
 
 
 @pytest.fixture(scope="session")
@@ -48,6 +60,8 @@ def unpacked(tmp_path_factory):
                 program.write_text(program.read_text().replace(old, new))
             for comparison, check in AUTO_CHECKS.items() if release.name < "0.7" else ():
                 program.write_text(program.read_text().replace(comparison, check + comparison))
+            for old, new in AUTO_BOUNDS.items() if release.name < "0.7" else ():
+                program.write_text(program.read_text().replace(old, new))
         return folder
 
     return folder_of

@@ -144,7 +144,9 @@ def test_a_run_meets_only_the_corrections_that_concern_it_and_that_it_lacked(key
     early, late, present = (set(upgraded(keys | {"defaults_version": each})["corrections"]) for each in (13, 15, 16))
     (text,) = early - late
     assert word in text
-    assert bool(late) == ("mine:" in str(keys))  # those of set 16 concern custom code
+    of_auto = {each for each in late if "rates of auto" in each}
+    assert len(of_auto) == ("optimizer" not in keys)
+    assert bool(late - of_auto) == ("mine:" in str(keys))  # the others of set 16 concern custom code
     assert not present
 
 

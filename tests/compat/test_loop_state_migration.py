@@ -20,7 +20,7 @@ X = torch.randn(CLASSES, 16, generator=generator)[Y] + 0.2 * torch.randn(400, 16
 
 def test_a_state_gets_its_progress_and_its_options():
     expected = {"best": -math.inf, "has_stepped": True, "units": ["channels"], "attention": ["scala"]}
-    assert upgrade_loop_state({"attention": ["scala"]}) == expected
+    assert upgrade_loop_state({"attention": ["scala"]}) == expected | {"dropout_rate": 0.5}
 
 
 def prepared(target):

@@ -19,6 +19,11 @@ def texts(samples=60):
     return {"train": found[:48], "valid": found[48:53], "test": found[53:]}
 
 
+def tagged_texts():
+    """The same texts, with a tag for each token."""
+    return {name: [row | {"labels": TOKENS - 1 - row["labels"]} for row in rows] for name, rows in texts().items()}
+
+
 def pad(samples):
     return {
         key: nn.utils.rnn.pad_sequence([each[key] for each in samples], True, -100 * (key == "labels"))

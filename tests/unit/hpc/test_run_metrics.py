@@ -172,6 +172,7 @@ def test_names_are_short_for_sections_also_in_the_schema():
 def test_halving_ranks_by_the_monitor(tmp_path, capsys, mode, winner):
     sweep = {"grid": {"optimizer.lr": [1e-3, 0.1]}, "halving": {"factor": 2}}
     keys = {"epochs": 2, "metrics": [BRIER], "monitor": {"name": "valid_brier", "mode": mode}, "sweep": sweep}
+    keys["optimizer"] = {"name": "sgd"}
     (file := tmp_path / "sweep.yaml").write_text(yaml.safe_dump(DIGITS | keys | {"run_dir": str(tmp_path / "sweep")}))
     assert submit_sweep(file, (), "debug", dry_run=False, as_json=True) == 0
     done = load(tmp_path / "sweep").runs.query("state == 'done'")

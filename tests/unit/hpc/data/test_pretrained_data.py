@@ -252,14 +252,14 @@ def test_the_columns_of_a_custom_frame_are_matched_by_name(fit):
     np.testing.assert_allclose(second[:, ::-1], first, atol=1e-4)
 
 
-def test_pixels_as_floats_are_scaled_as_the_bytes_were(fit, capsys):
+def test_pixels_as_floats_are_scaled_as_the_bytes_were(fit):
     pixels = np.random.default_rng(0).integers(0, 256, (60, 1, 2, 2), np.uint8)
     sys.modules["custom"].pixels = lambda kind: (pixels.astype(kind), np.arange(60) % 2)
     fit("first", {"name": "custom:pixels", "kind": "uint8"})
     fit("second", {"name": "custom:pixels", "kind": "float32"}, "first")
     assert evaluate("second")["test_loss"] == pytest.approx(evaluate("first")["test_loss"])
-    predict("first", (pixels - 128.0) / 64)
-    assert "give them on that scale, not normalized" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="give them on the scale of training"):
+        predict("first", (pixels - 128.0) / 64)
 
 
 def test_images_that_were_not_normalized_stay_so(fit, tmp_path):
@@ -465,8 +465,9 @@ def test_a_regression_that_ends_in_an_activation_keeps_its_predictions(fit):
         nn.Linear(*input_shape, outputs), nn.Tanh()
     )
     model = {"name": "custom:model"}
-    fit("first", {"name": "custom:arrays"}, model=model)
-    fit("second", {"name": "custom:arrays", "count": 30}, "first", model=model)
+    data = {"name": "custom:arrays", "standardize_targets": True}
+    fit("first", data, model=model)
+    fit("second", data | {"count": 30}, "first", model=model)
     inputs = arrays(count=5)[0].numpy()
     np.testing.assert_allclose(predict("second", inputs)["prediction"], predict("first", inputs)["prediction"], 1e-5)
     said = fit("third", {"name": "custom:arrays", "standardize_targets": False}, "first", model=model)

@@ -243,13 +243,14 @@ def test_shade_of_strength_zero_changes_nothing(tmp_path):
     assert plain.state.record["steps"].columns["loss"] == other.state.record["steps"].columns["loss"]
 
 
-TABLE = "a,b,y\n" + "".join(f"{x / 7},{x % 5},{x / 3}\n" for x in range(80))
+def table(numbers):
+    return "a,b,y\n" + "".join(f"{x / 7},{x % 5},{x / 3}\n" for x in numbers)
 
 
 @pytest.fixture
 def regression(tmp_path):
-    (tmp_path / "train.csv").write_text(TABLE)
-    (tmp_path / "test.csv").write_text(TABLE)
+    (tmp_path / "train.csv").write_text(table(range(80)))
+    (tmp_path / "test.csv").write_text(table(range(80, 100)))
     return {
         "data": {"name": "tabular", "root": str(tmp_path), "task": "regression", "target": "y", "batch_size": 8},
         "model": {"name": "mlp", "widths": [8]},

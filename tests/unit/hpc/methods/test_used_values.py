@@ -45,7 +45,7 @@ CASES = {
         | {"pruning": BUDGET | {"until_step": None}, "penalties": [{"name": "l2"}, {"name": "l1"}]},
         {"optimizer.lr": 0.001, "optimizer.weight_decay": 0.01, "optimizer.groups.0.name": "torch.optim:AdamW"}
         | {"optimizer.groups.0.weight_decay": 0.01, "optimizer.groups.1.weight_decay": 0.0}
-        | {"schedule.interval": "epoch", "pruning.distill": False, "penalties.1.strength": 0.1 / 64},
+        | {"pruning.distill": False, "penalties.1.strength": 0.1 / 64},
     ),
     "alrao": (
         {"optimizer": {"name": "alrao", "heads": 2}, "schedule": {"name": "step", "milestones": [1]}, "steps": 2}
@@ -63,6 +63,10 @@ CASES = {
         {"pruning.proximal": False, "model.norm": "batch"},
     ),
     "variational": ({"regularizers": [{"name": "variational", "samples": 1}]}, {"regularizers.0.strength": 0.1 / 64}),
+    "dropout": (
+        {"regularizers": [{"name": "dropout"}, {"name": "dropconnect"}], "schedule": {"name": "cosine"}, "epochs": 2},
+        {"regularizers.0.rate": 0.5, "regularizers.1.rate": 0.5, "schedule.interval": "epoch"},
+    ),
     "ticket": (
         {"sparsity": {"name": "ticket", "rounds": 1}},
         {"sparsity.rate": 0.2, "sparsity.share": 0.2},

@@ -49,7 +49,7 @@ def multilabel_loss(model, batch):
 CASES = {
     "causal": ({"data": TEXTS, "model": {"name": "tasks:Bigram"}}, next_token_loss),
     "masked": ({"data": TEXTS, "model": {"name": "tasks:Bigram", "shift": False}}, next_token_loss),
-    "logits": ({"data": TEXTS, "model": {"name": "tasks:Tagger"}}, tag_loss),
+    "logits": ({"data": TEXTS | {"name": "tasks:tagged_texts"}, "model": {"name": "tasks:Tagger"}}, tag_loss),
     "custom loss": (
         {
             "data": TEXTS,

@@ -67,9 +67,9 @@ def project(tmp_path, monkeypatch):
     sys.modules.pop("later_code", None)
 
 
-def submit(values, folder="runs", *, cluster="debug", dry_run=False, **changes):
+def submit(values, folder="runs", *, cluster="debug", dry_run=False, harmless=False, **changes):
     Path("sweep.yaml").write_text(json.dumps(values | changes | {"run_dir": folder}))
-    assert submit_sweep(Path("sweep.yaml"), [], cluster, dry_run=dry_run, as_json=False) == 0
+    assert submit_sweep(Path("sweep.yaml"), [], cluster, dry_run=dry_run, as_json=False, harmless=harmless) == 0
 
 
 def evaluate(*arguments, folder="runs", **options):
@@ -173,7 +173,9 @@ def test_a_score_counts_only_for_its_model():
 def test_a_model_that_was_not_kept_gets_no_score_of_another():
     submit(OVERFITTING, answer="last")
     submit(OVERFITTING)
-    evaluate()
+    assert evaluate() != 0
+    assert "test_hits" not in shown()
+    assert evaluate("--metrics", HITS, last_epoch=True) == 0
     assert shown()["test_hits"].isna().all()
     assert has_right_hits(shown(answer="last"))
 
@@ -209,17 +211,20 @@ def test_a_metric_may_be_added_to_the_file_that_has_trained():
 def test_each_run_of_a_sweep_is_scored_with_its_own_code():
     loss = "def level(outputs, targets):\n    return 0 * outputs.sum() + {}\n"
     levels = [1, 20, 300]
+    values = SHORT | {"epochs": 1, "loss": {"name": "later_code:level"}, "monitor": "valid_accuracy"}
     for seeds, level in enumerate(levels, 1):
         Path("later_code.py").write_text(loss.format(level) + (METRIC if level == levels[-1] else ""))
-        submit(SHORT, epochs=1, loss={"name": "later_code:level"}, monitor="valid_accuracy", sweep={"seeds": seeds})
+        submit(values, harmless=seeds > 1, sweep={"seeds": seeds})
     assert evaluate("--metrics", HITS, "--data.name", "digits") == 0
     runs = analysis.load("runs").runs.sort_values("config.seed")
     assert runs["test_loss_on_digits"].tolist() == levels
     assert np.allclose(runs["test_hits_on_digits"], runs["test_accuracy_on_digits"])
 
+    Path("later_code.py").write_text(loss.format(4000) + METRIC)
     assert submit_sweep(Path("sweep.yaml"), [], "debug", dry_run=False, as_json=False, outdated=True) == 0
-    runs = analysis.load("runs").runs.sort_values("config.seed")
-    assert runs["test_loss_on_digits"].isna().tolist() == [True, True, False]
+    runs = analysis.load("runs").runs
+    assert runs["test_loss"].tolist() == [4000] * 3
+    assert "test_loss_on_digits" not in runs
 
 
 def test_a_damaged_or_unwritable_file_stops_nothing(monkeypatch, capsys):

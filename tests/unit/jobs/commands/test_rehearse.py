@@ -174,7 +174,7 @@ def test_a_kind_that_waits_for_its_data_is_told_the_key(rehearsed, tmp_path, mon
 
 
 def test_a_run_that_diverges_has_failed(rehearsed):
-    code, report = rehearsed(optimizer={"lr": 1e30})
+    code, report = rehearsed(optimizer={"name": "sgd", "lr": 1e30})
     assert (code, report["kinds"][0]["error"]) == (1, "it diverged within 40 steps")
 
 

@@ -25,6 +25,7 @@ from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.study_sections import build_study_sections
 from structlearn.hpc.files.record_reader import read_record
 from structlearn.hpc.run_folder import read_status, try_lock_folder
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import backends
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.status import print_status
@@ -163,8 +164,10 @@ def test_a_finished_run_follows_the_answer_both_ways(case, capsys):
     capsys.readouterr()
     assert have_same_weights("best", "fresh")
     assert "epoch" not in capsys.readouterr().err
-    assert have_same_weights("last", "fresh")  # the best model is gone
-    assert f"epoch {fresh['best']['statuses'][0]['answer_epoch']}" in capsys.readouterr().err
+    with pytest.raises(RunError, match=f"epoch {fresh['best']['statuses'][0]['answer_epoch']}, whose model was not"):
+        structlearn.load(only_run("last"))
+    submit(values, "last", answer="last")
+    assert have_same_weights("last", "fresh")
 
     submit(values, "best")
     assert results("best") == fresh["best"]

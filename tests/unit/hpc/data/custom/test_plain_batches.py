@@ -179,4 +179,5 @@ def test_finished_run_feeds_the_model_as_training_did(is_float64: bool, loss: An
     torch.testing.assert_close(torch.tensor(found), outputs.softmax(1), rtol=1e-12 if is_float64 else 1e-5, atol=0)
     expected = nn.functional.cross_entropy(outputs, CLASSES + 1).item()
     for other in ((inputs.flip(0), CLASSES.flip(0) + 1), data["name"][::-1]):
-        assert structlearn.evaluate(tmp_path, data=other)["test_loss"] == pytest.approx(expected)
+        scores = structlearn.evaluate(tmp_path, data={"name": other, "overlap": "allow"})
+        assert scores["test_loss"] == pytest.approx(expected)
