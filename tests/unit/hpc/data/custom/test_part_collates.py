@@ -79,8 +79,8 @@ def test_each_loader_keeps_its_function_in_training_evaluation_and_prediction():
     summary = train({name: DataLoader(PARTS[name], 8, collate_fn=collate) for name, collate in collates.items()})
     assert (summary["valid_loss"], summary["test_loss"]) == (loss_on(PARTS["valid"]), loss_on(PARTS["test"], 3))
     assert structlearn.evaluate("run")["test_loss"] == loss_on(PARTS["test"], 3)
-    other = DataLoader(ROWS[:30], 8, collate_fn=scaled(2))
-    assert structlearn.evaluate("run", other)["test_loss"] == loss_on(ROWS[:30], 2)
+    other = DataLoader(ROWS[80:110], 8, collate_fn=scaled(2))
+    assert structlearn.evaluate("run", other)["test_loss"] == loss_on(ROWS[80:110], 2)
     predicted = structlearn.predict("run", ROWS[:5], probabilities=True)["probabilities"]
     assert np.allclose(predicted, structlearn.load("run")(3 * X[:5]).softmax(1).detach(), atol=1e-6)
     assert "collate" not in notes()
