@@ -50,7 +50,7 @@ def test_a_step_waits_for_nothing(name):
     batches = [(torch.randn(2, 1, 8, 8), torch.arange(2))]
     method = getattr(methods, name)(**NEEDED.get(name, {}))
     trained = False if name == "budget" else None  # otherwise it reads the weights once, when it gets the optimizer
-    run = structlearn.prepare(network(), method, batches=batches, samples=100, trained=trained)
+    run = structlearn.prepare(network(), method, batches=batches, samples=100, trained=trained, steps=400)
     run.model.to("meta")
     optimizer = run.optimizer()
     x, classes = torch.empty(4, 1, 8, 8, device="meta"), torch.empty(4, dtype=torch.int64, device="meta")

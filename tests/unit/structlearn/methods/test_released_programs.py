@@ -29,7 +29,12 @@ def trained(method):
         (m.l1_penalty, {"strength": 0.01}, {"share": 1.0}, "l1: share: got 1 beside strength: 0.01"),
         (m.variational, {"strength": 0.01}, {"share": 0.5}, "variational: share: got 0.5 beside strength"),
         (m.dropconnect, {"layers": ["2"]}, {"first_layer": True}, "dropconnect: first_layer: got true beside layers"),
-        (m.norm, {"every_epochs": 2}, {"until_epoch": 1}, "until_epoch: got 1, but units are first removed after"),
+        (
+            m.norm,
+            {"strength": 1e-3, "every_epochs": 2},
+            {"until_epoch": 1},
+            "until_epoch: got 1, but units are first removed after",
+        ),
     ],
 )
 def test_an_option_that_another_overrides_changes_nothing(method, options, ignored, message):

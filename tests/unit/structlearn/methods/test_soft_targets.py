@@ -35,7 +35,7 @@ def test_one_class_with_probability_1_is_that_class(name: str) -> None:
     trained = []
     for targets in (classes, one_hot(classes, 3).float()):
         method = getattr(methods, name)(**NEEDED.get(name, {}))
-        run = structlearn.prepare(network(), method, batches=[(x, targets)], samples=16, seed=0)
+        run = structlearn.prepare(network(), method, batches=[(x, targets)], samples=16, steps=400, seed=0)
         optimizer = run.optimizer()
         for _ in range(3):
             run.loss(run.model(x), targets).backward()
