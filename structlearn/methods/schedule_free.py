@@ -86,8 +86,9 @@ class auto(ScheduleFreeMethod):
     et al. 2024), in blocks of up to 160. Both axes are rotated if the first step multiplies the average weight by at
     least 16 rows (samples, tokens or pixels, of all accumulated batches and ranks). A model that you compile yourself,
     or parameters without their model, count as 1,024 rows a rank, and the first step says so. Under a run's
-    `compute.compile` the rows are counted. Embeddings, vectors, adapters and trained layers keep Adam's direction. The
-    gradient is clipped at twice its highest recent norm.
+    `compute.compile` the rows are counted. Embeddings, vectors, adapters and trained layers keep Adam's direction. So
+    does a matrix that is eight times longer than wide, in a layer that is not one of torch's, since it may be a table.
+    The gradient is clipped at twice its highest recent norm.
 
     **Layers.** Each layer counts as trained or as new. It is trained if a weight matrix has a stronger direction than
     random draws have, and new if its values look like an initialization. Other layers follow a neighbor. The first step

@@ -26,6 +26,8 @@ _KNOWN_LAYOUTS: Final = (
     ParametrizationList,
 )
 """Any other layer may store its matrix either way round, so the longer side counts as its inputs."""
+TABLE_ASPECT: Final = 8
+"""Such a matrix may be a table if it is so many times longer than wide. Mixing a table's rows makes it overfit."""
 
 
 @dataclass
@@ -49,6 +51,8 @@ class ParameterFacts:
     """The weights of one output of a matrix or a convolution; 0 for other parameters, such as a stack of experts."""
     is_kernel: bool = False
     """Whether it is a convolution's."""
+    may_be_table: bool = False
+    """Whether it is a long and thin matrix of a custom layer, as the factors of a product are."""
 
 
 class TypicalWeights(NamedTuple):
@@ -85,14 +89,16 @@ def collect_facts(model: nn.Module, verdicts: dict[str, Verdict]) -> dict[str, P
     matrices = {weight for layer in model.modules() for weight in own_matrices(layer) if weight.numel()}
     embeddings = [layer for layer in model.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
     tables = {weight for layer in embeddings for weight in layer.parameters(recurse=False)} - matrices
-    fan_ins = {weight: _fan_in(weight, layer) for layer in model.modules() for weight in own_matrices(layer)}
+    layers = {weight: layer for layer in model.modules() for weight in own_matrices(layer)}
     collected = {}
     for name, parameter in model.named_parameters():
         facts = collected[name] = ParameterFacts(*verdicts[layer_name(name)], is_frozen=not parameter.requires_grad)
         facts.is_table, facts.size = parameter in tables, parameter.numel()
         if parameter in matrices:
             facts.width = min(len(parameter), parameter.shape[1:].numel())
-            facts.fan_in = fan_ins[parameter]
+            is_custom = parameter.dim() == 2 and not isinstance(layers[parameter], _KNOWN_LAYOUTS)
+            facts.fan_in = max(parameter.shape) if is_custom else _fan_in(parameter, layers[parameter])
+            facts.may_be_table = is_custom and facts.fan_in >= TABLE_ASPECT * facts.width
             facts.is_kernel = facts.fan_in > 0 and parameter.dim() > 2
         if parameter in matrices or facts.is_table:
             facts.inputs = parameter.shape[0 if facts.is_table else 1]
@@ -102,7 +108,7 @@ def collect_facts(model: nn.Module, verdicts: dict[str, Verdict]) -> dict[str, P
 
 def _fan_in(weight: Tensor, layer: nn.Module) -> int:
     if weight.dim() == 2:
-        return weight.shape[input_axis(layer)] if isinstance(layer, _KNOWN_LAYOUTS) else max(weight.shape)
+        return weight.shape[input_axis(layer)]
     return weight.shape[1:].numel() if hasattr(layer, "kernel_size") else 0
 
 

@@ -70,7 +70,8 @@ class StepControl:
         tied = {weight for table in tables for weight in table.parameters()}
         matrices = {weight for layer in layers for weight in own_matrices(layer)} - exempt
         weights = {weight for name, weight in self._model.named_parameters() if _is_layer_weight(name)}
-        self.optimizer.matrices = set(matrices - tied - set(find_adapters(model.parameters)))
+        unrotated = {parameter for parameter, facts in model.parameters.items() if facts.may_be_table}
+        self.optimizer.matrices = set(matrices - tied - unrotated - set(find_adapters(model.parameters)))
         self.optimizer.decayed = set() if model.is_linear_probe else set(weights & matrices)
         self.optimizer.decayed_tables = set(table_rates(model))
 

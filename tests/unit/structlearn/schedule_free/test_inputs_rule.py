@@ -65,6 +65,19 @@ def test_the_longer_side_of_a_custom_matrix_counts_as_its_inputs():
     assert list(found.values()) == pytest.approx([0.2 / 20, 0.2 / 10])
 
 
+def test_bare_factors_complete_a_matrix_of_low_rank():
+    torch.manual_seed(0)
+    matrix, known = torch.randn(120, 2) @ torch.randn(2, 120), torch.rand(120, 120) < 0.2
+    model = nn.ParameterList([0.1 * torch.randn(120, 6), 0.1 * torch.randn(6, 120)])
+    optimizer = structlearn.optimizer(model)
+    for _ in range(300):
+        (model[0] @ model[1] - matrix)[known].square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    left, right = model.state_dict().values()
+    assert (left @ right - matrix)[~known].square().mean() < 0.05 * matrix.var()
+
+
 def test_a_convolution_counts_its_kernel_and_at_least_the_inputs_of_the_typical_matrix():
     model = layers(nn.Conv1d(1, 20, 4), nn.Conv1d(20, 64, 5), nn.Conv1d(64, 4, 4), nn.Flatten(), nn.Linear(4, 64))
     found = rates(model, train(model, torch.randn(64, 1, 11), pretrained=False))
