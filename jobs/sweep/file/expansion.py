@@ -19,6 +19,7 @@ from structlearn.hpc.config.overrides import check_one_length, set_dotted_key
 from structlearn.hpc.config.required_keys import missing_key_problems
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
+from structlearn.hpc.runtime.path_checks import path_exists
 from structlearn.jobs.sweep.file.code_section import CODE_SECTION, Code, script_has_code_key
 from structlearn.jobs.sweep.file.combinations import Combination, list_combinations
 from structlearn.jobs.sweep.file.common_samples import choose_common_samples
@@ -234,13 +235,18 @@ def expand_sweep(source: SweepSource) -> ExpandedSweep:
 
 
 def _check_required_keys(source: SweepSource, runs: Sequence[Run]) -> None:
-    """Raise ConfigError if runs leave out a key that the sweep's set of defaults requires."""
-    problems: dict[str, list[str]] = {}
+    """Raise ConfigError if runs leave out a key that the sweep's set of defaults requires, unless one has begun so."""
+    lacking: dict[str, list[Run]] = {}
     for run in runs:
         if isinstance(run, SweepRun):
             search = source.searches.get(variant_name(run), VariantSearch())
             for problem in missing_key_problems(run.config, run.values, [*search.climbed, *search.inherited]):
-                problems.setdefault(problem, []).append(run.label)
+                lacking.setdefault(problem, []).append(run)
+    problems = {
+        problem: [run.label for run in members]
+        for problem, members in lacking.items()
+        if not any(path_exists(source.folder / run.id) for run in members)
+    }
     if problems:
         raise ConfigError(list(_format_problems(problems, source.file.sweep)))
 
