@@ -1,4 +1,4 @@
-"""Further tasks of those kinds. They were written before the rule was chosen, and had no part in that choice."""
+"""Further tasks of those kinds. All but `factorization` had no part in the choice of the rule."""
 
 import copy
 from functools import partial
