@@ -67,8 +67,10 @@ def _check_samples(cell: pd.DataFrame) -> None:
     """Raise OptionError if the samples have changed although no known file has."""
     for _, runs in cell[cell[SAMPLES_CHECKSUM] != ""].groupby(DATA_FILES):
         versions = runs.groupby(SAMPLES_CHECKSUM, sort=False)
-        # The seed may draw a function's samples. It does not if two seeds have the same ones.
-        is_fixed = runs[SAMPLES_CHECKSUM].str.startswith("files:").all() or versions["seed"].nunique().max() > 1
+        # The seed may draw a function's samples. It does not if two seeds have the same ones, unless in turn, as folds.
+        by_seed = runs.sort_values("seed")[SAMPLES_CHECKSUM]
+        take_turns = (by_seed != by_seed.shift()).sum() > versions.ngroups
+        is_fixed = by_seed.str.startswith("files:").all() or (versions["seed"].nunique().max() > 1 and not take_turns)
         if versions.ngroups > 1 and is_fixed:
             groups = "; ".join(list_names(version["run"].tolist()) for _, version in versions)
             raise OptionError(

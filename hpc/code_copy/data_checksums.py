@@ -21,6 +21,8 @@ MAX_READ_FILES: Final = 256
 MAX_LISTED_FOLDERS: Final = 64
 MAX_NAMED_FILES: Final = 32
 """A record names at most this many files of a folder that an option names, or of those that a function has opened."""
+MAX_NAMED_BYTES: Final = 1 << 24
+"""So much is read of each file that is named by its path, since a run may have many."""
 _MAX_DEPTH: Final = 6
 _BLOCK_BYTES: Final = 1 << 18
 _IMAGE_SUFFIXES: Final = (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".ppm", ".pgm")
@@ -29,7 +31,7 @@ _OUTPUT_SUFFIXES: Final = (".log", ".out", ".err", ".pyc", ".o", ".so", ".ipynb"
 _SYSTEM_FOLDERS: Final = ("/proc/", "/sys/", "/etc/", "/usr/lib/")
 
 
-def data_checksum(paths: Sequence[str]) -> str:
+def data_checksum(paths: Sequence[str], max_bytes: int = MAX_READ_BYTES) -> str:
     """Return a checksum of some files, or of a folder of images or shards; nothing if they cannot be read."""
     digest, files = hashlib.sha256(), []
     try:
@@ -43,7 +45,7 @@ def data_checksum(paths: Sequence[str]) -> str:
                     files.append(str(path))
             read = evenly_spaced(files, MAX_READ_FILES)
             for file in read:
-                digest.update(_hash_blocks(Path(file), MAX_READ_BYTES // len(read)))
+                digest.update(_hash_blocks(Path(file), max_bytes // len(read)))
     except OSError:
         return ""
     return digest.hexdigest()[:12] if files else ""

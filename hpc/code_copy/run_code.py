@@ -15,7 +15,9 @@ from structlearn.arguments.stored_json import from_json, to_json
 from structlearn.hpc.code_copy.checksums import code_checksum, file_checksum
 from structlearn.hpc.code_copy.comparison import Comparison, find_edits, note_outputs
 from structlearn.hpc.code_copy.data_checksums import (
+    MAX_NAMED_BYTES,
     MAX_NAMED_FILES,
+    MAX_READ_BYTES,
     MAX_READ_FILES,
     data_checksum,
     evenly_spaced,
@@ -94,11 +96,15 @@ class RunCode:
         """One checksum of all files and versions."""
         return short_hash(json.dumps([self.files, self.data] if self.data else self.files, sort_keys=True).encode())
 
+    def max_bytes_of(self, name: str) -> int:
+        """Return how much of some data their checksum covers."""
+        return MAX_READ_BYTES if name in self.data_paths else MAX_NAMED_BYTES
+
     def with_data(self, locations: Mapping[str, Sequence[str]]) -> Self:
         """Return a copy with the present checksums of further data, given their paths by their names."""
         data, checked = dict(self.data), list(self.checked)
         for name, paths in locations.items():
-            if name not in checked and (checksum := data_checksum(paths)):
+            if name not in checked and (checksum := data_checksum(paths, self.max_bytes_of(name))):
                 data[name] = _with_versions(data.get(name, []), [checksum])
                 checked.append(name)
         return replace(self, data=data, checked=checked)

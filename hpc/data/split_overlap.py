@@ -81,7 +81,8 @@ def mark_copies(source: RawDataset, config: DataConfig, prior: PriorTraining) ->
         return source
     originals = _positions(keys, keys)
     copies = np.flatnonzero(originals != np.arange(len(keys)))
-    if not _compare_samples(train, copies, train, originals[copies])[1]:
+    are_files = not isinstance(train, TensorSamples | TreeSamples)  # equal ones are copies, whatever their labels
+    if not (are_files or _compare_samples(train, copies, train, originals[copies])[1]):
         return source
     return replace(source, originals=originals, details={**source.details, COPIES_KEY: True})
 

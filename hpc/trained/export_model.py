@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn import __version__
+from structlearn.arguments.secrets import without_secrets
 from structlearn.folding.batch_norm_merging import MergedBatchNorm, merge_batch_norms
 from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.folding.output_rescaling import rescale_by_hook, rescale_outputs
@@ -174,7 +175,7 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
     metadata = {
         "version": __version__,
         "run_id": compute_run_id(finished.config),
-        "model": describe_model(finished.config.model),
+        "model": without_secrets(describe_model(finished.config.model)),
         "widths": layer_widths(model),
         "data": finished.data,
     }

@@ -153,7 +153,7 @@ def stand_in(secret: str) -> str:
     """Return what a record holds in place of a secret: `hidden-` and five digits. A stand-in stays as it is.
 
     The digits keep settings apart that differ only there, in records that know nothing of each other. They are too few
-    to give a secret away.
+    to give a random token away, but they confirm the guess of a weak password.
     """
     if _STAND_IN.fullmatch(secret):
         return secret

@@ -71,7 +71,7 @@ def live(folder):
     from structlearn.hpc.methods.final_model import load_finished_run
 
     comm = connect_ranks(60.0)
-    total = RankProcesses(comm, "add").total
+    total = RankProcesses(comm, "add").all_reduce
     for name, exchange in EXCHANGES.items():
         whole, broken, fewer = (folder / name / each for each in ("whole", "broken", "fewer"))
         engine, seen = train(comm, whole, exchange)

@@ -286,8 +286,8 @@ class Auto(methods.auto, OptimizerSection):
 
     rule: Annotated[Count, Field(le=5)] = 5
     """Do not give this key: it selects nothing. A run stores in it which version of `auto` it began with, so that the
-    runs of earlier versions keep their ids, and tables keep them apart. The file of a run or sweep that began with it
-    may keep it."""
+    runs of earlier versions keep their ids, and tables keep them apart from those of new sweeps. The file of a run or
+    sweep that began with it may keep it."""
 
 
 @section

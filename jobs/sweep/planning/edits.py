@@ -62,7 +62,8 @@ class Edits:
         """Return the names of a run's data that have changed. Those that cannot be read here count as unchanged."""
         changed = set()
         for name, used in code.data.items():
-            present = sorted(filter(None, map(self._checksum, self._present_paths(code, name))))
+            checksums = (self._checksum(paths, code.max_bytes_of(name)) for paths in self._present_paths(code, name))
+            present = sorted(filter(None, checksums))
             if present and self.has_changed(name, used, used[-1] if used[-1] in present else present[0]):
                 changed.add(name)
         self._data_names |= changed

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import yaml
 
+import structlearn
 from structlearn.analysis import load
 from structlearn.arguments.secrets import has_secrets, hide_in_source, stand_in, without_secrets
 from structlearn.hpc.code_copy.snapshot import CodeStore, Snapshot
@@ -19,6 +20,7 @@ from structlearn.hpc.config.loading import config_from_stored, config_to_dict, c
 from structlearn.hpc.files.record_file import COLUMNS, RecordContents
 from structlearn.hpc.locks.private_files import allowed_mode_of_copy
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.trained.export_model import export_run
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.training_runs import SweepRun
@@ -160,3 +162,16 @@ def test_a_copy_of_code_has_the_readers_of_its_original(folder_mode, file_mode, 
 )
 def test_source_code_loses_its_credentials_and_nothing_else(code, secret):
     assert hide_in_source(code, lambda _: "X") == (code.replace(secret, "X") if secret else code)
+
+
+def test_an_export_holds_no_secret(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("gated.py").write_text(
+        "from torch import nn\n\ndef net(hf_token):\n    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))\n"
+    )
+    structlearn.train(run_dir="run", epochs=1, model={"name": "gated:net", "hf_token": TOKEN}, progress="none")
+    export_run(Path("run"), "safetensors", Path("model.safetensors"))
+    content = Path("model.safetensors").read_bytes()
+    assert stand_in(TOKEN).encode() in content
+    assert TOKEN.encode() not in content

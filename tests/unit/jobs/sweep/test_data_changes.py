@@ -41,6 +41,9 @@ def named(path):
 def unseen():
     return labelled(np.random.default_rng(int(os.environ["DATA_VERSION"])).random((60, 2)))
 
+def relabelled():
+    return np.random.default_rng(0).random((60, 2), "float32"), (np.arange(60) + int(os.environ["DATA_VERSION"])) % 2
+
 def drawn():
     return labelled(np.random.rand(60, 2))
 """
@@ -136,13 +139,21 @@ def test_an_edit_while_jobs_wait_is_averaged_only_once_it_is_declared_harmless(m
     assert averaged_seeds() == averaged_seeds("runs.h5") == [2]
 
 
-def test_samples_that_change_without_a_file_are_not_averaged(monkeypatch):
-    values = TRAINING | {"data": {"name": "own_data:unseen"}}
+@pytest.mark.parametrize("function", ["unseen", "relabelled"])
+def test_samples_that_change_without_a_file_are_not_averaged(function, monkeypatch):
+    values = TRAINING | {"data": {"name": f"own_data:{function}"}}
     for version, seeds in (("0", 2), ("1", 3)):
         monkeypatch.setenv("DATA_VERSION", version)
         submit(values, seeds)
     with pytest.raises(OptionError, match="samples changed"):
         averaged_seeds()
+
+
+def test_folds_that_the_seeds_take_in_turn_are_one_version(monkeypatch):
+    for seed in range(3):
+        monkeypatch.setenv("DATA_VERSION", str(seed % 2))
+        submit(TRAINING | {"data": {"name": "own_data:unseen"}}, seed + 1)
+    assert averaged_seeds() == [3]
 
 
 def test_samples_that_the_seed_draws_are_one_version():
