@@ -33,7 +33,7 @@ def check_versions(records: Records, runs: pd.DataFrame, column_key: str) -> lis
     sources = records.sources.set_index("run").loc[runs["run"], [DATA_FILES, SAMPLES_CHECKSUM]]
     code = runs[CODE_FILES].fillna("").to_numpy() if CODE_FILES in runs else ""
     facts = runs[["run", "group", "seed", column_key]].assign(
-        **{name: sources[name].to_numpy() for name in sources}, **{CODE_FILES: code}
+        **{name: sources[name].to_numpy() for name in (DATA_FILES, SAMPLES_CHECKSUM)}, **{CODE_FILES: code}
     )
     harmless, declared = records.study.harmless, set()
     # Files of one name in two folders, such as folds, are no versions of each other.

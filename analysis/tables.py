@@ -87,8 +87,9 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
         grouped = group_runs(final_runs(runs))
         for name, texts in grouped[is_averaged(grouped)].groupby("group", sort=False)[FILE_VERSIONS]:
             if len(texts) > 1 and (changed := mixed_files(map(json.loads, texts.dropna().unique()))):
+                setting = str(name) or "the table"
                 raise ValueError(
-                    f"{list_files(changed)} changed between the runs of {name or 'the table'}, so their results cannot "
+                    f"{list_files(changed)} changed between the runs of {setting}, so their results cannot "
                     f"be combined. Submit the sweep's file with --outdated or --harmless, or select the runs of one "
                     f"version by their column {FILE_VERSIONS}"
                 )

@@ -187,7 +187,8 @@ def _split_by_data(runs: pd.DataFrame, names: SettingLabels) -> list[tuple[str, 
     within, whole = ["config.data.name"], data.copy()
     if "config.data.root" in data:  # as in the identity of a run: the same file may lie elsewhere, or be packed
         folders = runs.get("config.data.root_folders", pd.Series(0, runs.index))
-        data["config.data.root"] = list(map(_file_name, data["config.data.root"], folders, strict=True))
+        file_names = list(map(_file_name, data["config.data.root"], folders, strict=True))
+        data["config.data.root"] = pd.Series(file_names, data.index)
         data = data.drop(columns="config.data.root_folders", errors="ignore")
     apart = within + [
         name

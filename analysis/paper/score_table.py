@@ -129,7 +129,7 @@ def _format_score(
 def _count_failed_seeds(comparison: Comparison, block: str, rows: list[str]) -> "pd.Series[int]":
     """Return how many seeds of each row diverged or stayed at chance. Its mean omits them, and so is never bold."""
     runs = comparison.runs[comparison.runs[COLUMN] == block]
-    return grouping.is_excluded(runs).groupby(runs[ROW]).sum().reindex(rows, fill_value=0)
+    return grouping.is_excluded(runs).astype(int).groupby(runs[ROW]).sum().reindex(rows, fill_value=0)
 
 
 def _count_seeds(cell: str, counted: float, omitted: int) -> str:

@@ -142,7 +142,7 @@ def _with_model_of(begun: Config, values: Mapping[str, Any]) -> Mapping[str, Any
         return values
     given = flatten_keys({"model": section})
     followed = keys_to_follow(config_to_dict(begun)["model"], section.get("name", ""), given)
-    return plain | {"model": followed | section}
+    return {**plain, "model": followed | section}
 
 
 def _with_optimizer_of(begun: Config, values: dict[str, Any]) -> dict[str, Any]:

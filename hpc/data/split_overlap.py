@@ -156,7 +156,8 @@ def _equal_inputs(train: Samples, part: Samples, hashed: dict[Samples, Keys]) ->
 def _positions(values: Indices | Keys, among: Indices | Keys) -> Indices:
     """Return the first position of each value in an array that has them all."""
     order = np.argsort(among, kind="stable")
-    return order[np.searchsorted(among, values, sorter=order)]
+    positions: Indices = order[np.searchsorted(among, values, sorter=order)]
+    return positions
 
 
 def _are_same_samples(train: Samples, index: Indices, part: Samples, held: Indices) -> bool:

@@ -58,7 +58,10 @@ def upgrade_hook_state(
 def _upgrade_facts(state: Mapping[str, Any], present: _FactsByName) -> dict[str, Any]:
     probe, control = state["probe"], state.get("control") or {}
     if "parameters" in state:  # the first of these lack `fan_in` and `is_kernel`
-        parameters = {name: {**present.get(name, {}), **facts} for name, facts in state["parameters"].items()}
+        parameters = {
+            name: {**present.get(name, {}), "may_be_table": False, **facts}  # a matrix keeps the bases that it has
+            for name, facts in state["parameters"].items()
+        }
     else:
         parameters = {name: _facts_from_probe(name, facts, probe) for name, facts in present.items()}
     rows, probe_rate = state.get("rows", control.get("rows", 0.0)), state.get("linear_probe_rate")

@@ -270,8 +270,8 @@ class AutoRate(LastGoodState, RateControl):
         if self.steps % SNAPSHOT_EVERY == 0 and not self.health.diverged:
             # Exploded weights have no gradient on a batch that they classify correctly.
             unsound = self._are_weights_sound().logical_not().float().reshape(1)
-            if self.replicas.divides_work:  # a rank that recovered alone would leave the others waiting
-                self.replicas.all_reduce_(unsound)
+            if (ranks := self.optimizer.replicas).divides_work:  # one that recovered alone would leave others waiting
+                ranks.all_reduce_(unsound)
             measured = measured.where(unsound == 0, math.inf)
             self._take_snapshot(measured[0] < self._limit(SUSPICIOUS))
         self._pending, self.health.measured_step = DelayedRead(measured), self.steps
