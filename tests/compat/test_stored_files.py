@@ -85,7 +85,7 @@ def test_a_program_reads_the_records(name, monkeypatch, capsys):
     *("stopped.yaml", "pairs.yaml", "frozen.yaml", "custom.yaml", "balanced.yaml", "attributes.yaml", "signs.yaml"),
     *("local.yaml", "scaled.yaml"),
 )
-def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, structlearn, release, name):
+def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, release, name):
     # With auto and cuts, a release's own code ends up to 1.3e-4 apart on different CPUs.
     has_auto = yaml.safe_load(Path(name, "config.yaml").read_text())["optimizer"]["name"] == "auto"
     tolerance = 5e-4 if has_auto else 1e-4
@@ -94,9 +94,10 @@ def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, struct
         assert summary.keys() >= expected.keys() - {"answer_epoch"}  # the last epoch has no such key
         assert summary["steps"] == expected["steps"]
         assert summary["parameters"] == pytest.approx(expected["parameters"], rel=0.05)
-        if summary["test_loss"] >= 1.1 * expected["test_loss"]:  # then compare with today's rule from the start
-            output = structlearn(f"train {name}.yaml --run_dir new --ranks {summary['world_size']} --json")
-            assert summary["test_loss"] < 1.2 * json.loads(output.splitlines()[-1])["test_loss"]
+        if "test_accuracy" in expected:
+            assert summary["test_accuracy"] > expected["test_accuracy"] - 0.02
+        else:
+            assert summary["test_loss"] < 1.1 * expected["test_loss"]
         assert "structlearn" in analysis.load(name).changes.key.tolist()
         return
     assert summary.keys() >= expected.keys()

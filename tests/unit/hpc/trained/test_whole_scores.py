@@ -91,12 +91,12 @@ def test_a_costly_or_given_subset_stays_and_is_named_until_evaluate(keys, size):
     assert "150" not in caption("test_loss")
 
 
-def test_a_cell_that_mixes_subsets_and_whole_splits_says_so():
+def test_a_cell_keeps_the_subset_until_all_its_runs_have_whole_scores():
     for seed in (0, 1):
         train(DIGITS, Path(f"runs/{seed}"), seed=seed, evaluation={"samples": 50})
     of_subsets = caption("test_loss")
     run_evaluate()
-    assert "50 of the 359" in caption("test_loss") != of_subsets
+    assert "50 of the 359" in caption("test_loss") == of_subsets
 
 
 def test_a_metric_with_other_options_does_not_replace_the_recorded_one():

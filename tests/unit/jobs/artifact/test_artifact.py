@@ -178,7 +178,7 @@ def test_collecting_a_stored_file_hides_a_secret_that_yaml_takes_for_a_word(stri
     collect_sweep(Path("runs"), Path("all.h5"), as_json=True, strip_paths=strip_paths)
     with h5py.File("all.h5") as file:
         collected = json.loads(b"".join(file["sweep/files"][stored.name][()]))
-    assert StoredFile.decode(collected).values["password"] == stand_in("04711")
+    assert StoredFile.decode(collected).values["password"] == stand_in("04711")  # noqa: PD011 - a dict
 
 
 SWEEPS = {
