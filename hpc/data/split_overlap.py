@@ -5,6 +5,7 @@ inputs. Training leaves out those of held-out parts, and the split keeps the oth
 """
 
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -177,8 +178,8 @@ def _compare_samples(train: Samples, index: Indices, part: Samples, held: Indice
 def _hash_inputs_and_targets(part: Samples, index: Indices) -> Keys:
     """Return two hashes for each of some samples, (n, 2)."""
     samples: Any
-    if isinstance(part, TreeSamples):
-        samples = map(split_sample, part.reader.call(lambda: part.read_samples(index)))
+    if isinstance(part, TreeSamples):  # one at a time, since they may be large
+        samples = (split_sample(part.reader.call(partial(part.read_samples, each))[0]) for each in index[:, None])
     elif isinstance(part, TensorSamples):
         samples = zip(*part[torch.from_numpy(index)], strict=True)
     else:  # image files

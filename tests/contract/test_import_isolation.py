@@ -23,6 +23,7 @@ LABELS = {
     "structlearn.arguments.figure_table",
     "structlearn.arguments.ladder_file",
     "structlearn.arguments.python_source",
+    "structlearn.arguments.root_names",
     "structlearn.arguments.score_names",
     "structlearn.arguments.script_result",
     "structlearn.arguments.secrets",

@@ -21,7 +21,8 @@ def test_each_variant_gives_a_valid_run_and_has_three_seeds(file, monkeypatch):
     one_of_each = {each.variant.name: each for each in source.combinations()}
     runs = [build_run(source, each, latest_defaults_version()) for each in one_of_each.values()]
     assert {run.variant.name for run in runs} == source.file.sweep.variants.keys()
-    assert source.file.sweep.seeds == (10 if file.parent.name == "speedups" else 3)  # that one draws its threes
+    more_seeds = {"speedups": 10, "auto_suite": 5}  # the first draws its threes, and the second has noisy tasks
+    assert source.file.sweep.seeds == more_seeds.get(file.parent.name, 3)
 
 
 def test_halved_splits_are_disjoint_and_scaled_by_the_training_images(tmp_path):
