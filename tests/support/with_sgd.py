@@ -7,7 +7,7 @@ from typing import Any
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.run_config import Config
 
-SGD_OPTIONS = ("--optimizer.lr", "--optimizer.momentum", "--optimizer.weight_decay", "--optimizer.nesterov")
+SGD_OPTIONS = tuple(f"--optimizer.{key}" for key in ("lr", "momentum", "weight_decay", "decay", "nesterov"))
 
 
 def resolve_with_sgd(values: Mapping[str, Any], defaults_version: int | None = None) -> Config:

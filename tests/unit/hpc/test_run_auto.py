@@ -116,7 +116,7 @@ def test_stops_a_crash_and_more_epochs_change_no_bit(sections, run, tmp_path):
 
 @pytest.mark.device_ci
 def test_export_and_evaluate_use_the_average_with_its_own_statistics(run, tmp_path, monkeypatch, capsys):
-    done = run(tmp_path / "run", model=BATCH_NORM, answer="best").train()
+    done = run(tmp_path / "run", model=BATCH_NORM, answer="best", monitor="valid_loss").train()
     assert done.engine.state.record.selected_epoch == 2
     answer, trained = done.answer, done.parts.model.features[1].weight
     assert torch.equal(answer.features[1].weight, trained - done.parts.optimizer.lead(trained))

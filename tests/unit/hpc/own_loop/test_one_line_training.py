@@ -35,7 +35,7 @@ def test_the_final_model_has_the_batch_norm_statistics_of_all_ranks():
     run.model(own).square().mean().backward()
     optimizer.step()
     of_other = torch.stack([torch.ones(2), other.mean(0), other.var(0), other.mean(0).square()])
-    run._loop.evaluation.pool_statistics(lambda sums: sums + of_other)
+    run._loop.evaluation.pool_statistics(lambda sums: sums + of_other.cpu())
     both, state = torch.cat([own, other]), run.model.state_dict()
     torch.testing.assert_close(state["running_mean"], both.mean(0))
     torch.testing.assert_close(state["running_var"], both.var(0), rtol=0.02, atol=0)
