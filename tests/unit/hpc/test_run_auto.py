@@ -63,8 +63,8 @@ def test_auto_equals_the_loop_and_states_its_rate_once(epochs, run, tmp_path):
     assert ours.epochs["lr"] == pytest.approx(rates[79::80])
     (message,) = ours.said("learning rate")
     batch_factor = math.sqrt(16 / 24)
-    assert rates[0] == pytest.approx(0.2 * batch_factor / math.sqrt(24))
-    span = f"{0.2 * batch_factor / math.sqrt(64):.2g} to {rates[0]:.2g}"
+    assert rates[0] == pytest.approx(0.015)
+    span = f"0.015 to {0.2 * batch_factor / math.sqrt(32):.2g}"
     assert message.startswith(f"auto: chose the learning rate {span} for new layers: the whole model\n")
 
 

@@ -49,7 +49,7 @@ CASES = {
         "evaluation": {"every_steps": 11},
     },
     "dicts": {
-        "data": {"name": "tasks:texts", "collate": "tasks:pad", "batch_size": 2},
+        "data": {"name": "tasks:tagged_texts", "collate": "tasks:pad", "batch_size": 2},
         "model": {"name": "budget_runs:Tagger"},
     },
     "transformers' BERT": {

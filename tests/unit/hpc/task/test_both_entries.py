@@ -175,7 +175,7 @@ FORMS = {
     "causal with equal logits": Form(lambda: with_zero_head(Causal()), {"x": TOKENS, "labels": TOKENS}, "sequence"),
     "causal with a penalty": Form(lambda: WithPenalty(Causal()), {"x": TOKENS, "labels": TOKENS}, "sequence"),
     "tags with a penalty": Form(lambda: WithPenalty(Tagger()), {"x": TOKENS, "labels": 3 - TOKENS}, "sequence"),
-    "sequence": Form(lambda: nn.Sequential(nn.Embedding(4, 4), Net()), (TOKENS, TOKENS), "sequence"),
+    "sequence": Form(lambda: nn.Sequential(nn.Embedding(4, 4), Net()), (TOKENS, 3 - TOKENS), "sequence"),
     "unknown labels": Form(MultiLabel, {"x": X, "labels": X.gt(0).float().where(X < 1, -100)}, "multilabel"),
     "labels with a penalty": Form(lambda: WithPenalty(MultiLabel()), {"x": X, "labels": X.gt(0).float()}, "multilabel"),
     "needs labels": Form(NeedsLabels, {"x": X, "labels": Y}),

@@ -174,14 +174,15 @@ def test_a_finished_run_follows_the_answer_both_ways(case, capsys):
     assert not have_same_weights("best", "fresh")
 
 
-def test_an_average_with_batch_norm_keeps_its_stored_model_and_says_so(capsys):
+def test_an_average_with_batch_norm_keeps_its_stored_model_for_the_earlier_key():
     values = TRAINING | CASES["batch_norm"] | CASES["swa"]
     submit(values)
     shutil.copytree("runs", "before")
     submit(values, answer="last")
-    capsys.readouterr()
+    with pytest.raises(RunError, match="BatchNorm"):
+        structlearn.load(only_run("runs"))
+    submit(values)
     assert have_same_weights("runs", "before")
-    assert "BatchNorm" in capsys.readouterr().err
 
 
 def test_whether_a_run_has_learned_follows_its_selected_epoch():
