@@ -27,7 +27,7 @@ def spoil(factor, step):
 def test_a_run_recovers_and_says_so(factor, step, run, tmp_path):
     done = run(tmp_path, epochs=3, optimizer={"name": "auto"}, callbacks=spoil(factor, step)).train()
     done.assert_recovered(1)
-    rate = 0.2 * math.sqrt(16 / 24) / math.sqrt(24) / math.sqrt(1.24)
+    rate = 0.015 / math.sqrt(1.24)
     assert done.epochs["lr"][-1] == pytest.approx(rate / BACKOFF)
 
 

@@ -124,7 +124,7 @@ CASES = {
     "plain": {},
     "accuracy": {"monitor": None, "evaluation": {"every_epochs": 3}, "epochs": 20, "optimizer": ADAMW | {"lr": 0.3}},
     "metric": {"metrics": ["f1"], "monitor": "valid_f1", "epochs": 12},
-    "auto": {"optimizer": {"name": "auto", "lr_scale": 10}, "epochs": 20},
+    "auto": {"optimizer": {"name": "auto", "lr_scale": 25}, "epochs": 20},
     "ema": {"ema": {"decay": 0.5}},
     "swa": {"swa": {"start": 0.2}, "epochs": 20},
     "early_stopping": {"early_stopping": {"patience": 2}},
