@@ -467,8 +467,8 @@ def test_a_trained_network_scores_and_answers(structlearn: Called, tmp_path: Pat
 
 
 def test_other_data_are_named_by_their_path_or_by_keys(structlearn: Called, tmp_path: Path) -> None:
-    for name, rows in (("own", 100), ("other", 7)):
-        (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{n / 3},{'ab'[n % 2]}\n" for n in range(rows)))
+    for name, rows in (("own", range(100)), ("other", range(100, 107))):
+        (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{n / 3},{'ab'[n % 2]}\n" for n in rows))
     assert structlearn("train", "--run_dir", "run", "--epochs", "1", "--data", "{name: tabular, root: own.csv}")[0] == 0
     for given in (("--data", "other.csv"), ("--data.root", "other.csv"), ("--data", "{root: other.csv}")):
         assert json.loads(structlearn("evaluate", "run", "--json", *given)[1])["test_samples"] == 7
