@@ -100,8 +100,10 @@ def _list_entries(folder: Path, max_folders: int = MAX_LISTED_FOLDERS, depth: in
     """Return the entries of a folder and of some of its subfolders. The path of a folder ends with a slash."""
     with os.scandir(folder) as listing:
         entries = sorted(entry.path + os.sep * entry.is_dir() for entry in listing if not entry.name.startswith("."))
+    if depth == _MAX_DEPTH:
+        return entries
     subfolders = evenly_spaced([entry for entry in entries if entry.endswith(os.sep)], max_folders)
-    for subfolder in subfolders if depth < _MAX_DEPTH else ():
+    for subfolder in subfolders:
         with suppress(PermissionError):  # such as lost+found
             entries += _list_entries(Path(subfolder), max_folders // len(subfolders), depth + 1)
     return entries
