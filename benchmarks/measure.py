@@ -50,7 +50,7 @@ def run_on_ranks(
 ) -> Any:
     """Run a script on MPI ranks with this Python's MPI library, and return the JSON that rank 0 prints last.
 
-    ``prefix`` is a command that starts the launcher, such as ``env CC=false``.
+    ``prefix`` is a command that starts the launcher, such as ``env NAME=VALUE``.
     """
     cores = {"OMP_NUM_THREADS": "1", _CORES: json.dumps(sorted(os.sched_getaffinity(0)))}
     line = [*prefix, *mpiexec_command(find_mpiexec(), ranks, [sys.executable, *program])]

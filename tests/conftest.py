@@ -29,7 +29,6 @@ from devices import ON_CUDA, SIMULATED
 from structlearn.hpc.runtime.pidfd import open_pidfd
 from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS
 from structlearn.hpc.startup.process_setup import freeze_objects
-from structlearn.torch_utils import c_kernels
 from tests.support import hanging
 from tests.support.transports import TRANSPORTS
 from tests.support.warm.start import start as start_warm_parents
@@ -206,12 +205,6 @@ def _freeze_survivors() -> None:
     """Keep what earlier modules have imported out of later collections, which Trainer and the exporters ask for."""
     gc.collect()
     gc.freeze()
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _missing_compiler_is_known() -> None:
-    """A process logs that only once, which would hit whichever test comes first."""
-    c_kernels._BUILDS.is_failure_reported = True
 
 
 @pytest.fixture(autouse=True)

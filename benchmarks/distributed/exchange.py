@@ -18,7 +18,6 @@ The settings are:
 - ``slow_link``: MPI and gloo send over the rate-limited loopback of a new network namespace. This needs root, ``ip``
   and ``tc``. The kernel's work on the packets runs on the ranks' cores.
 - ``slow_rank``: the second rank sleeps for the time of a plain step before each of its steps, also under ``plain``.
-- ``no_compiler``: the ranks get ``CC=false``, and so compress with torch's operators. It takes only the MLP by default.
 
 In each round, every side has a turn, in an order that alternates. A turn warms up, and then times steps for about
 ``--seconds``. A ratio compares turns of the same round. Pauses are not timed, and the median leaves out the rare steps
@@ -44,7 +43,7 @@ from typing import Any
 import torch
 
 from benchmarks.distributed.exchange_table import format_rows
-from benchmarks.distributed.sides import SIDES, Side, build_side, describe_kernels, start_gloo
+from benchmarks.distributed.sides import SIDES, Side, build_side, start_gloo
 from benchmarks.distributed.trainer import WORKLOADS
 from benchmarks.distributed.work_clock import WorkClock
 from benchmarks.measure import format_table, is_rank, make_parser, pin_rank, publish_section, run_on_ranks
@@ -57,7 +56,6 @@ SETTINGS = {
     "shared_memory": "on shared memory",
     "slow_link": "on a link of {mbit:,} Mbit/s for both directions together",
     "slow_rank": "with one rank at half the speed",
-    "no_compiler": "on shared memory, without a compiler",
 }
 """The settings, with their words in a table's title."""
 SLEEP_CALIBRATION_STEPS = 5
@@ -98,29 +96,28 @@ def run_rank(arguments: argparse.Namespace) -> None:
     comm = connect_ranks(120.0)
     pin_rank(comm.rank)
     start_gloo(comm)
-    clock, kernels = WorkClock(comm), describe_kernels(comm)
+    clock = WorkClock(comm)
     models = {model: measure_model(model, arguments, comm, clock) for model in arguments.models}
     comm.barrier("end")
     torch.distributed.destroy_process_group()
     if comm.rank == 0:
-        print(json.dumps({"vendor": comm.vendor, "kernels": kernels, "models": models}))
+        print(json.dumps({"vendor": comm.vendor, "models": models}))
 
 
 def report_setting(setting: str, arguments: argparse.Namespace) -> None:
     """Start the ranks in one setting, and print or store a table for each model."""
-    models = arguments.models or (["mlp"] if setting == "no_compiler" else MODELS)
+    models = arguments.models or MODELS
     program = ["-m", __spec__.name, *sys.argv[1:], "--settings", setting, "--models", *models]
-    prefixes = {"slow_link": over_link([], arguments.mbit), "no_compiler": ["env", "CC=false"]}
+    prefix = over_link([], arguments.mbit) if setting == "slow_link" else ()
     limit_s = 300 + len(models) * arguments.rounds * len(SIDES) * (30 + 3 * arguments.seconds)
     load = os.getloadavg()[0]
-    found = run_on_ranks(2, program, limit_s=limit_s, prefix=prefixes.get(setting, ()))
+    found = run_on_ranks(2, program, limit_s=limit_s, prefix=prefix)
     is_complete = not (arguments.models or arguments.settings or arguments.sides)
     for model, measured in found["models"].items():
         title = f"Default exchanges: {model} {SETTINGS[setting].format(mbit=arguments.mbit)}"
         lines = [
             f"{found['vendor']}; load at the start {load:.1f}, at the end {os.getloadavg()[0]:.1f}.",
             f"Two ranks train {WORKLOADS[model].description}. It has {measured['weights'] / 1e6:.1f} million weights.",
-            found["kernels"],
             f"Figures are medians [quartiles] of {arguments.rounds} rounds. Work and waiting are in plain steps.",
             "",
             *format_rows(measured["rounds"], has_own_link=setting == "slow_link"),

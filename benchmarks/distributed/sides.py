@@ -15,7 +15,6 @@ from benchmarks.distributed.trainer import Trainer, Workload
 from benchmarks.distributed.work_clock import WorkClock
 from benchmarks.measure import loopback
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.exchange.compressed.fused_rounds import load_kernels
 
 ASYNCHRONOUS = ("gossip", "async_mean")
 EXCHANGES = ("gossip", "local_sgd", "async_mean", "sync")
@@ -207,11 +206,3 @@ def start_gloo(comm: Communicator) -> None:
     path = Path(tempfile.gettempdir(), f"gloo-store-{uuid.uuid4().hex}")
     store = torch.distributed.FileStore(comm.all_gather(str(path), "agree on a file")[0], comm.size)
     torch.distributed.init_process_group("gloo", store=store, rank=comm.rank, world_size=comm.size)
-
-
-def describe_kernels(comm: Communicator) -> str:
-    """Return a sentence that says how the ranks compute the rounds of the compressed exchanges. Collective."""
-    fused = sum(comm.all_gather(load_kernels() is not None, "compare the kernels"))
-    if fused:
-        return f"The compressed exchanges use the fused C kernels on {fused} of {comm.size} ranks."
-    return "The compressed exchanges use torch's operators, without the fused C kernels."

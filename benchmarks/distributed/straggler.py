@@ -39,7 +39,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.distributed.sides import ASYNCHRONOUS, describe_kernels
+from benchmarks.distributed.sides import ASYNCHRONOUS
 from benchmarks.distributed.trainer import Trainer, mlp_workload
 from benchmarks.measure import (
     format_median,
@@ -168,7 +168,6 @@ def body(arguments: argparse.Namespace) -> None:
     """What each rank does; rank 0 prints what all of them found."""
     comm = connect_ranks(120.0)
     pin_rank(None)
-    kernels = describe_kernels(comm)
     device_s = arguments.device_ms / 1e3
     worker = Worker(comm.rank, device_s)
     for _ in range(2):  # the first time warms up
@@ -190,7 +189,7 @@ def body(arguments: argparse.Namespace) -> None:
     for strategy in built.values():
         strategy.exchange.close()
     if comm.rank == 0:
-        print(json.dumps({"vendor": comm.vendor, "kernels": kernels, "found": found}))
+        print(json.dumps({"vendor": comm.vendor, "found": found}))
 
 
 def report(arguments: argparse.Namespace) -> None:
@@ -207,7 +206,6 @@ def report(arguments: argparse.Namespace) -> None:
         f"{told['vendor']}; {RANKS} ranks on {cores} cores; {arguments.rounds} rounds; {load}.",
         f"A step: {device:g} ms asleep, which stand for a device of its own, and the host's work on a network of",
         f"{MILLIONS} million parameters with {BATCH} samples; {slower:g} times as long on the last rank.",
-        told["kernels"],
         "",
         "| | in an epoch, samples/s | over alone | over together | with its end | over alone | messages a step |",
         "|---|---|---|---|---|---|---|",

@@ -31,7 +31,6 @@ from structlearn.hpc.exchange.messages.low_rank import matrix_shape, shrinks
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.task.trial_passes import undoing_passes
 from structlearn.tasks.batch_tree import Batch, map_tensors
-from structlearn.torch_utils.c_kernels import collecting_failures
 
 LABEL: Final = "measure a step (exchange.name: auto)"
 _MIN_PASSES: Final = 2
@@ -39,7 +38,7 @@ _MAX_PASSES: Final = 8
 _ENOUGH_MS: Final = 20
 _SAMPLE_SIZE: Final = {"cpu": 2**20, "cuda": 2**24}
 """About how many numbers stand in for a larger model. Its time is extrapolated, so the calls must cost little beside
-the arithmetic: with a quarter of these, a fused round on a CPU seems 1.5 times as long as it is."""
+the arithmetic."""
 _CALLS: Final = 3
 
 
@@ -122,8 +121,7 @@ def _measure_exchange(config: Config, parameters: Sequence[Tensor], comm: Commun
     model, scale = _stand_ins(parameters)
     optimizer, steps = torch.optim.SGD(model.parameters()), count(1)
     exchange = build_exchange(config, _Echo(comm), model, optimizer, PauseSchedule(_CALLS, None, _Echo.size))
-    with collecting_failures():  # the run warns if the exchange that it takes needs the C loops
-        exchange.resume(0, 0)
+    exchange.resume(0, 0)
     for each in model:
         each.grad = each.detach().clone()
 

@@ -68,10 +68,13 @@ def copy_all(into: Sequence[torch.Tensor], source: Sequence[torch.Tensor]) -> No
     if into[0].is_cpu:
         torch.foreach.copy_(list(into), list(source))
         return
-    # On CUDA, some versions of torch write all tensors of a list in the dtype of the first.
-    pairs = list(zip(into, source, strict=True))
-    for dtype in dict.fromkeys(target.dtype for target in into):
-        targets, values = zip(*(pair for pair in pairs if pair[0].dtype == dtype), strict=True)
+    # On CUDA, some versions of torch write all tensors of a list in the dtype of the first. And one pair with different
+    # layouts, such as a kernel in channels_last, makes torch copy all pairs of its list one by one.
+    groups: dict[tuple[torch.dtype, bool], list[tuple[torch.Tensor, torch.Tensor]]] = {}
+    for target, value in zip(into, source, strict=True):
+        groups.setdefault((target.dtype, target.is_contiguous() and value.is_contiguous()), []).append((target, value))
+    for pairs in groups.values():
+        targets, values = zip(*pairs, strict=True)
         torch.foreach.copy_(targets, values)
 
 

@@ -147,10 +147,6 @@ class ShardedLocalSgd(ShardedExchange):
     def _remember_shapes(self) -> None:
         self._shapes = {name: parameter.shape for name, parameter in self.model.named_parameters()}
 
-    def load_kernels(self) -> None:
-        """Compile the loops of the strategy between the groups."""
-        self._inner.load_kernels()
-
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""
         super().resume(epoch, step)

@@ -190,9 +190,6 @@ class Exchange(ABC):
         """The ranks whose gradients are averaged in every step."""
         return self.comm if self.replicated else self.shard_comm
 
-    def load_kernels(self) -> None:
-        """Compile the C loops that this rank will use, which :meth:`resume` does otherwise."""
-
     def before_backward(self, *, last: bool) -> None:
         """Prepare for a backward pass. ``last``: it is the last one of a gradient accumulation step."""
 

@@ -38,7 +38,6 @@ from typing import Any, Final, Protocol
 from structlearn.hpc.comm.communicator import Communicator, PendingMax
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
-from structlearn.hpc.exchange.kernel_warning import load_kernels_on_all_ranks
 from structlearn.hpc.exchange.messages.progress_thread import POLL_S, Transport
 from structlearn.hpc.exchange.strategy import ExchangeCounters
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
@@ -150,7 +149,7 @@ class RankGroup:
         self._resumed_at = self._stepped_at = self._finished_at = time.monotonic()
         self._step_s = POLL_S
         self.is_suspended = self._has_compared_batches = self._has_warned_of_rounds = False
-        self._is_common_first_step = self._has_warned_of_kernels = False
+        self._is_common_first_step = False
 
     @property
     def exchange(self) -> Exchange:
@@ -170,10 +169,6 @@ class RankGroup:
         """Build the exchange, with the result of :meth:`state_dict` or else from equal weights. Collective."""
         schedule = PauseSchedule(_ENDLESS_EPOCH, None, self.comm.size)
         self._exchange = exchange = self._participant.build_exchange(self.comm, schedule)
-        warning = load_kernels_on_all_ranks(exchange.load_kernels, self.comm)
-        if warning and self.comm.rank == 0 and not self._has_warned_of_kernels:
-            logging.getLogger("structlearn").warning("%s", warning)
-        self._has_warned_of_kernels |= bool(warning)
         if state is None:
             exchange.counters = replace(self.counters, mass=exchange.counters.mass)
         else:

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.torch_utils.c_kernels import c_compile_seconds
 from structlearn.torch_utils.traffic import sent_bytes
 
 COST_COLUMNS: Final = ("samples", "tokens", "network_bytes", "train_seconds")
@@ -59,7 +58,7 @@ class RunCosts:
     @contextmanager
     def counting(self) -> Iterator[None]:
         """Count the time and the bytes of a block. Use it between pauses: at its end the host waits for the device."""
-        began, sent, compiled = time.perf_counter(), sent_bytes(), _compile_seconds()
+        began, sent, compiled = time.perf_counter(), sent_bytes(), _torch_compile_seconds()
         try:
             yield
             if self._device.type == "cuda":
@@ -67,15 +66,15 @@ class RunCosts:
         finally:  # the survivors of a lost rank keep their steps
             self._own.seconds += time.perf_counter() - began
             self._own.network_bytes += sent_bytes() - sent
-            self._own.setup_seconds += _compile_seconds() - compiled
+            self._own.setup_seconds += _torch_compile_seconds() - compiled
 
     @contextmanager
     def setting_up(self) -> Iterator[None]:
         """Leave out the time of a block within :meth:`counting`, such as a call of `torch.compile`."""
-        began, compiled = time.perf_counter(), _compile_seconds()
+        began, compiled = time.perf_counter(), _torch_compile_seconds()
         yield
         # `counting` subtracts what was compiled here, too. `torch.compiler.reset()` makes that amount negative.
-        self._own.setup_seconds += time.perf_counter() - began - (_compile_seconds() - compiled)
+        self._own.setup_seconds += time.perf_counter() - began - (_torch_compile_seconds() - compiled)
 
     def gather(self, comm: Communicator) -> None:
         """Bring the totals up to date. Collective, at a pause."""
@@ -105,10 +104,6 @@ class RunCosts:
         """Return the totals for /epochs. Data without any tokens are no sequences."""
         totals = self.state_dict()
         return totals | {"tokens": totals["tokens"] or math.nan}
-
-
-def _compile_seconds() -> float:
-    return _torch_compile_seconds() + c_compile_seconds()
 
 
 def _torch_compile_seconds() -> float:

@@ -144,19 +144,6 @@ def gpu_findings(what: str, failures: Sequence[Mapping[str, Any]], where: str = 
     ]
 
 
-def _check_compiler() -> Iterator[Finding]:
-    """Check the C compiler. It is optional, but makes SHADE and compressed exchanges much faster on CPUs."""
-    name = os.environ.get("CC") or "cc"
-    result = run_with_timeout(probes.python_command(probes.COMPILER_PROBE, PYTHON_LIMIT_S), PYTHON_LIMIT_S)
-    if not result.ok:
-        yield Finding("compiler", "warn", result.problem, "fix the finding about torch first")
-    elif failures := json.loads(result.out):
-        problem, remedy = failures[0]
-        yield Finding("compiler", "warn", problem, remedy)
-    else:
-        yield Finding("compiler", "ok", f"{name} compiles the loops of SHADE and of the exchanges")
-
-
 def _cpu_quota() -> float | None:
     """Return a container's CPU limit in cores (cgroup version 2); None if there is none."""
     try:
@@ -322,7 +309,6 @@ CHECKS: Final[dict[str, Callable[[], Iterator[Finding]]]] = {
     "training": _check_training,
     "packages": _check_packages,
     "torch": _check_torch,
-    "compiler": _check_compiler,
     "mpi": _check_mpi,
     "tensors": _check_transport,
     "hdf5": _check_files,

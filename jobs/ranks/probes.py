@@ -25,16 +25,6 @@ print(json.dumps({"version": torch.__version__, "built_for": torch.version.cuda 
                   "failures": [failure._asdict() for failure in check_all_gpus()]}))
 """
 
-COMPILER_PROBE: Final = """
-from structlearn.hpc.exchange.compressed.fused_rounds import load_kernels
-from structlearn.regularizers.shade.fused_kernels import SOURCE
-from structlearn.torch_utils.c_kernels import collecting_failures, compile_library
-with collecting_failures() as failures:
-    load_kernels()
-    compile_library(SOURCE)
-print(json.dumps([[failure.problem, failure.remedy] for failure in failures]))
-"""
-
 MPI_PROBE: Final = """
 from structlearn.hpc.comm.connect import start_mpi
 MPI = start_mpi()

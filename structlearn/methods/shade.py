@@ -18,8 +18,7 @@ class shade(Method):
     """SHADE: reduce each unit's variance, given whether it has found its pattern. For rectifiers (ReLU, MaxMin).
 
     In a transformer it acts on the inputs of the feed-forward activation, not on attention. `prepare` needs an
-    `example`. Its loops are compiled at the start if there is a C compiler (`cc`, or `$CC`). The rectifiers' inputs
-    stay in memory, also under activation checkpointing.
+    `example`. The rectifiers' inputs stay in memory, also under activation checkpointing.
     """
 
     name: Literal["shade"] = "shade"

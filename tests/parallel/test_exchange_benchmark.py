@@ -15,8 +15,8 @@ from benchmarks.measure import RESULTS
 @pytest.mark.cpu
 def test_a_tiny_run_times_every_side_and_stores_nothing(environment):
     stored = {file: file.read_bytes() for file in RESULTS.glob("*.md")}
-    command = [sys.executable, "-m", "benchmarks.distributed.exchange", "--models=small_mlp", "--settings=no_compiler"]
-    command += ["--rounds=2", "--seconds=0"]
+    command = [sys.executable, "-m", "benchmarks.distributed.exchange", "--models=small_mlp"]
+    command += ["--settings=shared_memory", "--rounds=2", "--seconds=0"]
     done = subprocess.run(
         command, cwd=RESULTS.parents[1], env=environment, capture_output=True, text=True, check=False, timeout=390
     )
@@ -26,7 +26,6 @@ def test_a_tiny_run_times_every_side_and_stores_nothing(environment):
     assert tuple(rows) == SIDES
     assert tuple(name for name, row in rows.items() if row["own work"]) == EXCHANGES
     assert rows["local_sgd"]["messages a step"] == "1.00 [1.00, 1.00]"
-    assert "without the fused C kernels" in done.stdout
     assert {file: file.read_bytes() for file in RESULTS.glob("*.md")} == stored
 
 

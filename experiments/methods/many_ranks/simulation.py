@@ -19,7 +19,6 @@ from experiments.methods.many_ranks.virtual_clock import VirtualClock
 from structlearn.hpc.comm.communicator import PendingMax
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.exchange.compressed import mean_transport
-from structlearn.hpc.exchange.compressed.fused_rounds import load_kernels
 
 PACE_S: Final = 0.1
 """The virtual length of a step."""
@@ -182,7 +181,6 @@ def simulate(program: Callable[[SimulatedRank], Any], ranks: int, delay: float, 
     """Run a program on each rank, and return the results. A message's `delay` and the time `limit` are in steps."""
     network = Network(ranks, delay * PACE_S)
     clock = network.clock
-    load_kernels()  # first, because the wait for a compiler may sleep, which would pass virtual time
     with ExitStack() as patches:
         patches.enter_context(patch("time.sleep", lambda seconds: clock.sleep(max(seconds, POLL_S))))
         patches.enter_context(patch.object(mean_transport, "clock", clock.monotonic))

@@ -15,7 +15,6 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
-from structlearn.hpc.exchange.compressed.fused_rounds import build_rounds
 from structlearn.hpc.exchange.compressed.mean_transport import Arrivals, MeanTransport
 from structlearn.hpc.exchange.compressed.rounds import AsyncMeanPass, OffsetFactors
 from structlearn.hpc.exchange.compressed.slice_owner import SliceOwner
@@ -108,11 +107,6 @@ class AsyncMeanStrategy(AsynchronousExchange):
         self._unsent_steps = 0
         self._offers_since_pause = 0
         self._transport: MeanTransport | None = None
-
-    def load_kernels(self) -> None:
-        """Compile ``rounds.c``, if it serves these weights."""
-        if self.comm.size > 1:
-            build_rounds(self._codec, FlatWeights(self.model, frozen=self._frozen))
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""

@@ -1,13 +1,9 @@
-"""Lossy codecs for blocks of numbers. They run on any device, and wait for it only to copy their tables once.
-
-``rounds.c`` has the same codecs. On a CPU, both give the same bytes for finite numbers.
-"""
+"""Lossy codecs for blocks of numbers. They run on any device, and wait for it only to copy their tables once."""
 
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache
 from typing import Final, NamedTuple
 
 import torch
@@ -26,6 +22,7 @@ _CODES_PER_OCTAVE: Final = 4
 _CODE_OF_ONE: Final = 214  # so that scales from 1e-16 to 1,024 have a code
 _NAN_CODE: Final = 255
 _GATHER_BITS: Final = 0x0102_0408_1020_4080  # as a factor, it moves bit 0 of each of 8 bytes into the highest byte
+_INTEGERS: Final = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 _INT4_STEP_BITS: Final = 21  # so that seven steps are exact in the 24 bits of a float32
 _INT4_ROUNDER: Final = 128 + 8  # as a summand in bfloat16, it leaves a rounded number plus 8 in the lowest bits
 
@@ -34,9 +31,8 @@ _INT4_ROUNDER: Final = 128 + 8  # as a summand in bfloat16, it leaves a rounded 
 class Decoded:
     """Decoded blocks: `values`, times a scale for each block if there are `scales`.
 
-    On a GPU, signs and multiples of 4 bits stay in one byte each, and the kernel that uses them applies their scale.
-    As they come from a codec, these products are exact. So an anchor gets the same bits whether or not a device fuses
-    them with the addition.
+    The operator that uses the values applies their scale, which saves a pass. As they come from a codec, these products
+    are exact. So an anchor gets the same bits whether or not a device fuses them with the addition.
     """
 
     values: Tensor
@@ -47,9 +43,9 @@ class Decoded:
         return self.values if self.scales is None else self.values * self.scales
 
     def divided(self, divisor: int, dtype: torch.dtype) -> Decoded:
-        """Return the numbers over a divisor, for sums in `dtype`."""
+        """Return the numbers over a divisor, for sums in `dtype`. This uses up the values."""
         if self.scales is None:
-            return Decoded((self.values / divisor).to(dtype))
+            return Decoded(self.values.div_(divisor).to(dtype))
         return Decoded(self.values, (self.scales / divisor).to(dtype))
 
     def multiply(self, factor: float, *, out: Tensor) -> Tensor:
@@ -59,14 +55,14 @@ class Decoded:
     def add_to_(self, blocks: Tensor, factor: float = 1) -> Tensor:
         """Add the numbers, times a factor, to blocks."""
         if self.scales is None:
-            return blocks.add_(self.values if factor == 1 else self.values * factor)
-        return blocks.addcmul_(self.values, self.scales, value=factor)
+            return blocks.add_(self.values, alpha=factor) if abs(factor) == 1 else blocks.add_(self.values * factor)
+        return blocks.addcmul_(self.scales, self.values, value=factor)  # with a sign last, the product is exact
 
-    def subtract_from(self, blocks: Tensor, *, out: Tensor | None = None) -> Tensor:
+    def subtract_from(self, blocks: Tensor) -> Tensor:
         """Return blocks minus the numbers."""
         if self.scales is None:
-            return torch.sub(blocks, self.values, out=out)
-        return torch.addcmul(blocks, self.values, self.scales, value=-1, out=out)
+            return blocks - self.values
+        return torch.addcmul(blocks, self.values, self.scales, value=-1)
 
 
 class Codec(ABC):
@@ -102,11 +98,10 @@ class Codec(ABC):
         """Return the numbers of :meth:`unpack` as one tensor, (n, CODEC_BLOCK)."""
         return self.unpack(rows).dense()
 
-    def encode_with_feedback_(self, blocks: Tensor) -> Tensor:
-        """Encode blocks, and leave in them what the bytes miss."""
-        rows = self.encode(blocks)
-        self.unpack(rows).subtract_from(blocks, out=blocks)
-        return rows
+    def encode_with_feedback_(self, blocks: Tensor, rows: Tensor) -> None:
+        """Encode blocks into rows, and leave in them what the bytes miss."""
+        self.encode_into(blocks, rows)
+        self.unpack(rows).add_to_(blocks, -1)
 
 
 class Bfloat16Codec(Codec):
@@ -136,7 +131,7 @@ class Int8Codec(Codec):
 
     def unpack(self, rows: Tensor) -> Decoded:
         """Return the multiples times their step. These products are not exact, so they are rounded at once."""
-        return Decoded(_scaled(rows[:, 4:].view(torch.int8), rows[:, :4].view(torch.float32)).dense())
+        return Decoded(rows[:, 4:].view(torch.int8) * rows[:, :4].view(torch.float32))
 
 
 class Int4Codec(Codec):
@@ -146,25 +141,21 @@ class Int4Codec(Codec):
 
     def encode_into(self, blocks: Tensor, rows: Tensor) -> None:
         """Write the logarithm of the step, followed by its multiples. A byte has one from each half of the block."""
-        table, largest = int4_scales(blocks.device), _largest_magnitudes(blocks)
-        rows[:, :1] = codes = table.codes_of(largest)
-        steps = table.scales_of(codes).maximum(largest.div_(7))  # a block beyond the largest step is scaled down
-        rounded = torch.empty_like(blocks, dtype=torch.bfloat16)
-        if blocks.is_cpu:  # there, addcdiv is not vectorized with two expanded arguments
-            rounded.copy_(blocks.div(steps).add_(_INT4_ROUNDER))
-        else:
-            torch.addcdiv(_int4_rounder(blocks.device), blocks, steps, out=rounded)
+        tables, largest = codec_tables(blocks.device), _largest_magnitudes(blocks)
+        rows[:, :1] = codes = tables.int4.codes_of(largest)
+        steps = tables.int4.scales_of(codes).maximum(largest.div_(7))  # a block beyond the largest step is scaled down
+        rounded = torch.addcdiv(tables.int4_rounders, blocks, steps, out=torch.empty_like(blocks, dtype=torch.bfloat16))
         low, high = rounded.view(torch.int16).chunk(2, 1)
         torch.add(low, high, alpha=16, out=rows[:, 1:]).bitwise_xor_(0x88)  # which subtracts 8 from both
 
     def unpack(self, rows: Tensor) -> Decoded:
         """Return the multiples and their step."""
-        pairs = rows[:, 1:].view(torch.int8)
-        multiples = pairs.new_empty((len(rows), CODEC_BLOCK))
-        low, high = multiples.chunk(2, 1)
-        torch.bitwise_right_shift(pairs * 16, 4, out=low)
-        torch.bitwise_right_shift(pairs, 4, out=high)
-        return _scaled(multiples, int4_scales(rows.device).scales_of(rows[:, :1]))
+        tables = codec_tables(rows.device)
+        multiples = (rows[:, None, 1:].view(torch.int8) * tables.int4_shifts).bitwise_right_shift_(4).flatten(1)
+        steps = tables.int4.scales_of(rows[:, :1])
+        if rows.is_cpu:  # there, each operator would convert the multiples anew
+            return Decoded(multiples.float().mul_(steps))
+        return Decoded(multiples, steps)
 
 
 class SignCodec(Codec):
@@ -175,20 +166,19 @@ class SignCodec(Codec):
 
     def encode_into(self, blocks: Tensor, rows: Tensor) -> None:
         """Write the logarithm of the magnitude, followed by the signs. Code 0 stands for a block of zeros."""
-        rows[:, :1] = sign_scales(blocks.device).codes_of(_sums_of_magnitudes(blocks))
-        rows[:, 1:] = blocks.signbit().view(torch.int64).mul_(_GATHER_BITS).view(torch.uint8)[:, 7::8]
+        dtype = torch.promote_types(blocks.dtype, torch.float32)
+        sums = torch.linalg.vector_norm(blocks, 1, 1, keepdim=True, dtype=dtype)
+        rows[:, :1] = codec_tables(blocks.device).sign.codes_of(sums.float())
+        is_negative = blocks.view(_INTEGERS[blocks.itemsize]).signbit()  # on a CPU, twice as fast as for floats
+        rows[:, 1:] = is_negative.view(torch.int64).mul_(_GATHER_BITS).view(torch.uint8)[:, 7::8]
 
     def unpack(self, rows: Tensor) -> Decoded:
         """Return the signs and their magnitude."""
-        indices = rows.int()
-        signs = _signs_of_bytes(rows.device).index_select(0, indices.flatten()).view_as(indices)[:, 1:]
-        return _scaled(signs.view(torch.int8), sign_scales(rows.device).scales_of(indices[:, :1]))
-
-
-def _scaled(multiples: Tensor, scales: Tensor) -> Decoded:
-    if multiples.is_cpu:  # there, each operator would first convert the multiples
-        return Decoded(multiples.float().mul_(scales))
-    return Decoded(multiples, scales)
+        tables, indices = codec_tables(rows.device), rows.int()
+        signs = tables.signs_of_bytes.index_select(0, indices.flatten()).view_as(indices)[:, 1:].view(torch.int8)
+        if rows.is_cpu:  # there, each operator would convert the signs anew
+            signs = signs.float()
+        return Decoded(signs, tables.sign.scales_of(indices[:, :1]))
 
 
 def _largest_magnitudes(blocks: Tensor) -> Tensor:
@@ -196,18 +186,6 @@ def _largest_magnitudes(blocks: Tensor) -> Tensor:
         return blocks.abs().amax(1, keepdim=True).float()
     largest: Tensor = torch.linalg.vector_norm(blocks, math.inf, 1, keepdim=True)
     return largest.float()
-
-
-def _sums_of_magnitudes(blocks: Tensor) -> Tensor:
-    if not blocks.is_cpu:
-        dtype = torch.promote_types(blocks.dtype, torch.float32)
-        sums: Tensor = torch.linalg.vector_norm(blocks, 1, 1, keepdim=True, dtype=dtype)
-        return sums.float()
-    # The order of torch's sum depends on the processor. This is the order of rounds.c.
-    sums = blocks.float().abs()
-    while sums.shape[1] > 1:
-        sums = torch.add(*sums.chunk(2, 1))
-    return sums
 
 
 class ScaleTable(NamedTuple):
@@ -252,16 +230,14 @@ def _largest_logarithm(code: int) -> float:
     return middle - margin if code % 2 else middle + margin
 
 
-@cache
-def sign_scales(device: torch.device) -> ScaleTable:
+def _sign_scales(device: torch.device) -> ScaleTable:
     """Return the table of signs. A block gets the nearest scale, by the sum of its magnitudes."""
     scales = [0.0, *map(_scale_of, range(1, _NAN_CODE))]
     limits = [_scale_of(_largest_logarithm(code)) * CODEC_BLOCK / SIGN_SCALE for code in range(_NAN_CODE - 1)]
     return ScaleTable.build(scales, limits, device)
 
 
-@cache
-def int4_scales(device: torch.device) -> ScaleTable:
+def _int4_scales(device: torch.device) -> ScaleTable:
     """Return the table of 4 bits. A block gets the least step above zero of which seven reach its largest magnitude."""
     steps = []
     for code in range(1, _NAN_CODE):
@@ -270,16 +246,34 @@ def int4_scales(device: torch.device) -> ScaleTable:
     return ScaleTable.build([0.0, *steps], [-math.inf, *(7 * step for step in steps[:-1])], device)
 
 
-@cache
-def _int4_rounder(device: torch.device) -> Tensor:
-    return _codec_table([_INT4_ROUNDER], torch.float32, device)
+class CodecTables(NamedTuple):
+    """The constants of the codecs, on one device."""
+
+    sign: ScaleTable
+    signs_of_bytes: Tensor
+    """The eight signs of each byte, as the eight int8 in an int64."""
+    int4: ScaleTable
+    int4_rounders: Tensor
+    """A whole row, because a CPU vectorizes addcdiv only if at most one argument is constant along it."""
+    int4_shifts: Tensor
+    """The factors, (2, 1), that move the lower and the higher half of a byte to its top."""
 
 
-@cache
-def _signs_of_bytes(device: torch.device) -> Tensor:
-    """Return the eight signs of each byte, as the eight int8 in an int64."""
-    signs = [-1 if byte >> bit & 1 else 1 for byte in range(256) for bit in range(8)]
-    return _codec_table(signs, torch.int8, device).view(torch.int64)
+_TABLES: Final[dict[torch.device, CodecTables]] = {}  # torch.compile would trace through functools.cache
+
+
+def codec_tables(device: torch.device) -> CodecTables:
+    """Return the tables of a device. The first call copies them there."""
+    if device not in _TABLES:
+        signs = [-1 if byte >> bit & 1 else 1 for byte in range(256) for bit in range(8)]
+        _TABLES[device] = CodecTables(
+            sign=_sign_scales(device),
+            signs_of_bytes=_codec_table(signs, torch.int8, device).view(torch.int64),
+            int4=_int4_scales(device),
+            int4_rounders=_codec_table([_INT4_ROUNDER] * CODEC_BLOCK, torch.float32, device),
+            int4_shifts=_codec_table([16, 1], torch.int8, device)[:, None],
+        )
+    return _TABLES[device]
 
 
 CODECS: Final = {codec.name: codec for codec in (Bfloat16Codec(), Int8Codec(), Int4Codec(), SignCodec())}

@@ -1,6 +1,6 @@
 """The default gossip, in which neighbors swap compressed differences of their weights (``gossip`` with ``compress``).
 
-The arithmetic of a swap is in ``rounds.py`` and ``rounds.c``. Uncompressed gossip is GoSGD, in ``../gossip.py``.
+The arithmetic of a swap is in ``rounds.py``. Uncompressed gossip is GoSGD, in ``../gossip.py``.
 
 Two fixed neighbors share a copy of the weights, the *anchor*, and send differences against it. Rejected: push-sum with
 compressed weights, because weights do not compress to one bit; and CHOCO-SGD's broadcasts, which keep the mean only
@@ -21,7 +21,6 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
-from structlearn.hpc.exchange.compressed.fused_rounds import build_rounds
 from structlearn.hpc.exchange.compressed.rounds import GossipPass, Outgoing, Rounds, Swap
 from structlearn.hpc.exchange.gossip_mixing import mixing_steps_of_distances
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
@@ -185,11 +184,6 @@ class CompressedGossipStrategy(AsynchronousExchange):
         self._inboxes: list[Message] = []
         self._transport: GossipTransport | None = None
 
-    def load_kernels(self) -> None:
-        """Compile ``rounds.c``, if it serves these weights."""
-        if self.comm.size > 1:
-            build_rounds(self._codec, FlatWeights(self.model, frozen=self._frozen))
-
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""
         if self._weights is None and self.comm.size > 1:
@@ -200,7 +194,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
             }
             self._resize_messages()
         if self._weights is not None:
-            self._rounds = build_rounds(self._codec, self._weights)
+            self._rounds = Rounds(self._codec, self._weights.blocks)
             self._update_weights([])
         super().resume(epoch, step)
 

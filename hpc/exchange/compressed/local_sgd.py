@@ -24,7 +24,6 @@ from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.comm.communicator import AllToAll, Communicator, PendingMean, uses_nccl
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange.compressed.codecs import CODECS
-from structlearn.hpc.exchange.compressed.fused_rounds import build_rounds
 from structlearn.hpc.exchange.compressed.rounds import LocalSgdPass, Rounds, decode_sum
 from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
@@ -167,11 +166,6 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         device = next(model.parameters()).device
         self._nccl_stream = torch.cuda.Stream(device) if uses_nccl(comm, device) else None
 
-    def load_kernels(self) -> None:
-        """Compile ``rounds.c``, if it serves these weights."""
-        if self.comm.size > 1:
-            build_rounds(self._codec, self._flat_weights())
-
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""
         super().resume(epoch, step)
@@ -179,7 +173,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
             return
         if self._residual is None:
             self._residual, self._change = self._weights.zeros(), self._weights.zeros(torch.bfloat16)
-        self._rounds = build_rounds(self._codec, self._weights)
+        self._rounds = Rounds(self._codec, self._weights.blocks)
         self._remove_hooks()
         trained = [each for each in self.model.parameters() if each.requires_grad]
         polling = trained[::-1][:: max(1, len(trained) // POLLS_PER_BACKWARD)]

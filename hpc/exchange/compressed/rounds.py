@@ -1,10 +1,11 @@
-"""The arithmetic of a round of each compressed exchange, in torch's operators. ``rounds.c`` follows it line by line.
+"""The arithmetic of a round of each compressed exchange, for CPUs and GPUs alike.
 
 A *pass* is all that an exchange does to the weights after a step. Its tensors have a row for each block of the model,
 and it is applied part by part. The operators are chosen for the bytes that they move on a GPU, which converts between
 dtypes within a kernel; `benchmarks/training/step_counts.py` counts them.
 
-On a CPU, no operator here both rounds a product and adds it: some processors would fuse the two, and differ.
+On a CPU, no operator here both rounds a product and adds it: some processors would fuse the two, and their anchors
+would differ.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -72,7 +73,7 @@ class GossipPass:
 
     Attributes:
         reference: that anchor. It may also be the anchor of a swap or of the message.
-        before_step: the weights minus the reference after the last pass, in bfloat16.
+        before_step: the weights minus the reference after the last pass, in bfloat16. Its padding means nothing.
         swaps: the swaps whose replies have arrived.
         outgoing: the message, if one is sent. It may overwrite one of the swaps' messages.
         mixing: the fraction of the messages' difference by which a swap moves the weights.
@@ -145,7 +146,7 @@ class Rounds:
     def encode_with_feedback_(self, blocks: Tensor, into: Tensor) -> Tensor:
         """Encode blocks, and leave in them what the bytes miss. Return `into`."""
         for rows in chunks(blocks, model_blocks=self._model_blocks):
-            into[rows] = self.codec.encode_with_feedback_(blocks[rows])
+            self.codec.encode_with_feedback_(blocks[rows], into[rows])
         return into
 
     def add_sum_(self, blocks: Tensor, summands: Tensor, divisor: int = 1) -> None:
@@ -162,8 +163,8 @@ class Rounds:
             if work.summands is not None:
                 self._apply_mean(chunk, work, work.summands)
             if work.take_change:
-                change = _subtract_anchor(chunk, work.anchor, out=work.change[chunk.rows])
-                work.residual[chunk.rows].add_(change)
+                change = _subtract(chunk.blocks, work.anchor[chunk.rows], out=work.change[chunk.rows])
+                work.residual[chunk.rows].add_(chunk.zero_padding_(change))
 
     def _apply_mean(self, chunk: Part, work: LocalSgdPass, summands: Tensor) -> None:
         rows = chunk.rows
@@ -180,19 +181,26 @@ class Rounds:
 
     def gossip(self, part: Part, work: GossipPass) -> None:
         """Apply a pass of gossip to a part of the weights."""
-        outgoing = work.outgoing
         for chunk in self._chunks(part):
-            noted = work.before_step[chunk.rows]
-            if outgoing is not None:  # until the end of the pass, this is the last step
-                torch.sub(_subtract_anchor(chunk, work.reference), noted, out=noted)
-            for swap in work.swaps:
-                self._swap(chunk, swap, work.mixing)
-            if outgoing is not None:
-                torch.add(_subtract_anchor(chunk, outgoing.anchor), noted, alpha=work.lookahead, out=noted)
-                self.codec.encode_into(noted, outgoing.rows[chunk.rows])
-                if outgoing.replies_to is not None:
-                    self._swap(chunk, Swap(outgoing.anchor, outgoing.rows, outgoing.replies_to), work.mixing)
-            _subtract_anchor(chunk, work.reference, out=noted)
+            self._gossip_chunk(chunk, work)
+
+    def _gossip_chunk(self, chunk: Part, work: GossipPass) -> None:
+        rows, weights, outgoing = chunk.rows, chunk.blocks, work.outgoing
+        reference, noted = work.reference[rows], work.before_step[rows]
+        if outgoing is not None:  # until the end of the pass, `noted` is the last step
+            torch.sub(_subtract(weights, reference), noted, out=noted)
+        for swap in work.swaps:
+            self._swap(chunk, swap, work.mixing)
+        if outgoing is not None:
+            distance = _subtract(weights, outgoing.anchor[rows])
+            message = torch.add(distance, noted, alpha=work.lookahead, out=noted)
+            self.codec.encode_into(chunk.zero_padding_(message), outgoing.rows[rows])
+            if outgoing.replies_to is not None:
+                self._swap(chunk, Swap(outgoing.anchor, outgoing.rows, outgoing.replies_to), work.mixing)
+            elif outgoing.anchor is work.reference:
+                noted.copy_(distance)
+                return
+        _subtract(weights, reference, out=noted)
 
     def _swap(self, chunk: Part, swap: Swap, mixing: float) -> None:
         own, other = self.codec.unpack(swap.sent[chunk.rows]), self.codec.unpack(swap.received[chunk.rows])
@@ -215,7 +223,7 @@ class Rounds:
             mean.add_to_(anchor)
         own = None if work.offer is None else self.codec.unpack(work.offer[rows])
         if own is not None and work.has_offer_returned:
-            own.subtract_from(pending, out=pending)
+            own.add_to_(pending, -1)
         if work.offset is not None:
             pending.sub_(work.offset[rows])
         if work.new_offer is not None:
@@ -228,11 +236,11 @@ class Rounds:
         return map(part.chunk, chunks(part.blocks, model_blocks=self._model_blocks))
 
 
-def _subtract_anchor(chunk: Part, anchor: Tensor, out: Tensor | None = None) -> Tensor:
-    """Return the weights minus an anchor, in bfloat16 and with zeros as padding."""
+def _subtract(weights: Tensor, anchor: Tensor, out: Tensor | None = None) -> Tensor:
+    """Return the weights minus an anchor, in bfloat16."""
     if out is None:
-        out = torch.empty_like(chunk.blocks, dtype=torch.bfloat16)
-    return chunk.zero_padding_(torch.sub(chunk.blocks, anchor[chunk.rows], out=out))
+        out = torch.empty_like(weights, dtype=torch.bfloat16)
+    return torch.sub(weights, anchor, out=out)
 
 
 def _renew_offset(

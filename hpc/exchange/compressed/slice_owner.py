@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.exchange.compressed.codecs import Codec
-from structlearn.hpc.exchange.compressed.fused_rounds import build_rounds
+from structlearn.hpc.exchange.compressed.rounds import Rounds
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
 
 HEADER_BYTES: Final = 4
@@ -54,7 +54,7 @@ class SliceOwner:
 
     def __init__(self, weights: FlatWeights, codec: Codec, rank: int, size: int) -> None:
         self.codec, self._device = codec, weights.device
-        self.rounds = build_rounds(codec, weights)
+        self.rounds = Rounds(codec, weights.blocks)
         self.slices = [
             slice(weights.blocks * each // size, weights.blocks * (each + 1) // size) for each in range(size)
         ]

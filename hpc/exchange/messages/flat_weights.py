@@ -1,5 +1,6 @@
 """A model's trained weights as rows of blocks, which the codecs encode."""
 
+import itertools
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
@@ -23,6 +24,8 @@ CPU_MIN_VIEWED_NUMEL: Final = 2**16
 LARGE_MODEL_PARTS: Final = 32
 """Buckets, and chunks on a GPU, grow to one of so many parts of a large model. The number of kernels then hardly grows
 with the model, and a temporary copy of a part takes an eighth of a byte for each weight."""
+GPU_MIN_BUCKETS: Final = 4
+"""On a GPU, parts and chunks of a smaller model span this many buckets, or launches would take longer than kernels."""
 
 
 def chunks(blocks: Tensor, copies: int = 1, *, model_blocks: int | None = None) -> Iterator[slice]:
@@ -33,13 +36,17 @@ def chunks(blocks: Tensor, copies: int = 1, *, model_blocks: int | None = None) 
         copies: the number of ranks whose versions of a range are decoded at once.
         model_blocks: the number of blocks of the whole model; None: as many as are given.
     """
-    numel = CPU_CHUNK_NUMEL if blocks.is_cpu else _part_numel(CODEC_BLOCK * (model_blocks or len(blocks)))
+    numel = CPU_CHUNK_NUMEL if blocks.is_cpu else _gpu_part_numel(CODEC_BLOCK * (model_blocks or len(blocks)))
     length = max(1, numel // (CODEC_BLOCK * copies))
     return (slice(start, start + length) for start in range(0, len(blocks), length))
 
 
 def _part_numel(model_numel: int) -> int:
     return max(BUCKET_NUMEL, model_numel // LARGE_MODEL_PARTS)
+
+
+def _gpu_part_numel(model_numel: int) -> int:
+    return max(GPU_MIN_BUCKETS * BUCKET_NUMEL, _part_numel(model_numel))
 
 
 def _min_viewed_numel(device: torch.device, model_numel: int) -> int:
@@ -144,7 +151,10 @@ class FlatWeights:
 
     def parts(self) -> Iterator[Part]:
         """Yield the blocks of the weights, part by part. Each is valid until the next."""
-        return self._reader.read([bucket.placed_weights() for bucket in self.buckets])
+        numel = self.blocks * CODEC_BLOCK
+        count = 1 if self.device.type == "cpu" else _gpu_part_numel(numel) // _part_numel(numel)
+        joined = itertools.batched(self.buckets, count, strict=False)
+        return self._reader.read([[each for bucket in group for each in bucket.placed_weights()] for group in joined])
 
     def add_(self, bucket: Bucket, blocks: Tensor) -> None:
         """Add blocks, which may be on the host, to a bucket's weights."""

@@ -15,14 +15,14 @@ import torch
 from torch import Tensor, library
 from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
-from structlearn.regularizers.shade import fused_kernels
 from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.rule_registry import register_rule
 from structlearn.torch_utils.buffer_pool import BufferPool, is_held_only_by_autograd
 
-CPU_CHUNK_SIZE: Final = 1 << 16
-"""Number of values in a part for torch on a CPU, so that a dozen passes over a part stay in the cache. On one core,
-with 128 x 64 x 32 x 32 values, parts are 2.5 times as fast as all values at once."""
+CPU_CHUNK_SIZE: Final = 1 << 18
+"""Number of values in a part on a CPU, so that the passes over a part stay in the cache."""
+_MIN_EXPONENT: Final = -100
+"""Of two. It keeps denormal numbers away, which slow a CPU."""
 
 _log = logging.getLogger(__name__)
 
@@ -62,15 +62,15 @@ def latent_variance(
     Here p1 = 1 - exp(-relu(y)) and p0 = exp(-relu(y)). Samples are all entries of a unit: examples, and the positions
     of a map. This is equation 4.11 of Blot 2018, which drops the 1/K of equation 4.10; here it is the mean.
 
-    The sum over b equals (y - m1)^2 + p0 (m1 - m0) (2 y - m0 - m1). So five sums for each unit give both this value and
+    The sum over b equals (y - m1)^2 + p0 (m1 - m0) (2 y - m0 - m1). So four sums for each unit give both this value and
     the moments for the running averages. The gradient with respect to y is that of Blot 2018, appendix B.2, with sigma
     = p1:
 
         2 (y - m1) + 2 p0 (m1 - m0) - [y > 0] p0 (m1 - m0) (2 y - m0 - m1)
 
-    The sums are one pass over the values on a GPU, and on a CPU with a C compiler; so is the gradient, which is added
-    to the one that comes back to y in the same pass. (Rejected: a gradient that is computed and kept in the forward
-    pass, and added by autograd. It is one more write, and pushes y out of the cache before the rectifier reads it.)
+    On a GPU, torch.compile makes the sums one pass over the values; so is the gradient, which is added to the one that
+    comes back to y in the same pass. (Rejected: a gradient that is computed and kept in the forward pass, and added by
+    autograd. It is one more write, and pushes y out of the cache before the rectifier reads it.)
 
     In float32 the loss (not its gradient) of a unit whose mean is hundreds of deviations from 0 is right to 1 %.
 
@@ -133,7 +133,7 @@ class _LatentVariance(torch.autograd.Function):
 
 
 def _needs_operator(y: Tensor) -> bool:
-    """Return whether the sums need a custom operator: off the CPU, and for a compiler or tracer (blind to C code)."""
+    """Return whether the sums need a custom operator: off the CPU, and for a compiler or tracer."""
     return is_traced(y) or not y.is_cpu
 
 
@@ -153,22 +153,22 @@ def _variance_and_moments(
     backward pass. They are made here because a compiled model would repeat copies from outside in the backward pass,
     when it is too late.
     """
-    if (found := fused_kernels.fused_moments(y, axis, mean0, mean1)) is not None:
-        return *found, mean0.clone(), mean1.clone()
-    flat = y.reshape(math.prod(y.shape[:axis]), y.shape[axis], math.prod(y.shape[axis + 1 :]))
-    moments = _compile_or_eager(_torch_moments) if y.is_cuda else _torch_moments
+    if not y.is_contiguous() and y.movedim(axis, -1).is_contiguous():  # channels_last, which needs no copy
+        flat = y.movedim(axis, -1).view(-1, y.shape[axis], 1)
+    else:
+        flat = y.reshape(math.prod(y.shape[:axis]), y.shape[axis], math.prod(y.shape[axis + 1 :]))
+    moments = _compile_or_eager(_moments) if y.is_cuda else _moments
     return moments(flat, mean0, mean1)
 
 
-def _torch_moments(y: Tensor, mean0: Tensor, mean1: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor, Tensor]:
-    """Compute `_variance_and_moments` with torch's operators, for values [outer, C, inner]."""
+def _moments(y: Tensor, mean0: Tensor, mean1: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor, Tensor]:
+    """Compute `_variance_and_moments` for values [outer, C, inner]."""
     samples = y.shape[0] * y.shape[2]
-    parts = [_five_sums(part, mean0.dtype) for part in _split_chunks(y)]
-    total, squares, p0_sum, above_sum, p0_above = parts[0] if len(parts) == 1 else torch.stack(parts).sum(0)
-    p0_y = total - above_sum + p0_above
-    spread = squares - mean1 * (2 * total - samples * mean1)
-    spread = spread + (mean1 - mean0) * (2 * p0_y - (mean0 + mean1) * p0_sum)
-    return spread.sum(), p0_sum.clone(), p0_y, above_sum - p0_above, mean0.clone(), mean1.clone()
+    parts = [_four_sums(part, mean0.dtype) for part in _split_chunks(y)]
+    total, squares, p0, p1_y = (functools.reduce(torch.add, sums) for sums in zip(*parts, strict=True))
+    p0_y = total - p1_y
+    spread = squares - mean1 * (2 * total - samples * mean1) + (mean1 - mean0) * (2 * p0_y - (mean0 + mean1) * p0)
+    return spread.sum(), p0, p0_y, p1_y, mean0.clone(), mean1.clone()
 
 
 _latent_variance = library.custom_op("structlearn::latent_variance", mutates_args=())(_variance_and_moments)
@@ -183,8 +183,6 @@ def _write_gradient(
     y: Tensor, axis: int, mean0: Tensor, mean1: Tensor, factor: Tensor, upstream: Tensor | None, out: Tensor
 ) -> None:
     """Write the gradient of `factor` times the sum, plus the gradient from upstream, to `out`."""
-    if fused_kernels.fused_gradient(y, axis, mean0, mean1, factor, upstream, out):
-        return
     shape = [-1 if dim == axis else 1 for dim in range(y.dim())]
     add = _compile_or_eager(_add_gradient) if y.is_cuda else _add_gradient
     others = repeat(None) if upstream is None else _split_chunks(upstream)
@@ -195,21 +193,29 @@ def _write_gradient(
 _latent_slope = library.custom_op("structlearn::latent_slope", mutates_args=("out",))(_write_gradient)
 
 
-def _five_sums(y: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return the sums [5, C] that `fused_sums` describes."""
+def _p0(y: Tensor) -> Tensor:
+    """Return exp(-relu(y)). On a CPU, exp2 takes half the time of exp."""
+    return y.mul(-math.log2(math.e)).clamp_(_MIN_EXPONENT, 0).exp2_()
+
+
+def _four_sums(y: Tensor, dtype: torch.dtype) -> tuple[Tensor, ...]:
+    """Return the sums of y, y^2, p0 and p1 y, [C] each."""
     y = y.to(dtype)
-    above = y.clamp(min=0)
-    p0 = (-above).exp()
-    return torch.stack([each.sum((0, 2)) for each in (y, y * y, p0, above, p0 * above)])
+    p0 = _p0(y)
+    return y.sum((0, 2)), y.square().sum((0, 2)), p0.sum((0, 2)), y.addcmul(p0, y, value=-1).sum((0, 2))
 
 
 def _add_gradient(
     y: Tensor, mean0: Tensor, mean1: Tensor, factor: Tensor, upstream: Tensor | None, out: Tensor
 ) -> Tensor:
+    """With v = y - (m0 + m1) / 2, half the slope is v + (m1 - m0) (p0 (1 - [y > 0] v) - 1/2)."""
     y = y.to(mean0.dtype)  # in half precision the factor would make it 0
-    p0 = (-y.clamp(min=0)).exp()
-    slope = 2 * (y - mean1) + (mean1 - mean0) * p0 * torch.where(y > 0, mean0 + mean1 + 2 - 2 * y, 2.0)
-    return out.copy_(slope * factor if upstream is None else slope * factor + upstream)
+    p0, v = _p0(y), y - (mean0 + mean1) / 2
+    v_where_positive = torch.ops.aten.threshold_backward(v, y, 0)  # on a CPU, torch.where is not vectorized
+    half_slope = v.addcmul_(p0.addcmul_(p0, v_where_positive, value=-1).sub_(0.5), mean1 - mean0)
+    if upstream is None:
+        return out.copy_(half_slope.mul_(2 * factor))
+    return out.copy_(upstream).addcmul_(half_slope, 2 * factor)  # `out` is usually `upstream`, which needs no copy
 
 
 def _split_chunks(y: Tensor) -> Sequence[Tensor]:

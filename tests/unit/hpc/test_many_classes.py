@@ -25,12 +25,12 @@ def clusters(classes, count, noise):
 
 
 def train(run_dir, classes=1000, count=4000, train_noise=0.3, **keys):
-    """Return a run's test accuracy and its warnings, except that of a machine without a compiler."""
+    """Return a run's test accuracy and its warnings."""
     held_out = clusters(classes, 1000, 0.31)
     data = {"train": clusters(classes, count, train_noise), "valid": clusters(classes, 1000, 0.29), "test": held_out}
     keys = {"epochs": 4, "model": {"name": "mlp", "widths": [64], "norm": "batch"}, "progress": "none"} | keys
     summary = structlearn.train(run_dir=str(run_dir), data={"name": data, "batch_size": 100}, **keys)
-    return summary["test_accuracy"], [text for text in read_warnings_and_notes(run_dir)[0] if "C loops" not in text]
+    return summary["test_accuracy"], read_warnings_and_notes(run_dir)[0]
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,6 @@ from structlearn.hpc.loop.step import TrainingStep
 from structlearn.hpc.state import run_costs
 from structlearn.hpc.state.run_costs import RunCosts
 from structlearn.hpc.task.batch_counts import BatchCounter
-from structlearn.torch_utils import c_kernels
 from structlearn.training.core import TrainingCore
 from tests.support.auto_runs import Run
 
@@ -82,20 +81,6 @@ def test_neither_the_start_of_the_exchange_nor_the_replay_of_the_data_is_trainin
     takes(replay, "run", 1000)
     monkeypatch.setattr(StepShares, "training_batches", replayed_batches)
     assert Run(tmp_path, **values).train().engine.state.record["epochs"].columns["train_seconds"] == [5]
-
-
-def test_c_loops_that_are_compiled_within_a_step_are_left_out(monkeypatch, tmp_path):
-    clock = SimpleNamespace(now=0.0)
-    for module in (run_costs, c_kernels):
-        monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=lambda: clock.now))
-    monkeypatch.setattr(c_kernels, "_BUILDS", c_kernels._Builds())
-    monkeypatch.setattr(c_kernels, "_run_compiler", lambda *_: setattr(clock, "now", 20.0))
-    costs = RunCosts(0, torch.device("cpu"))
-    with costs.counting():
-        c_kernels.compile_library(tmp_path / "loops.c")
-        clock.now += 3
-    costs.gather(SingleProcess())
-    assert costs.as_row()["train_seconds"] == 3
 
 
 def test_a_reset_of_the_compiler_does_not_turn_earlier_compilations_into_training(monkeypatch):

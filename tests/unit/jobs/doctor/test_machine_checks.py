@@ -11,7 +11,7 @@ import pytest
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.doctor import machine_checks
 from structlearn.jobs.doctor.machine_checks import CHECKS, Finding
-from structlearn.jobs.ranks.probes import COMPILER_PROBE, FILES_PROBE, MPI_PROBE, RANK_PROBE, TORCH_PROBE, CommandResult
+from structlearn.jobs.ranks.probes import FILES_PROBE, MPI_PROBE, RANK_PROBE, TORCH_PROBE, CommandResult
 
 
 @pytest.fixture
@@ -95,20 +95,6 @@ def test_without_mpi_one_rank_is_left(answers: Any) -> None:
     only = found("mpi")
     assert list(only) == ["mpi"]
     assert only["mpi"].status == "warn"
-
-
-@pytest.mark.parametrize(
-    ("answer", "status", "words"),
-    [
-        ([], "ok", "gcc-99 compiles the loops of SHADE and of the exchanges"),
-        ([["the cause", "the remedy"]], "warn", "the cause"),
-        (no("No module named 'torch'"), "warn", "No module named 'torch'"),
-    ],
-)
-def test_a_compiler_is_tried(answer: Any, status: str, words: str, answers: Any, monkeypatch: Any) -> None:
-    monkeypatch.setenv("CC", "gcc-99")
-    answers({COMPILER_PROBE: answer})
-    assert (found("compiler")["compiler"].status, found("compiler")["compiler"].finding) == (status, words)
 
 
 def test_devices_are_named(answers: Any, monkeypatch: Any) -> None:

@@ -71,8 +71,8 @@ def test_the_error_is_shorter_than_the_block(name, shape):
         "heavy": (values / scales) ** 5 * scales,
         "single": scales * (torch.arange(CODEC_BLOCK) == 7),
     }[shape]
-    error = values.clone()
-    rows = CODECS[name].encode_with_feedback_(error)
+    error, rows = values.clone(), torch.empty(len(values), CODECS[name].block_bytes, dtype=torch.uint8)
+    CODECS[name].encode_with_feedback_(error, rows)
     assert torch.equal(error, values - CODECS[name].decode(rows))
     assert (error.double().norm(dim=1) < values.double().norm(dim=1)).all()
 

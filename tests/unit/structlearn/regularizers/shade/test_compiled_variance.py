@@ -24,17 +24,17 @@ def test_compiled_as_on_a_gpu_it_is_the_same(caplog):
         means = [drawn(seed, 1, shape[1], 1) for seed in (2, 3)]
         vectors = [drawn(seed, shape[1]) for seed in (2, 3)]
         for function, arguments in (
-            (variance._torch_moments, (y, *vectors)),
+            (variance._moments, (y, *vectors)),
             (variance._add_gradient, (y, *means, torch.tensor(0.3), given_, torch.empty_like(y))),
             (variance._add_gradient, (y, *means, torch.tensor(0.3), None, torch.empty_like(y))),
-            (variance._torch_moments, (y.half(), *vectors)),
+            (variance._moments, (y.half(), *vectors)),
         ):
             expected = copy.deepcopy(function(*arguments))
             torch.testing.assert_close(variance._compile_or_eager(function)(*arguments), expected)
         expected = variance._add_gradient(y, *means, torch.tensor(0.3), given_, torch.empty_like(y))
         variance._compile_or_eager(variance._add_gradient)(y, *means, torch.tensor(0.3), given_, given_)
         torch.testing.assert_close(given_, expected)  # in its place
-        tensors = [*vectors, *variance._compile_or_eager(variance._torch_moments)(y, *vectors)]
+        tensors = [*vectors, *variance._compile_or_eager(variance._moments)(y, *vectors)]
         assert len({tensor.untyped_storage().data_ptr() for tensor in tensors}) == 8  # as a custom operator must
     assert "cannot compile" not in caplog.text  # nothing was left to the plain functions
 
@@ -54,9 +54,7 @@ def test_where_torch_cannot_compile_it_says_so_and_goes_on(monkeypatch, caplog):
         raise RuntimeError("no such thing as triton")
 
     monkeypatch.setattr(torch, "compile", lambda *_, **__: fails)
-    call = variance._compile_or_eager.__wrapped__(variance._five_sums)
+    call = variance._compile_or_eager.__wrapped__(variance._p0)
     for _ in range(2):
-        assert torch.equal(
-            call(drawn(0, 2, 3, 4), torch.float32), variance._five_sums(drawn(0, 2, 3, 4), torch.float32)
-        )
+        assert torch.equal(call(drawn(0, 2, 3, 4)), variance._p0(drawn(0, 2, 3, 4)))
     assert caplog.text.count("no such thing as triton") == 1

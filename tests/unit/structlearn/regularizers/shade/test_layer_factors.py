@@ -4,7 +4,6 @@ import copy
 
 import pytest
 import torch
-from devices import ON_CUDA
 from torch import nn
 
 import structlearn
@@ -13,7 +12,6 @@ from structlearn import models
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.loading import validate_config
 from structlearn.regularizers import Shade
-from structlearn.regularizers.shade import fused_kernels
 from structlearn.structure import Plan, Structure
 
 X = torch.randn(9, 5, generator=torch.Generator().manual_seed(0))
@@ -49,12 +47,10 @@ def by_hand(net, factors, means=None):
     "rectifier", [nn.ReLU(), nn.ReLU(inplace=True), torch.relu], ids=["module", "in place", "function"]
 )
 @pytest.mark.parametrize("factors", [{"first": 0.5, "second": 3}, {"second": 2}, {"first": 0, "second": 1, "head": 4}])
-def test_the_term_and_its_gradient_are_those_of_the_source(factors, rectifier, dtype, monkeypatch):
+def test_the_term_and_its_gradient_are_those_of_the_source(factors, rectifier, dtype):
     net, plain = Net(copy.deepcopy(rectifier)).to(dtype), Net(torch.relu)
     shade = Shade(net, X.to(dtype), strength=1.0, factors=factors, logits="head" in factors)
     shade.strength = 0.1
-    fused, kernel = [], fused_kernels.fused_gradient
-    monkeypatch.setattr(fused_kernels, "fused_gradient", lambda *given: fused.append(kernel(*given)) or fused[-1])
     found = net(X.to(dtype)).square().mean() + shade.loss()
     expected = plain(X).square().mean() + 0.1 * by_hand(plain, factors)
     found.backward()
@@ -62,8 +58,6 @@ def test_the_term_and_its_gradient_are_those_of_the_source(factors, rectifier, d
     torch.testing.assert_close(found.float(), expected)
     for ours, theirs in zip(net.parameters(), plain.parameters(), strict=True):
         torch.testing.assert_close(ours.grad.float(), theirs.grad)
-    in_c = not ON_CUDA and dtype == torch.float32 and fused_kernels.compile_library(fused_kernels.SOURCE) is not None
-    assert fused == [in_c] * sum(factor > 0 for factor in factors.values())
 
 
 def test_factors_of_one_give_the_bits_of_a_single_strength():
