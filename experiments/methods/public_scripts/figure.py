@@ -1,4 +1,4 @@
-"""The tables and the figure of this experiment, from what ``run.py`` and ``trials.py`` wrote.
+"""The tables and the figure of this experiment, from what ``run.py`` wrote.
 
 python experiments/methods/public_scripts/figure.py
 """
@@ -80,15 +80,6 @@ def messages_table(runs: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame([(*key, count) for key, count in counts.items()], columns=["script", "message", "times"])
 
 
-def trial_tables(trials: dict[str, Any]) -> dict[str, pd.DataFrame]:
-    """Return a row for each trial, and one for each of its distinct messages."""
-    rows = [{"script": name, "side": side, **row} for name, sides in trials.items() for side, row in sides.items()]
-    table = pd.DataFrame(rows)
-    messages = table[["script", "side"]].join(table["messages"].map(without_repeats).explode())
-    messages = messages.dropna().drop_duplicates()
-    return {"trials": table.drop(columns=["commit", "messages"]), "trial_messages": messages}
-
-
 def samples_figure(folder: Path) -> Figure:
     """Show the images of each saved generator."""
     files = [file for side in SIDES for file in sorted(folder.glob(f"{side}-*.png"))]
@@ -107,7 +98,6 @@ def main() -> None:
     runs = pd.read_csv(results / "runs.csv")
     settings = yaml.safe_load((HERE / "small.yaml").read_text(encoding="utf-8"))
     tables = {"scores": scores_table(runs, settings), "checks": checks_table(runs), "messages": messages_table(runs)}
-    tables |= trial_tables(json.loads((results / "trials.json").read_text(encoding="utf-8")))
     publish_results(tables, {"dcgan": samples_figure(results / "samples")}, out)
 
 

@@ -1,7 +1,6 @@
 """Write small data sets in the formats that the public scripts read."""
 
 import gzip
-import json
 import pickle
 import shutil
 import tarfile
@@ -108,35 +107,3 @@ def write_encoder(out: Path) -> None:
 
     AutoModel.from_pretrained(MINILM, num_hidden_layers=2).save_pretrained(out)
     AutoTokenizer.from_pretrained(MINILM).save_pretrained(out)
-
-
-def write_for_trials(data: Path, out: Path) -> None:
-    """Fill the folder `out` for trials.yaml, unless it exists."""
-    if out.exists():
-        return
-    partial = out.with_suffix(".partial")
-    shutil.rmtree(partial, ignore_errors=True)
-    for split, source, count in (("train", "train", 16), ("validation", "test", 4)):
-        for folder in (data / "cifar10" / source).iterdir():
-            target = partial / "images" / split / folder.name
-            target.mkdir(parents=True)
-            for file in sorted(folder.iterdir())[:count]:
-                shutil.copy(file, target)
-    pairs = partial / "pairs"
-    pairs.mkdir()
-    write_pairs(data, pairs)
-    for file in pairs.iterdir():
-        table = pd.read_csv(file, header=0, names=["sentence1", "sentence2", "score"], dtype={"score": float})
-        table[:48].to_csv(file, index=False)
-    shutil.copy(pairs / "validation.csv", pairs / "test.csv")
-    write_encoder(partial / "encoder")
-    unet = {
-        "sample_size": 8,
-        "layers_per_block": 1,
-        "block_out_channels": [16, 32],
-        "norm_num_groups": 4,
-        "down_block_types": ["DownBlock2D", "AttnDownBlock2D"],
-        "up_block_types": ["AttnUpBlock2D", "UpBlock2D"],
-    }
-    (partial / "unet.json").write_text(json.dumps(unet))
-    partial.rename(out)
