@@ -16,6 +16,7 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis.logged_values import add_logged_values
+from structlearn.analysis.mixed_releases import separate_releases
 from structlearn.analysis.records.config_columns import config_columns
 from structlearn.analysis.records.cost_estimates import ESTIMATE_DTYPES, ESTIMATES, estimate_costs
 from structlearn.analysis.records.discovery import (
@@ -139,6 +140,8 @@ class Records:
             a key. If runs start from the models of other variants, `first_training_seconds` is what those models took,
             and likewise for the other costs, `bytes_sent`, `steps` and `epochs`: 0 for other runs, NaN without the
             record. `first_training_estimates` has a line for each of these that is an estimate.
+            If a correction of structlearn lies between the runs of a setting, `config.structlearn` makes them several
+            settings: it is `earlier`, `current`, or `both` for a run that has resumed after the upgrade.
             The run of a script has the last value of each name that it has logged, and in `logged` their directions.
             These may be of different epochs. The report shows those of the epoch that `monitor_answer` selects, which
             `structlearn.analysis.script_scores.select_best_scores(records)` puts into these columns.
@@ -410,9 +413,10 @@ def _build_records(root: Path, found: dict[str, RunRecord], problems: list[Recor
     trials = [name for name, run in found.items() if run.attributes[STAGE] == TUNING]
     of_trials = tables[EVALUATIONS][tables[EVALUATIONS]["run"].isin(trials)]
     outcomes = with_recorded_scores(outcomes, tables["epochs"], of_trials)
+    runs = pd.concat([outcomes.assign(**_optional_columns(list(found.values()))), settings], axis=1)
     return Records(
         name=_source_name(root),
-        runs=pd.concat([outcomes.assign(**_optional_columns(list(found.values()))), settings], axis=1),
+        runs=separate_releases(runs, list(found.values())),
         sources=pd.DataFrame([_source_row(root, name, run) for name, run in found.items()]),
         problems=problems,
         study=study,

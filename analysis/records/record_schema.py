@@ -78,6 +78,8 @@ DATA_FILES: Final = "data_files"
 """The same for its data."""
 SAMPLES_CHECKSUM: Final = "samples_checksum"
 """The attribute with `KIND:CHECKSUM` of all samples before the split."""
+LAST_CORRECTION: Final = "last_correction"
+"""The attribute with the set of defaults of the last correction that certainly changes a run; 0 in older records."""
 CODE_ATTRIBUTES: Final[dict[str, int | str]] = {"code_checksum": "", CODE_FILES: "", "git_commit": "", "git_dirty": 0}
 """They are also columns of `Records.runs`, if any record has them."""
 DEVICES: Final = "devices"
@@ -129,6 +131,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | float | str]] = {
     MONITOR_ANSWER: "",
     SCRIPT_SECONDS: math.nan,
     HAS_USER_ROOT: 0,
+    LAST_CORRECTION: 0,
     AXIS: "",
     FLOPS_POSITIONS: "",
     **CODE_ATTRIBUTES,

@@ -4,6 +4,8 @@ from typing import Final
 
 COPIES_KEY: Final = "keeps_copies_together"
 """Key in a dataset's metadata: its equal inputs are copies, and its split has kept them on one side."""
+ROW_NUMBERS_KEY: Final = "leaves_out_row_numbers"
+"""Key in a dataset's metadata: a named column of its table is no input, because it numbers the rows."""
 AUGMENTED_TEST_KEY: Final = "has_augmented_test"
 """Key in a dataset's metadata: the run has no test samples, because they would be augmented."""
 AUGMENTED_TEST_NOTE: Final = (

@@ -139,6 +139,8 @@ class Record:
         """What ``exchange.name: auto`` has chosen; empty if it has not."""
         self.devices: list[str] = []
         """Each kind of device on which a rank has trained."""
+        self.last_correction = 0
+        """The record's attribute of this name; 0 if the run has none."""
         self.shared_beginning: dict[str, Any] = {}
         """The shorter run whose first steps this one has taken over, and their costs; empty if there is none."""
 
@@ -193,6 +195,7 @@ class Record:
             **({"series": {"names": list(self.series)}} if self.series else {}),
             **({"exchange_choice": self.exchange_choice} if self.exchange_choice else {}),
             **({"devices": {"names": list(self.devices)}} if self.devices else {}),
+            **({"corrections": {"last": self.last_correction}} if self.last_correction else {}),
             **({"shared_beginning": self.shared_beginning} if self.shared_beginning else {}),
         }
 
@@ -215,6 +218,7 @@ class Record:
         self.selected_epoch = int(state["answer"]["epoch"])
         self.exchange_choice = dict(state.get("exchange_choice", {}))
         self.devices = list(state.get("devices", {}).get("names", ()))
+        self.last_correction = int(state.get("corrections", {}).get("last", 0))
         self.shared_beginning = dict(state.get("shared_beginning", {}))
 
     def contents(self, attributes: Mapping[str, Any]) -> RecordContents:
@@ -232,6 +236,8 @@ class Record:
             attributes = {**attributes, "exchange_choice": json.dumps(self.exchange_choice)}
         if self.devices:
             attributes = {**attributes, "devices": json.dumps(self.devices)}
+        if self.last_correction:
+            attributes = {**attributes, "last_correction": self.last_correction}
         if self.shared_beginning:
             attributes = {**attributes, "shared_beginning": json.dumps(self.shared_beginning)}
         return RecordContents(

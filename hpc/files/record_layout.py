@@ -133,8 +133,13 @@ ATTRIBUTES: Final = {
     ),
     "samples_checksum": Field(
         str,
-        "`KIND:CHECKSUM` of all samples before the split: of the files of images, or of the inputs that a data "
-        "function returns. Other records lack it.",
+        "`KIND:CHECKSUM` of all samples before the split: of the files of images, or of the inputs and targets that "
+        "a data function returns. Other records lack it.",
+    ),
+    "last_correction": Field(
+        int,
+        "The set of defaults that came with the last correction of structlearn that certainly changes the run; 1 if "
+        "none does. A record without it has had the corrections up to its `defaults_version`.",
     ),
     "git_commit": Field(str, "The commit of your project, as of the submission or the last start; empty without git."),
     "git_dirty": Field(int, "1 if the project had uncommitted changes, or code that git does not track; else 0."),

@@ -9,6 +9,7 @@ from typing import Final
 import torch
 
 from structlearn.hpc.accelerator.device_setup import describe_device
+from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.methods.penalty_terms import has_penalty, penalty_terms
 from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_length, summarize_metrics
 from structlearn.hpc.reporting.lagging_average import lagging_average_warning
@@ -22,6 +23,7 @@ from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.state.step_series import mean_by_name
 from structlearn.hpc.task.score import Score
+from structlearn.migrations.corrections import BegunRun, last_correction
 
 _MAX_SHOWN_METRICS: Final = 6
 
@@ -230,6 +232,12 @@ class Reporter:
         """Add the kinds of device of this attempt's ranks to the record. Collective."""
         kinds = self.components.comm.all_gather(describe_device(self.components.device), "gather the kinds of device")
         self.state.record.devices = list(dict.fromkeys([*self.state.record.devices, *kinds]))
+
+    def record_corrections(self) -> None:
+        """Note in the record of a run that has taken no step yet which corrections it has."""
+        if not self.state.progress.step:
+            run = BegunRun(config_to_dict(self.components.config), self.components.data, self.components.comm.size)
+            self.state.record.last_correction = last_correction(run)
 
     def count_size(self) -> dict[str, float]:
         """Return the model's `flops` and `parameters` for the epoch's row."""

@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from structlearn.migrations.corrections import BegunRun, find_corrections
+from structlearn.migrations.corrections import BegunRun, find_corrections, last_correction
 from structlearn.migrations.data_description import upgrade_description
 from structlearn.migrations.record_marks import read_marks
 
@@ -51,11 +51,14 @@ def upgrade_shared_state(shared: dict[str, Any], read_run: Callable[[], StoredRu
         "sources": {},
         "probe": None,
     }
+    begun, record = BegunRun(run.config, data, run.ranks), _upgrade_record(shared["record"], run)
+    if not shared["place"]["ended_by"] and last_correction(begun) > run.config["defaults_version"]:
+        record["corrections"] = {"last": last_correction(begun)}
     converted = {
         "answer": shared["answer"] or pruning.get("best"),  # the pruner held the best model until the run ended
         "data": data,
-        "record": _upgrade_record(shared["record"], run),
-        "corrections": find_corrections(BegunRun(run.config, data, run.ranks)),
+        "record": record,
+        "corrections": find_corrections(begun),
         "samples_may_differ": has_old_reader,
     }
     has_teacher = "Distillation" in shared.get("regularizers", {})

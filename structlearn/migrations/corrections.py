@@ -1,6 +1,7 @@
 """The corrections that a run meets when it resumes from the checkpoint of an earlier release.
 
-A correction applies to every run. A run that began without it says so once, and records it in /changes.
+A correction applies to every run. A run that began without it says so once, and records it in /changes. A record
+also has `last_correction`, by which tables keep the runs that have had one apart from those that have not.
 """
 
 from collections.abc import Callable, Mapping
@@ -28,11 +29,13 @@ class Correction(NamedTuple):
         first_set: the first set of defaults whose runs had it from their start.
         text: what has changed, as the rest of a sentence that begins with "structlearn".
         concerns: returns whether it may matter for a run.
+        is_certain: whether it then does, whatever the user's code is.
     """
 
     first_set: int
     text: str
     concerns: Callable[[BegunRun], bool]
+    is_certain: bool = False
 
 
 def _has_custom_data(run: BegunRun) -> bool:
@@ -109,6 +112,13 @@ def _has_cutmix(run: BegunRun) -> bool:
     return _augments_with(run, "cutmix")
 
 
+def _uses_other_samples(run: BegunRun) -> bool:
+    """Only a new run can have these facts, since a begun one keeps its columns and its split."""
+    facts = {"keeps_copies_together", "leaves_out_read_overlap", "has_augmented_test", "leaves_out_row_numbers"}
+    follows_teacher = _has_teacher(run) and not run.config["model"].get("weights")
+    return not facts.isdisjoint(run.data) or (follows_teacher and run.data["split"]["seed"] != run.config["seed"])
+
+
 CORRECTIONS: Final = (
     Correction(
         6,
@@ -116,13 +126,19 @@ CORRECTIONS: Final = (
         "its earlier epochs look better than they are, so give answer: last",
         _has_custom_loss,
     ),
-    Correction(14, "now lets auto choose the same rates with and without compute.compile", _compiles_auto),
-    Correction(14, "now treats the batches of accumulate as one large batch", _joins_accumulated_batches),
-    Correction(15, "now caps Alrao's steps by the true fan-in of each layer", _caps_alrao),
-    Correction(15, "now adapts the scaled layers of a new model to its many outputs", _scales_for_many_outputs),
+    Correction(
+        14, "now lets auto choose the same rates with and without compute.compile", _compiles_auto, is_certain=True
+    ),
+    Correction(
+        14, "now treats the batches of accumulate as one large batch", _joins_accumulated_batches, is_certain=True
+    ),
+    Correction(15, "now caps Alrao's steps by the true fan-in of each layer", _caps_alrao, is_certain=True),
+    Correction(
+        15, "now adapts the scaled layers of a new model to its many outputs", _scales_for_many_outputs, is_certain=True
+    ),
     Correction(15, "now synchronizes any SyncBatchNorm of the model under sync", _may_synchronize_batch_norm),
     Correction(15, "now lets a teacher with variational predict as it was scored", _has_teacher),
-    Correction(15, "now draws the boxes of CutMix as published", _has_cutmix),
+    Correction(15, "now draws the boxes of CutMix as published", _has_cutmix, is_certain=True),
     Correction(15, "now seeds any generators that the data set owns, for each sample", _has_custom_data),
     Correction(16, "now seeds every draw from torch in data code, and calls any set_epoch", _has_data_code),
     Correction(
@@ -135,7 +151,8 @@ CORRECTIONS: Final = (
     ),
     Correction(16, "now lets any buffers that training changes follow rank 0", _may_share_buffers),
     Correction(16, "now gives regularizers the right gradients under any activation checkpointing", _may_recompute),
-    Correction(16, "now has one rule for the rates of auto, and repeats their warm-up if they rise", _has_auto),
+    Correction(16, "now has one rule for the rates of auto, which may change some of them", _has_auto, is_certain=True),
+    Correction(16, "now keeps what betrays the held-out samples out of training", _uses_other_samples, is_certain=True),
 )
 
 
@@ -143,3 +160,8 @@ def find_corrections(run: BegunRun) -> list[str]:
     """Return the texts of the corrections that a run has trained without, and that may matter for it."""
     later = (each for each in CORRECTIONS if each.first_set > run.config["defaults_version"])
     return [each.text for each in later if each.concerns(run)]
+
+
+def last_correction(run: BegunRun) -> int:
+    """Return the `first_set` of the last correction that certainly changes a run; 1 if none does."""
+    return max((each.first_set for each in CORRECTIONS if each.is_certain and each.concerns(run)), default=1)

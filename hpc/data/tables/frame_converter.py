@@ -72,12 +72,13 @@ class FrameConverter:
 
     Attributes:
         notes: what was guessed or skipped, for the user.
+        has_row_numbers: whether a named column was left out because it numbers the rows.
     """
 
     def __init__(self, path: str, frame: Frame, roles: ColumnRoles, options: TableOptions, *, numeric: bool) -> None:
         """Keep the rows that have targets, which are `numeric` or classes. `path` names the frame in errors."""
         self._path, self._frame, self._roles, self._options = path, frame, roles, options
-        self.notes = list(frame.notes)
+        self.notes, self.has_row_numbers = list(frame.notes), False
         self._types = {number: each.kind for number, each in frame.cells.dtypes.items()}
         self._cells = self._read_cells()
         self._cells_of_all_rows = self._cells
@@ -150,6 +151,7 @@ class FrameConverter:
             elif column != "empty" or not name.startswith(UNNAMED):
                 left.setdefault(column, []).append(name)
         for number in self._find_row_numbers(found):
+            self.has_row_numbers = True
             left.setdefault(f"{_NUMBERS_ROWS}; data.columns.keep makes it an input", []).append(found.pop(number).name)
         self.notes += [f"left out {format_names(names)} ({reason})" for reason, names in left.items()]
         return found

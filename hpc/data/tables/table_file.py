@@ -48,6 +48,7 @@ class Table:
         inputs: float32 (N, C) with NaN for missing cells; or with more axes, in which case uint8 is kept.
         targets: float64 (N, D) and finite as float32 if numeric targets were requested; otherwise the classes.
         notes: what was guessed or skipped, for the user.
+        has_row_numbers: whether a named column was left out because it numbers the rows.
     """
 
     path: Path
@@ -55,6 +56,7 @@ class Table:
     inputs: npt.NDArray[Any]
     targets: npt.NDArray[np.float64] | TextColumn
     notes: tuple[str, ...] = ()
+    has_row_numbers: bool = False
 
     @property
     def columns(self) -> tuple[Column, ...]:
@@ -229,7 +231,7 @@ def table_from_frame(
         )
     wanted = targets or known.targets if known else ()
     layout = TableSchema(columns, frame.names, wanted or [frame.names[i] for i in outs], frame.decimal, frame.units)
-    return Table(Path(path), layout, inputs, target_values, tuple(converter.notes))
+    return Table(Path(path), layout, inputs, target_values, tuple(converter.notes), converter.has_row_numbers)
 
 
 def _column_roles(

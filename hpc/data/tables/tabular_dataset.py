@@ -19,6 +19,7 @@ from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.split_facts import ROW_NUMBERS_KEY
 from structlearn.hpc.data.tables.cells import fold_spelling, is_missing, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
@@ -85,7 +86,8 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     path = main.path if first == "all" else main.path.parent
     finish = partial(_encode_parts, path, main.layout, labels, notes, learn=not inherited)
     valid, test, chosen = parts.get("valid"), parts.get("test"), _detected_options(main)
-    details = {"default_decimal": options.default_decimal} if options.default_decimal else {}
+    details: dict[str, Any] = {"default_decimal": options.default_decimal} if options.default_decimal else {}
+    details |= {ROW_NUMBERS_KEY: True} if main.has_row_numbers else {}
     return RawDataset(parts[first], valid, test, labels, config.task, (), details, finish=finish, chosen=chosen)
 
 
