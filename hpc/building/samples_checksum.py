@@ -2,34 +2,52 @@
 
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 import numpy as np
+import torch
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet
-from structlearn.hpc.data.sample_hashing import Keys
-from structlearn.hpc.data.sample_history import SampleHistory
+from structlearn.hpc.data.dataset import TensorSamples
+from structlearn.hpc.data.reading.lazy_rows import row_blocks
+from structlearn.hpc.data.sample_hashing import Keys, hash_rows
+from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
 from structlearn.hpc.images.content_hash import keys_checksum
 from structlearn.hpc.methods.pretrained.data_inheritance import load_history
 from structlearn.hpc.runtime.errors import RunError
 
+_READ_TARGETS: Final = 256
+"""So many samples are read for their targets if a Dataset is too large to be read at every start."""
+
 
 def samples_checksum(config: Config, dataset: DataSet) -> str:
-    """Return the attribute `samples_checksum` from the hashes that the run has anyway; nothing without them."""
+    """Return the attribute `samples_checksum`; nothing if the run has no hashes of its inputs."""
     if not isinstance(config.data, CustomData):
         return f"files:{dataset.content}" if dataset.content else ""
     with suppress(RunError):  # a resumed run can do without a damaged file
         if history := load_history(Path(config.run_dir)):
-            return f"inputs:{keys_checksum(history.keys[: history.count] + _known_classes(dataset, history))}"
+            return f"inputs:{keys_checksum(history.keys[: history.count] + _hash_targets(dataset, history.count))}"
     return ""
 
 
-def _known_classes(dataset: DataSet, history: SampleHistory) -> Keys:
-    """Return the class of each sample that the run uses, in the order before the split; otherwise 0."""
-    classes = np.zeros(history.count, np.uint64)
-    if dataset.task == "classification" and dataset.split is not None:
-        for part, index in zip(dataset.parts().values(), dataset.split.indices, strict=True):
-            if part.strata is not None:
-                classes[np.asarray(index, np.int64)] = part.strata.astype(np.uint64)
-    return classes
+def _hash_targets(dataset: DataSet, count: int) -> Keys:
+    """Return a hash of the target of each sample that the run uses, in the order before the split; otherwise 0."""
+    keys = np.zeros(count, np.uint64)
+    if dataset.split is None or dataset.train.is_stream:
+        return keys
+    for part, positions in zip(dataset.parts().values(), dataset.split.indices, strict=True):
+        index = np.asarray(positions, np.int64)
+        if not len(part):
+            continue
+        if dataset.task == "classification" and part.strata is not None:
+            keys[index] = part.strata.astype(np.uint64)
+        elif isinstance(part, TensorSamples):
+            keys[index] = np.concatenate(list(map(hash_rows, row_blocks(part.targets))))
+        elif isinstance(part, TreeSamples):
+            # These samples are the same for every seed, whichever part they are in.
+            chosen = evenly_spaced(count, count if part.index_keys() is None else _READ_TARGETS)
+            if len(own := np.flatnonzero(np.isin(index, chosen))):
+                keys[index[own]] = part.select(torch.from_numpy(own)).hash_targets()
+    return keys

@@ -57,7 +57,7 @@ from structlearn.hpc.data.plain_notes import byte_notes
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedData, PriorTraining
 from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.sample_identity import with_checksums
-from structlearn.hpc.data.split_overlap import mark_copies, mark_overlap
+from structlearn.hpc.data.split_overlap import mark_shared_samples
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
 from structlearn.hpc.data.text_overlap import check_text_overlap
 from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset, unknown_history_warning
@@ -144,7 +144,7 @@ def _split(
         assert isinstance(config, CustomData)
         return split_stream(source, config, seed, prior, limits)
     if config.facts.excludes_overlap:
-        source = mark_copies(mark_overlap(source, config, prior), config, prior)
+        source = mark_shared_samples(source, config, prior)
     elif config.facts.inputs == "tokens" and not prior.resumed:
         source = check_text_overlap(source, config)
     if isinstance(config, CustomData):

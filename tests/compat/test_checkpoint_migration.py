@@ -171,7 +171,7 @@ def test_a_new_run_with_earlier_defaults_has_nothing_to_correct():
 def test_a_run_that_has_trained_on_its_test_samples_keeps_its_scores_and_continues_without_them(monkeypatch):
     keys = {"data": {"name": "stored_data:overlapping", "batch_size": 10}, "defaults_version": 6}
     with earlier_release() as patch:
-        patch.setattr(dataset_builder, "mark_overlap", lambda source, *_: source)
+        patch.setattr(dataset_builder, "mark_shared_samples", lambda source, *_: source)
         finished = train(**keys)
     assert finished["step"] == 10
     assert train(**keys)["test_loss"] == finished["test_loss"]

@@ -48,7 +48,11 @@ class DataSection:
     validation or test split, or if `model.weights` or a teacher has trained on the samples that would be scored.
     `refuse`: the run does not start. `allow`: it scores them, as for a check that a model can fit its training samples.
     A smaller overlap is left out in either case. A held-out text that is mostly in the training text is refused, too.
-    Of other data, `evaluate` leaves out the samples that were trained on; with `allow` it scores all."""
+    Of other data, `evaluate` leaves out the samples that were trained on; with `allow` it scores all.
+
+    A `Dataset` above 20,000 samples or 2^26 values is searched for copies only if 4,096 random samples of each split,
+    or 256 MiB of them, have some. So rare copies stay unknown there, as do all copies in one that augments or has over
+    a million samples."""
     partition: Annotated[PartitionConfig | None, IfNull(reason="each epoch deals all samples to the ranks")] = None
     """Give each rank a fixed share of the training samples; null: each epoch deals one shuffle of all samples to the
     ranks. Its `name` is `dirichlet`, `random` or `package.module:function`.

@@ -108,27 +108,30 @@ class PairSamples(TreeSamples):
                 digest = zlib.crc32(loss_targets(values).contiguous().view(-1).view(torch.uint8).numpy().data, digest)
         return f"{len(self.dataset)} {digest:08x}"
 
-    def _hash_samples(self) -> Keys:
-        """Return a hash of each sample's input or, if the dataset is large, of its index."""
+    def index_keys(self) -> Keys | None:
+        """Return a hash of each sample's index if the dataset is too large to be read at every start; else None."""
+        base, index = self.dataset, self.indices
+        while isinstance(base, Subset):
+            index = np.asarray(base.indices)[index]
+            base = base.dataset
+        first = self._read_as_given(lambda: replace(self, dataset=base, convert=None).read_pair(0)[0])
+        if len(base) > MAX_HASHED_SAMPLES or len(base) * first.numel() > MAX_HASHED_VALUES:
+            return splitmix64(index.astype(np.uint64) + hash_rows(first))
+        return None
 
-        def read_keys() -> Keys:
-            base, index = self.dataset, self.indices
-            while isinstance(base, Subset):
-                index = np.asarray(base.indices)[index]
-                base = base.dataset
-            first = replace(self, dataset=base, convert=None).read_pair(0)[0]
-            if len(base) > MAX_HASHED_SAMPLES or len(base) * first.numel() > MAX_HASHED_VALUES:
-                return splitmix64(index.astype(np.uint64) + hash_rows(first))
-            chunks = np.array_split(self.indices, -(-len(self) // 256))
-            inputs = ([self.read_pair(number)[0] for number in chunk.tolist()] for chunk in chunks)
-            return np.concatenate(list(map(_hash_inputs, inputs)))
+    def hash_inputs(self) -> Keys:
+        """Read all samples, and return a hash of the input of each."""
+        chunks = np.array_split(self.indices, -(-len(self) // 256))
+        inputs = ([self.read_pair(number)[0] for number in chunk.tolist()] for chunk in chunks)
+        return self._read_as_given(lambda: np.concatenate(list(map(_hash_inputs, inputs))))
 
-        def read_as_given() -> Keys:
+    def _read_as_given[T](self, read: Callable[[], T]) -> T:
+        def before_any_epoch() -> T:
             with self.at_epoch(None):
-                return read_keys()
+                return read()
 
         with seeded_global_rngs(0):
-            return self.reader.call(read_as_given)
+            return self.reader.call(before_any_epoch)
 
     def read_examples(self, count: int) -> tuple[Tensor, Tensor]:
         """Read up to `count` evenly spaced samples, as in evaluation."""

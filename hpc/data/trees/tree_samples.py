@@ -209,29 +209,39 @@ class TreeSamples(LazySamples):
             yield selection | checksums
 
     def sample_keys(self) -> Keys:
-        """Return a hash of each sample's inputs, or of its index if they vary by a generator of their own."""
+        """Return a hash of each sample's inputs; of its index if they are many, or vary by a generator of their own."""
         if not self.in_memory:
             first, again = islice(self.checksum_readings(), 2)
             if first != again:
                 base, index = _unwrap_subsets(self.dataset, self.indices)
                 origin = type(base).__name__, len(base), self.classes if base is self.dataset else None
                 return splitmix64(index.astype(np.uint64) + np.uint64(hash_tree(origin)))
-        return self._hash_samples()
+        keys = self.index_keys()
+        return self.hash_inputs() if keys is None else keys
 
-    def _hash_samples(self) -> Keys:
-        """Return a hash of each sample's inputs or, if the dataset is large and not in memory, of its index."""
+    def index_keys(self) -> Keys | None:
+        """Return a hash of each sample's index if the dataset is too large to be read at every start; else None."""
+        if self.in_memory:
+            return None
+        base, index = _unwrap_subsets(self.dataset, self.indices)
+        whole = self.of(base, self.part, self.batcher)
+        first = split_sample(self.reader.call(lambda: whole.read_samples(np.zeros(1, np.int64)))[0])[0]
+        if len(base) > MAX_HASHED_SAMPLES or len(base) * count_bytes(first) > MAX_HASHED_BYTES:
+            return splitmix64(index.astype(np.uint64) + np.uint64(hash_tree(first)))
+        return None
 
-        def read_keys() -> Keys:
-            if not self.in_memory:
-                base, index = _unwrap_subsets(self.dataset, self.indices)
-                first = split_sample(self.of(base, self.part, self.batcher).read_samples(np.zeros(1, np.int64))[0])[0]
-                if len(base) > MAX_HASHED_SAMPLES or len(base) * count_bytes(first) > MAX_HASHED_BYTES:
-                    return splitmix64(index.astype(np.uint64) + np.uint64(hash_tree(first)))
-            chunks = np.split(np.arange(len(self)), range(_CHUNK, len(self), _CHUNK))
-            samples = (each for chunk in chunks for each in self.read_samples(chunk))
-            return np.array([hash_tree(split_sample(each)[0]) for each in samples], np.uint64)
+    def hash_inputs(self) -> Keys:
+        """Read all samples, and return a hash of the inputs of each."""
+        return self._hash_entries(0)
 
-        return self.batcher.reader.call(read_keys)
+    def hash_targets(self) -> Keys:
+        """Read all samples, and return a hash of the target of each, whatever the run's seed is."""
+        return replace(self, batcher=replace(self.batcher, seed=0))._hash_entries(1)  # noqa: SLF001
+
+    def _hash_entries(self, entry: int) -> Keys:
+        chunks = np.split(np.arange(len(self)), range(_CHUNK, len(self), _CHUNK))
+        samples = (each for chunk in chunks for each in self.read_samples(chunk))
+        return self.reader.call(lambda: np.array([hash_tree(split_sample(each)[entry]) for each in samples], np.uint64))
 
     def start_batch(self, index: Indices, epoch: int | None, threads: ReaderThreads, to: BatchFormat) -> PendingBatch:
         """Start reading a batch."""

@@ -4,11 +4,11 @@ import cv2
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import TensorDataset
+from torch.utils.data import Subset, TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData, TokenFiles
 from structlearn.hpc.config.sections.data_images import CustomImages
-from structlearn.hpc.data import PriorTraining, load_dataset, text_overlap
+from structlearn.hpc.data import PriorTraining, load_dataset, split_overlap, text_overlap
 from structlearn.hpc.data.published import token_ids
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -76,6 +76,63 @@ def test_training_leaves_out_the_samples_of_a_given_test_split(load, train, test
     assert len(dataset.train) == left
     assert len(load(parts, PriorTraining(resumed=True, recorded=dataset.metadata()), validation=0.0).train) == left
     assert len(load(parts, BEGUN, validation=0.0).train) == len(train)
+
+
+class Large:
+    """More samples than a run reads at every start. Those with the same `sources` are copies."""
+
+    def __init__(self, sources, form=tuple):
+        self.sources, self.form, self.targets, self.reads = sources, form, sources % 2, 0
+
+    def __len__(self):
+        return len(self.sources)
+
+    def __getitem__(self, number):
+        self.reads += 1
+        inputs, label = torch.tensor([1.0, 0.37]) * float(self.sources[number]) ** 0.5, int(self.targets[number])
+        return (inputs, label) if self.form is tuple else {"x": inputs, "labels": label}
+
+
+@pytest.fixture
+def low_limits(monkeypatch):
+    for module in ("tree_samples", "pair_samples"):
+        monkeypatch.setattr(f"structlearn.hpc.data.trees.{module}.MAX_HASHED_SAMPLES", 300)
+    monkeypatch.setattr(split_overlap, "PROBED_SAMPLES", 200)
+
+
+def sources_of(dataset):
+    return [set(part.dataset.sources[part.indices].tolist()) for part in dataset.parts().values()]
+
+
+@pytest.mark.usefixtures("low_limits")
+@pytest.mark.parametrize("form", [tuple, dict])
+def test_copies_in_a_large_dataset_stay_in_one_part(load, form):
+    samples = Large(np.repeat(np.arange(500), 2), form)
+    dataset = load(samples)
+    assert sum(map(len, sources_of(dataset))) == 500
+    assert indices(load(samples, PriorTraining(resumed=True, recorded=dataset.metadata()))) == indices(dataset)
+    assert sum(map(len, sources_of(load(samples, BEGUN)))) > 500
+
+
+@pytest.mark.usefixtures("low_limits")
+@pytest.mark.parametrize("form", [tuple, dict])
+def test_a_large_dataset_does_not_train_on_a_given_test_split(load, form):
+    parts = {"train": Large(np.arange(1000), form), "test": Large(np.arange(900, 1100), form)}
+    dataset = load(parts, validation=0.0)
+    assert sources_of(dataset)[0] == set(range(900))
+    assert len(load(parts, PriorTraining(resumed=True, recorded=dataset.metadata()), validation=0.0).train) == 900
+
+
+@pytest.mark.usefixtures("low_limits")
+def test_a_large_dataset_without_copies_is_only_probed(load):
+    load(samples := Large(np.arange(5000)))
+    assert samples.reads < 1000
+
+
+def test_subsets_of_one_dataset_do_not_share_copies(load):
+    whole = FORMS["Dataset"](np.concatenate([X, X[:30]]), np.concatenate([Y, Y[:30]]))
+    dataset = load({"train": Subset(whole, range(100)), "test": Subset(whole, range(100, 130))}, validation=0.0)
+    assert indices(dataset)[0] == list(range(30, 100))
 
 
 @pytest.mark.parametrize("is_large", [False, True])

@@ -44,6 +44,15 @@ def unseen():
 def relabelled():
     return np.random.default_rng(0).random((60, 2), "float32"), (np.arange(60) + int(os.environ["DATA_VERSION"])) % 2
 
+def measured(form):
+    import torch
+
+    inputs, targets = torch.arange(120.0).view(60, 2).cos(), torch.arange(60.0).view(60, 1).sin()
+    targets[17] += int(os.environ["DATA_VERSION"])
+    if form == "arrays":
+        return inputs, targets
+    return torch.utils.data.Subset(list(zip(inputs, targets)), range(60))
+
 def drawn():
     return labelled(np.random.rand(60, 2))
 """
@@ -139,9 +148,13 @@ def test_an_edit_while_jobs_wait_is_averaged_only_once_it_is_declared_harmless(m
     assert averaged_seeds() == averaged_seeds("runs.h5") == [2]
 
 
-@pytest.mark.parametrize("function", ["unseen", "relabelled"])
-def test_samples_that_change_without_a_file_are_not_averaged(function, monkeypatch):
-    values = TRAINING | {"data": {"name": f"own_data:{function}"}}
+@pytest.mark.parametrize(
+    ("function", "options"),
+    [("unseen", {}), ("relabelled", {}), ("measured", {"form": "arrays"}), ("measured", {"form": "Dataset"})],
+    ids=["unseen", "relabelled", "arrays", "Dataset"],
+)
+def test_samples_that_change_without_a_file_are_not_averaged(function, options, monkeypatch):
+    values = TRAINING | {"data": {"name": f"own_data:{function}", **options}, "evaluation": {"samples": 5}}
     for version, seeds in (("0", 2), ("1", 3)):
         monkeypatch.setenv("DATA_VERSION", version)
         submit(values, seeds)

@@ -82,6 +82,7 @@ def test_tasks_and_types(load_custom: Loaded, one: Any, task: str, shape: Any, o
 
 def test_targets_that_are_known_are_not_read(load_custom: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("structlearn.hpc.data.trees.pair_samples.MAX_HASHED_SAMPLES", N)  # or they are read for copies
+    monkeypatch.setattr("structlearn.hpc.data.split_overlap.MAX_SEARCHED_SAMPLES", N)
     told = Samples(plain, targets=CLASSES.tolist(), classes=["cat", "dog", "bird"])
     made = load_custom({"train": told, "test": Subset(told, range(5, 30))})  # type: ignore[arg-type]
     assert made.labels == ("cat", "dog", "bird")
