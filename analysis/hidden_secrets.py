@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 import pandas as pd
 import yaml
@@ -13,9 +13,7 @@ from structlearn.analysis.load import Records
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import CUSTOM_METHODS, NOTES, WARNINGS
 from structlearn.analysis.records.sweep_files import Study, TunedCell
-from structlearn.arguments.secrets import hide_in_text, hide_in_values, hide_known_secrets, stand_in
-
-HIDDEN: Final = "hidden"
+from structlearn.arguments.secrets import HIDDEN, hide_in_text, hide_in_values, hide_known_secrets, stand_in
 
 
 def hide_secrets(records: Records) -> Records:

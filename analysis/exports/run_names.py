@@ -10,11 +10,10 @@ import yaml
 
 from structlearn.analysis.exports.history import display_name
 from structlearn.analysis.exports.tensorboard_files import folder_name
-from structlearn.analysis.hidden_secrets import HIDDEN
 from structlearn.analysis.records.discovery import parse_variant
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import PLAN_FILE, SWEEP_DIR, VARIANT_FILE
-from structlearn.arguments.secrets import hide_in_text, hide_in_values
+from structlearn.arguments.secrets import HIDDEN, hide_in_text, hide_in_values
 
 _MAX_LABEL_BYTES: Final = 200
 """A file's name has at most 255."""

@@ -48,7 +48,7 @@ class RecordContents(NamedTuple):
                     group.create_dataset(column, data=array, fletcher32=len(array) > 0)
 
     def _without_secrets(self) -> RecordContents:
-        hider = SecretHider()
+        hider = SecretHider(numbered=False)
         hider.learn_record(self.attributes, self.groups.get("changes", {}))
         if not hider.has_found:
             return self

@@ -13,6 +13,7 @@ token whose prefix shows its service. A file has a rule of its own, because only
 """
 
 import hashlib
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
@@ -23,6 +24,9 @@ Replace = Callable[[str], str]
 
 SECRET_FOLDERS: Final = ("secret", "secrets", "credentials")
 _MIN_SEARCHED_CHARS: Final = 8
+HIDDEN: Final = "hidden"
+"""What a record holds in place of any secret."""
+_HASH_KEY: Final = os.urandom(32)
 _STAND_IN: Final = re.compile(r"hidden(-\d+)?")
 
 _ANYWHERE: Final = r"secret|credential|password|passwd|passphrase|api[-_]?key"
@@ -150,14 +154,13 @@ def hide_known_secrets(text: str, stand_ins: Mapping[str, str]) -> str:
 
 
 def stand_in(secret: str) -> str:
-    """Return what a record holds in place of a secret: `hidden-` and five digits. A stand-in stays as it is.
+    """Return `hidden-` and five digits, which keep apart the runs that are loaded or collected together.
 
-    The digits keep settings apart that differ only there, in records that know nothing of each other. They are too few
-    to give a random token away, but they confirm the guess of a weak password.
+    The digits tell nothing about the secret, because their key ends with this process. A stand-in stays as it is.
     """
     if _STAND_IN.fullmatch(secret):
         return secret
-    digest = hashlib.blake2b(secret.encode(errors="replace"), digest_size=8).digest()
+    digest = hashlib.blake2b(secret.encode(errors="replace"), digest_size=8, key=_HASH_KEY).digest()
     return f"hidden-{int.from_bytes(digest) % 100_000:05}"
 
 
@@ -170,7 +173,7 @@ def has_secrets(settings: Any) -> bool:
 
 def without_secrets(settings: Any) -> Any:
     """Return nested settings as a record holds them."""
-    known = KnownSecrets()
+    known = KnownSecrets(numbered=False)
     known.learn_settings(settings)
     return known.hide(settings) if known.has_found else settings
 
@@ -178,12 +181,15 @@ def without_secrets(settings: Any) -> Any:
 class KnownSecrets:
     """Finds secrets by their names, and then hides them wherever they stand.
 
+    Args:
+        numbered: Whether each secret gets its :func:`stand_in`, and not `HIDDEN`.
+
     Attributes:
         has_found: Whether it has come upon a secret, other than a stand-in.
     """
 
-    def __init__(self) -> None:
-        self.has_found = False
+    def __init__(self, *, numbered: bool = True) -> None:
+        self.has_found, self._numbered = False, numbered
         self._stand_ins: dict[str, str] = {}
 
     def learn_settings(self, value: Any, key: str = "") -> None:
@@ -208,7 +214,7 @@ class KnownSecrets:
         return _map_texts(by_name, lambda text: hide_known_secrets(text, self._stand_ins))
 
     def _note(self, secret: str) -> str:
-        return self._stand_ins.setdefault(secret, stand_in(secret))
+        return self._stand_ins.setdefault(secret, stand_in(secret) if self._numbered else HIDDEN)
 
 
 @lru_cache(maxsize=10_000, typed=True)

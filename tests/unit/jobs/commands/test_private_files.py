@@ -2,7 +2,9 @@
 
 import json
 import os
+import runpy
 import stat
+import sys
 from pathlib import Path
 
 import h5py
@@ -89,7 +91,7 @@ def test_a_record_has_stand_ins_that_still_identify_its_run(tmp_path):
     assert TOKEN.encode() not in all_bytes(tmp_path / "record.h5")
     with h5py.File(tmp_path / "record.h5") as file:
         recorded = config_from_stored(yaml.safe_load(file.attrs["config"]))
-    assert recorded == config_with(tmp_path, hf_token=stand_in(TOKEN), header=f"Key {stand_in(TOKEN)}")
+    assert recorded == config_with(tmp_path, hf_token="hidden", header="Key hidden")
     assert not identity_differences(recorded, config)
     (line,) = identity_differences(*(config_with(tmp_path, hf_token=token) for token in (TOKEN, OTHER_TOKEN)))
     assert "made-up" not in line
@@ -127,6 +129,11 @@ def test_old_runs_are_collected_without_secrets_and_stay_as_they_are(tmp_path):
         tokens = frame.filter(like="hf_token").squeeze("columns").tolist()
         assert tokens == [stand_in(TOKEN), stand_in(TOKEN), stand_in(OTHER_TOKEN)]
     assert stand_in(TOKEN) != stand_in(OTHER_TOKEN)
+
+
+def test_another_process_cannot_confirm_a_guess_by_its_stand_in():
+    fresh = runpy.run_path(sys.modules[stand_in.__module__].__file__)["stand_in"]  # noqa: TID251
+    assert [fresh(word) for word in ("hunter2", "letmein")] != [stand_in(word) for word in ("hunter2", "letmein")]
 
 
 @pytest.mark.parametrize(
@@ -173,5 +180,6 @@ def test_an_export_holds_no_secret(tmp_path, monkeypatch):
     structlearn.train(run_dir="run", epochs=1, model={"name": "gated:net", "hf_token": TOKEN}, progress="none")
     export_run(Path("run"), "safetensors", Path("model.safetensors"))
     content = Path("model.safetensors").read_bytes()
-    assert stand_in(TOKEN).encode() in content
+    assert b"hidden" in content
+    assert b"hidden-" not in content
     assert TOKEN.encode() not in content
