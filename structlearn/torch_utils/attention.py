@@ -109,11 +109,17 @@ def resize_attention(model: nn.Module) -> None:
 
 @contextmanager
 def plain_attention_kernels() -> Iterator[None]:
-    """Compute attention by matrix products, whose axes can be followed and whose FLOPs can be counted."""
+    """Compute attention by matrix products, whose axes can be followed."""
+    with without_attention_fast_path(), sdpa_kernel(SDPBackend.MATH):
+        yield
+
+
+@contextmanager
+def without_attention_fast_path() -> Iterator[None]:
+    """Keep torch's attention and encoder layers from running as one operator, as they do in inference."""
     before = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)
     try:
-        with sdpa_kernel(SDPBackend.MATH):
-            yield
+        yield
     finally:
         torch.backends.mha.set_fastpath_enabled(before)

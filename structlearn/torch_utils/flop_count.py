@@ -1,5 +1,6 @@
 """Count the FLOPs of a forward pass with torch's counter."""
 
+import math
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -8,20 +9,22 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
 
-from structlearn.torch_utils.attention import plain_attention_kernels
+from structlearn.torch_utils.attention import without_attention_fast_path
 from structlearn.torch_utils.example_inputs import (
     Example,
     argument_tensors,
     call_with_arguments,
     example_arguments,
 )
+from structlearn.torch_utils.fused_attention import FusedAttention
+from structlearn.torch_utils.meta_branches import same_on_all_branches
 from structlearn.torch_utils.repeated_sample import CheckIndices, has_only_samples, repeat_first_sample
-from structlearn.torch_utils.restore_state import override_attribute, trial_pass
+from structlearn.torch_utils.restore_state import model_device, override_attribute, trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
 type FlopCounter = Callable[[nn.Module, Example], dict[str, float]]
@@ -30,13 +33,16 @@ _MAX_EXPERTS = 512
 
 
 class SkipWideProducts(TorchDispatchMode):
-    """Returns zeros for matrix products, which a count within this mode still sees.
+    """Returns zeros for matrix products and the CPU's attention, which a count within this mode still sees.
 
     Layers with few outputs are computed, because they may be routers, which decide what else runs.
     """
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         aten = torch.ops.aten
+        if func is aten._scaled_dot_product_flash_attention_for_cpu.default:  # noqa: SLF001 - torch's name
+            query = args[0]
+            return torch.zeros_like(query), torch.zeros(query.shape[:-1], device=query.device)
         is_linear = func in {aten.mm.default, aten.addmm.default}
         if func is aten.bmm.default or (is_linear and args[-1].shape[-1] > _MAX_EXPERTS):
             left, right = args[-2:]
@@ -58,6 +64,29 @@ class _InnerSizes(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
+class _CountedAttention(FusedAttention):
+    """Counts attention as its two matrix products, whichever kernel runs it. A kernel's own count includes padding.
+
+    Attributes:
+        correction: What must be added to the counter's total.
+        key_lengths: The numbers of positions that were attended to.
+    """
+
+    def __init__(self, counter: FlopCounterMode) -> None:
+        super().__init__()
+        self._counter, self.correction = counter, 0
+        self.key_lengths: set[int] = set()
+
+    def attend(self, query: Tensor, key: Tensor, value: Tensor, *args: Any, **options: Any) -> Tensor:
+        before = self._counter.get_total_flops()
+        output = super().attend(query, key, value, *args, **options)
+        if not query.is_nested:
+            flops = 2 * math.prod(output.shape[:-1]) * key.shape[-2] * (query.shape[-1] + value.shape[-1])
+            self.correction += flops - (self._counter.get_total_flops() - before)
+            self.key_lengths.add(key.shape[-2])
+        return output
+
+
 class _Pass(NamedTuple):
     """What a forward pass has shown."""
 
@@ -65,6 +94,8 @@ class _Pass(NamedTuple):
     """Those of each module, for all samples together."""
     output_lengths: list[int]
     """The length of each tensor that the model has returned, except scalars."""
+    key_lengths: set[int]
+    """The numbers of positions that its attention has summed over."""
 
 
 def count_flops(model: nn.Module, example: Example) -> int:
@@ -116,8 +147,8 @@ def _batch_dependent_flops(model: nn.Module, arguments: tuple[Any, ...], means: 
         two = count(2)
     with _InnerSizes() as sums_of_four:
         four = count(4)
-    if sums_of_two.sizes != sums_of_four.sizes:  # a product sums over the first axis, as attention does over time
-        return {}
+    if sums_of_two.sizes | two.key_lengths != sums_of_four.sizes | four.key_lengths:
+        return {}  # a product sums over the first axis, as attention does over time
     if one is None:
         three = count(3).flops
         one = Counter({name: 3 * two.flops[name] - 3 * three[name] + four.flops[name] for name in means})  # a parabola
@@ -149,13 +180,19 @@ def is_count_per_sample(model: nn.Module, example: Example, counter: FlopCounter
 
 
 def _count_pass(model: nn.Module, arguments: tuple[Any, ...]) -> _Pass:
+    count = partial(_count_branch, model, arguments)
+    return same_on_all_branches(count) if model_device(model).type == "meta" else count()
+
+
+def _count_branch(model: nn.Module, arguments: tuple[Any, ...]) -> _Pass:
     counter = FlopCounterMode(display=False)
+    attention = _CountedAttention(counter)
     own: Counter[str] = Counter()
     running, counted = [""], 0
 
     def add_to_running_module() -> None:
         nonlocal counted
-        total = counter.get_total_flops()
+        total = counter.get_total_flops() + attention.correction
         own[running[-1]] += total - counted
         counted = total
 
@@ -179,10 +216,11 @@ def _count_pass(model: nn.Module, arguments: tuple[Any, ...]) -> _Pass:
             if name:
                 stack.callback(module.register_forward_pre_hook(partial(enter, name), prepend=True).remove)
                 stack.callback(module.register_forward_hook(leave).remove)
-        with counter:
+        with counter, attention:
             outputs = call_with_arguments(model, arguments)
             add_to_running_module()
-    return _Pass(own, [len(leaf) for leaf in tree_leaves(outputs) if isinstance(leaf, torch.Tensor) and leaf.dim()])
+    lengths = [len(leaf) for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor) and leaf.dim()]
+    return _Pass(own, lengths, attention.key_lengths)
 
 
 def batch_size_of(arguments: tuple[Any, ...]) -> int:
@@ -192,10 +230,10 @@ def batch_size_of(arguments: tuple[Any, ...]) -> int:
 
 @contextmanager
 def _countable_kernels() -> Iterator[None]:
-    """Turn off the fused kernels for recurrent layers and attention, for which the counter has no formula."""
+    """Turn off the fused kernels of whole recurrent and attention layers, for which the counter has no formula."""
     with (
         override_attribute(torch.backends.mkldnn, "enabled", value=False),
         override_attribute(torch.backends.cudnn, "enabled", value=False),
-        plain_attention_kernels(),
+        without_attention_fast_path(),
     ):
         yield

@@ -11,6 +11,7 @@ from torch import nn
 import structlearn
 from structlearn import methods as m
 from structlearn.torch_utils.flop_count import count_flops, flops_by_module, is_count_per_sample
+from structlearn.torch_utils.fused_attention import FusedAttention
 from structlearn.torch_utils.repeated_sample import CheckIndices
 
 
@@ -25,6 +26,26 @@ from structlearn.torch_utils.repeated_sample import CheckIndices
 )
 def test_a_product_counts_twice_for_one_sample(layer, shape, products):
     assert count_flops(layer, torch.ones(3, *shape)) == 2 * products
+
+
+class Attends(nn.Module):
+    def forward(self, x):
+        return nn.functional.scaled_dot_product_attention(x, x[:, :2], x[:, :2, :, :3], enable_gqa=True, is_causal=True)
+
+
+def test_fused_attention_has_the_result_and_the_count_of_its_products():
+    x = torch.randn(2, 4, 9, 5)
+    assert count_flops(Attends(), x) == 2 * 4 * 9 * 9 * (5 + 3)
+    with FusedAttention():
+        fused = Attends()(x)
+    torch.testing.assert_close(fused, Attends()(x))
+
+
+def test_on_the_meta_device_a_condition_may_not_decide_the_count():
+    x = torch.ones(2, 5, device="meta")
+    assert count_flops(Layers(lambda net, x: net.a(x) if x.all() else net.a(-x)).to("meta"), x) == 70
+    with pytest.raises(ValueError, match="depends on values"):
+        count_flops(Layers(lambda net, x: net.a(x) if x.all() else x).to("meta"), x)
 
 
 class Layers(nn.Module):
