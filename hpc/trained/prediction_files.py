@@ -138,19 +138,19 @@ def _write_csv(predictions: PredictionBatches, file: BinaryIO) -> None:
     for batch in predictions.batches:
         if not names:
             names = list(_column_names(batch, predictions.outputs.tolist()))
-            file.write(_csv_lines([names]))
+            file.write(_csv_lines([map(_format_cell, names)]))
         arrays, step = (
             [values.reshape(len(values), -1) for values in batch.values()],
             1 + _MAX_CELLS_IN_MEMORY // len(names),
         )
         for top in range(0, len(arrays[0]), step):
-            rows = zip(*(values[top : top + step].tolist() for values in arrays), strict=True)
-            file.write(_csv_lines(map(chain.from_iterable, rows)))
+            columns = [_format_column(column) for values in arrays for column in values[top : top + step].T]
+            file.write(_csv_lines(zip(*columns, strict=True)))
 
 
 def _csv_lines(rows: Iterable[Iterable[Any]]) -> bytes:
     text = io.StringIO()
-    csv.writer(text, lineterminator="\n").writerows(map(_format_cell, row) for row in rows)
+    csv.writer(text, lineterminator="\n").writerows(rows)
     return text.getvalue().encode()
 
 
@@ -166,6 +166,16 @@ def _column_names(batch: Arrays, outputs: list[str]) -> Iterator[str]:
             raise ConfigError(
                 f"--out: {key} is {values.shape[1:]} for each sample, which no csv file has; give a file .npz"
             )
+
+
+def _format_column(column: npt.NDArray[Any]) -> Iterable[Any]:
+    """Return :func:`_format_cell` of each value, without a call of it for each."""
+    values = column.tolist()
+    if column.dtype.kind == "f":
+        return map("%.10g".__mod__, values)
+    if column.dtype.kind == "U":
+        return map({text: _format_cell(text) for text in set(values)}.__getitem__, values)
+    return values if column.dtype.kind in "iub" else map(_format_cell, values)
 
 
 def _format_cell(value: Any) -> Any:
