@@ -57,11 +57,11 @@ GOSSIP_NOTICE_S: Final = 0.01
 BACKWARD_FRACTION: Final = 0.6
 """Fraction of a GPU step that the backward pass takes."""
 CODEC_S: Final = {
-    "sync bf16": 2e-9, "sync powersgd": 5e-9, "persyn bf16": 4e-9, "persyn int8": 3.3e-9, "persyn sign": 2.7e-9,
+    "sync bf16": 1.2e-9, "sync powersgd": 3.2e-9, "persyn bf16": 5.5e-9, "persyn int8": 6.7e-9, "persyn sign": 7.4e-9,
 }  # fmt: skip
 """Seconds for each parameter that a CPU core computes in a compressed exchange, where a run has not measured them.
 
-These are the results of `measure_codecs` for a large MLP, on a Xeon of 2 GHz with a C compiler.
+These are the results of `measure_codecs` for a large MLP, in CPU time on an AMD EPYC.
 """
 GPU_CODEC_S: Final = {
     "sync bf16": 1e-11, "sync powersgd": 5e-11, "persyn bf16": 7e-11, "persyn int8": 7e-11, "persyn sign": 6e-11,

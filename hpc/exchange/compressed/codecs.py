@@ -4,6 +4,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Final, NamedTuple
 
 import torch
@@ -150,9 +151,12 @@ class Int4Codec(Codec):
 
     def unpack(self, rows: Tensor) -> Decoded:
         """Return the multiples and their step."""
-        tables = codec_tables(rows.device)
-        multiples = (rows[:, None, 1:].view(torch.int8) * tables.int4_shifts).bitwise_right_shift_(4).flatten(1)
-        steps = tables.int4.scales_of(rows[:, :1])
+        pairs = rows[:, 1:].view(torch.int8)
+        multiples = pairs.new_empty((len(rows), CODEC_BLOCK))
+        low, high = multiples.chunk(2, 1)
+        torch.bitwise_right_shift(pairs * 16, 4, out=low)
+        torch.bitwise_right_shift(pairs, 4, out=high)
+        steps = codec_tables(rows.device).int4.scales_of(rows[:, :1])
         if rows.is_cpu:  # there, each operator would convert the multiples anew
             return Decoded(multiples.float().mul_(steps))
         return Decoded(multiples, steps)
@@ -255,25 +259,18 @@ class CodecTables(NamedTuple):
     int4: ScaleTable
     int4_rounders: Tensor
     """A whole row, because a CPU vectorizes addcdiv only if at most one argument is constant along it."""
-    int4_shifts: Tensor
-    """The factors, (2, 1), that move the lower and the higher half of a byte to its top."""
 
 
-_TABLES: Final[dict[torch.device, CodecTables]] = {}  # torch.compile would trace through functools.cache
-
-
+@cache
 def codec_tables(device: torch.device) -> CodecTables:
     """Return the tables of a device. The first call copies them there."""
-    if device not in _TABLES:
-        signs = [-1 if byte >> bit & 1 else 1 for byte in range(256) for bit in range(8)]
-        _TABLES[device] = CodecTables(
-            sign=_sign_scales(device),
-            signs_of_bytes=_codec_table(signs, torch.int8, device).view(torch.int64),
-            int4=_int4_scales(device),
-            int4_rounders=_codec_table([_INT4_ROUNDER] * CODEC_BLOCK, torch.float32, device),
-            int4_shifts=_codec_table([16, 1], torch.int8, device)[:, None],
-        )
-    return _TABLES[device]
+    signs = [-1 if byte >> bit & 1 else 1 for byte in range(256) for bit in range(8)]
+    return CodecTables(
+        sign=_sign_scales(device),
+        signs_of_bytes=_codec_table(signs, torch.int8, device).view(torch.int64),
+        int4=_int4_scales(device),
+        int4_rounders=_codec_table([_INT4_ROUNDER] * CODEC_BLOCK, torch.float32, device),
+    )
 
 
 CODECS: Final = {codec.name: codec for codec in (Bfloat16Codec(), Int8Codec(), Int4Codec(), SignCodec())}
