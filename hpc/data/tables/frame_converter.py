@@ -20,7 +20,11 @@ from structlearn.hpc.runtime.errors import RunError
 UNLABELLED: Final = "without a target"
 """The end of the note about rows that `data.unlabelled: drop` skips."""
 _TOTAL: Final = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal):?", re.IGNORECASE)
-_ID: Final = re.compile(r"(?i:(.*[ _.-])?id|index|idx|row|no\.?|nr\.?)|.*[a-z](Id|ID)")
+_NUMBERED: Final = "row|record|entry|serial|sample|case|subject|patient|participant|customer|account|order|invoice"
+"""Any other number, such as `reynolds_number`, may be a quantity."""
+_ID: Final = re.compile(
+    rf"(?i:(.*[ _.-])?id|index|idx|row|(({_NUMBERED})[ _.-]?)?(no|nr)\.?|({_NUMBERED})[ _.-]?num(ber)?)|.*[a-z](Id|ID)"
+)
 _MIN_NUMBERED_ROWS: Final = 11
 _NUMBERS_ROWS: Final = "it numbers the rows"
 _FINITE: Final = "where a finite number is needed; fix it or remove the row"

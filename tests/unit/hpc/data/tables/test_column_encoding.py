@@ -202,6 +202,7 @@ def test_held_out_rows_add_no_category(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"n": range(21), "x": [0.5, 1.5, 4.0] * 7}, {}, ["x"]),
         ({"x": [0.5, 1.5, 4.0] * 7, "PatientId": range(900, 837, -3)}, {}, ["x"]),
         ({"x": [0.5, 1.5, 4.0] * 7, "shop_id": [1, 2, 3] * 7, "grid": range(5, 26)}, {}, ["x", "shop_id", "grid"]),
+        ({"patient_number": range(7, 70, 3), "reynolds_number": range(5, 26)}, {}, ["reynolds_number"]),
         ({"step": range(21)}, {}, ["step"]),
         ({"step": range(21), "x": [0.5, 1.5, 4.0] * 7}, {"columns": {"keep": ["step"]}}, ["step", "x"]),
         ({"n": range(21), "x": [0.5, 1.5, 4.0] * 7, "y": ["a", "", "b"] * 7}, {"unlabelled": "drop"}, ["x"]),
