@@ -59,10 +59,12 @@ def four_steps(compute_loss, optimizer):
 
 def prepared(name, x, y):
     options = {
+        "bn_lasso": {"strength": 1e-3},
         "budget": {"flops": 0.5, "until_step": 5},  # it cuts after the first and the fifth step
         "distill": {"teacher": network()},
         "gossip": {"rho": 0.5},
         "local_sgd": {"tau": 2},
+        "norm": {"strength": 1e-3},
         "swa": {"steps": 4},
     }
     method = METHODS[name](**options.get(name, {}))
