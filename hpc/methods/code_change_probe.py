@@ -61,10 +61,19 @@ def probe_model(config: ModelConfig, model: nn.Module, example: Batch, *, shorte
                 _uniform(make_generator(0, "probe", 0), example) if is_numbers else map_tensors(torch.clone, example)
             )
             tensors = list(iter_tensors(ModelCall.from_signature(copied, batch)(copied, batch), in_records=False))
-            outputs = torch.cat([each.as_subclass(Tensor).detach().double().flatten() for each in tensors])
+            outputs = _evenly_spaced([each.as_subclass(Tensor).detach().flatten() for each in tensors])
     except Exception:  # noqa: BLE001 - it is the user's code: perhaps it runs on another device only
         return None
-    return outputs[:: math.ceil(len(outputs) / _MAX_OUTPUTS)].clone().view(shape)
+    return outputs.view(shape)
+
+
+def _evenly_spaced(vectors: list[Tensor]) -> Tensor:
+    """Return a few entries of the joined vectors in float64, without a copy of them all."""
+    step, start, kept = math.ceil(sum(map(len, vectors)) / _MAX_OUTPUTS), 0, []
+    for vector in vectors:
+        kept.append(vector[start::step].double())
+        start = (start - len(vector)) % step
+    return torch.cat(kept)
 
 
 def is_short_probe(probe: Tensor | None) -> bool:

@@ -11,6 +11,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
+from structlearn.hpc.methods.sharded_analysis import shorten_sequences
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.task_setup import check_signature, has_plain_loss, needs_trial_batch
 from structlearn.methods.method import Task
@@ -28,6 +29,8 @@ _LEADING_AXES: Final[Mapping[Task, tuple[str, ...]]] = {
     "regression": ("samples",),
 }
 """Axes of the outputs before the last one; a regression may have more, if its targets do."""
+_LONG_SEQUENCE: Final = 256
+"""Tokens from which a pass on the host is worth avoiding."""
 
 
 def check_model(config: Config, model: nn.Module, example: Batch, task: Task, outputs: int) -> bool:
@@ -45,7 +48,7 @@ def check_model(config: Config, model: nn.Module, example: Batch, task: Task, ou
         outputs: number of outputs that the task needs.
 
     Returns:
-        Whether the model has failed on the example, so that it should be tried on a real batch, on its device.
+        Whether it should be tried on a real batch, on its device: it has failed, or was given only short sequences.
 
     Raises:
         ConfigError: the model cannot be trained as configured.
@@ -58,6 +61,8 @@ def check_model(config: Config, model: nn.Module, example: Batch, task: Task, ou
     is_custom, size = isinstance(config.model, CustomModel), min(config.data.batch_size, len(example))
     if not is_custom and size > 1:
         return False
+    if is_custom and _fits_when_short(config, model, example[:size], task, outputs):
+        return True  # only a real batch shows whether it takes the full length
     failed = True
     for output in _trial_outputs(model, example[:size]):
         failed = False
@@ -74,6 +79,24 @@ def check_model(config: Config, model: nn.Module, example: Batch, task: Task, ou
                 * (task == "classification")
             )
     return failed
+
+
+def _fits_when_short(config: Config, model: nn.Module, inputs: Tensor, task: Task, outputs: int) -> bool:
+    """Return whether long sequences need no pass on the host, because a few tokens give fitting outputs in both modes.
+
+    Short sequences never lead to a refusal: whatever is wrong with them is checked again at the full length.
+    """
+    short = shorten_sequences(inputs)
+    if short.shape == inputs.shape or inputs.shape[1] < _LONG_SEQUENCE:
+        return False
+    try:
+        found = list(_trial_outputs(model, short))
+    except ConfigError:
+        return False
+    free = config.loss is not None
+    return len(found) == 2 and not any(
+        _describe_bad_output(each, len(short), task, outputs, free=free) for each in found
+    )
 
 
 def check_added_norms(config: Config, model: nn.Module, example: Batch) -> None:

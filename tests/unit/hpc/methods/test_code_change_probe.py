@@ -10,7 +10,7 @@ from torch import nn
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.model import CustomModel, Mlp
 from structlearn.hpc.config.source_checksums import custom_source_checksums
-from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
+from structlearn.hpc.methods.code_change_probe import _evenly_spaced, probe_model, probes_differ
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
@@ -104,6 +104,27 @@ def test_odd_networks_are_probed_too():
     tokens = torch.zeros(2, 3, dtype=torch.int64)
     one, other = (probe_model(OWN, Odd(), tokens) for _ in range(2))
     assert torch.equal(one, other)
+
+
+class Windowed(nn.Module):
+    def __init__(self, window):
+        super().__init__()
+        self.positions, self.window = nn.Embedding(128, 8), window
+
+    def forward(self, tokens):
+        places = torch.arange(tokens.shape[1])
+        x, distances = self.positions(tokens + places), places[:, None] - places
+        return nn.functional.scaled_dot_product_attention(x, x, x, (distances >= 0) & (distances < self.window)), x[0]
+
+
+def test_a_changed_attention_window_is_noticed():
+    before, after = (probe_model(OWN, Windowed(window), torch.zeros(2, 128).long()) for window in (32, 64))
+    assert probes_differ(before, after)
+
+
+def test_a_probe_keeps_the_entries_that_stored_probes_have():
+    vectors = [torch.randn(size) for size in (1000, 3, 0, 77)]
+    assert _evenly_spaced(vectors).equal(torch.cat(vectors).double()[::17])
 
 
 def test_what_is_not_known_has_not_changed():
