@@ -159,6 +159,8 @@ def write_pt2(network: ExportableModel, path: Path) -> str:
     """Write a torch.export program for batches of any size; use it as `torch.export.load(FILE).module()(x)`."""
     file, program = io.BytesIO(), _export_program(network, Placeholders())
     replace_placeholders(program)
+    # The file stores the example, which may be training samples.
+    program.example_inputs = map_tensors(torch.zeros_like, program.example_inputs)
     torch.export.save(program, file, extra_files={f"{METADATA_KEY}.json": json.dumps(network.metadata)})
     write_atomically(path, file.getvalue())
     return _describe_inputs(network, program)
@@ -281,11 +283,25 @@ def write_safetensors(network: ExportableModel, path: Path) -> str:
 
 
 def load_safetensors(network: ExportableModel, path: Path) -> tuple[RunFile, list[str]]:
-    """Load a file's weights into the network."""
+    """Load a file's weights into the network. Raises ValueError if they are not the network's."""
+    _check_same_weights(network.model, path)
     state, _ = read_safetensors(path, into=network.model.state_dict())
     unsaved = resized_buffers(network.model).keys() - network.model.state_dict().keys()
     network.model.load_state_dict({name: each for name, each in state.items() if name not in unsaved})
     return lambda reference: reference.outputs_of(network.model), []
+
+
+def _check_same_weights(model: nn.Module, path: Path) -> None:
+    """Compare the bytes of each dense tensor, since the compared outputs need not depend on all of its entries."""
+    from safetensors import safe_open
+
+    for name, own in model.state_dict().items():
+        with safe_open(path, "pt") as file:  # what was read stays mapped while a file is open
+            if name not in file.keys() or not isinstance(own, Tensor) or own.layout != torch.strided:  # noqa: SIM118
+                continue
+            pair = (own.resolve_conj().cpu(), file.get_tensor(name))
+            if own.numel() and not torch.equal(*(each.contiguous().view(-1).view(torch.uint8) for each in pair)):
+                raise ValueError(f"the file's {name} differs from the model's")
 
 
 EXPORT_FORMATS: Final[Mapping[str, ExportFormat]] = {

@@ -4,7 +4,7 @@ import inspect
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from keyword import iskeyword
 from typing import Any, NamedTuple, Self
 
@@ -13,10 +13,12 @@ from torch import Tensor, nn
 
 from structlearn.arguments.signatures import read_signature
 from structlearn.hpc.methods.final_model import FinishedRun
+from structlearn.hpc.methods.sharded_analysis import shorten_sequences
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.object_names import using_objects
 from structlearn.hpc.task.task_setup import TaskData, build_task
 from structlearn.tasks.batch_tree import iter_tensors, map_tensors
+from structlearn.torch_utils.example_inputs import KeywordArguments
 from structlearn.torch_utils.model_outputs import find_logits
 from structlearn.torch_utils.restore_state import use_buffer_copies
 
@@ -122,6 +124,14 @@ def find_signature(finished: FinishedRun, model: nn.Module) -> ModelSignature | 
         task = build_task(finished.config, TaskData(finished.data["task"], 0), model, finished.call)
         task.score_sums(model, [batch if finished.batch is not None else (batch, torch.zeros(len(batch)).long())])
     return next((each for each in calls if _takes(model, each, each.example)), None)
+
+
+def shorten_signature(model: nn.Module, signature: ModelSignature) -> ModelSignature:
+    """Return the call with a few tokens of each sequence, if the model takes that; otherwise the call as it is."""
+    *positional, keywords = shorten_sequences((*signature.positional, KeywordArguments(signature.keywords)))
+    short = replace(signature, positional=tuple(positional), keywords=dict(keywords))
+    shapes = [[tensor.shape for tensor in iter_tensors(each.example)] for each in (short, signature)]
+    return short if shapes[0] != shapes[1] and _takes(model, short, short.example) else signature
 
 
 def _takes(model: nn.Module, signature: ModelSignature, inputs: Inputs) -> bool:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from structlearn import __version__
 from structlearn.arguments.secrets import without_secrets
-from structlearn.folding.batch_norm_merging import MergedBatchNorm, merge_batch_norms
+from structlearn.folding.batch_norm_merging import BATCH_NORMS, MergedBatchNorm, merge_batch_norms
 from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.folding.output_rescaling import rescale_by_hook, rescale_outputs
 from structlearn.hpc.config.identity import compute_run_id
@@ -27,13 +27,22 @@ from structlearn.hpc.methods.final_model import FinishedRun, describe_best_head,
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel, layer_widths
-from structlearn.hpc.trained.export_inputs import DynamicAxes, ModelSignature, find_signature, resize_inputs
+from structlearn.hpc.trained.export_inputs import (
+    DynamicAxes,
+    Inputs,
+    ModelSignature,
+    TensorInterface,
+    find_signature,
+    resize_inputs,
+    shorten_signature,
+)
 from structlearn.hpc.trained.export_recurrent import is_recurrent
 from structlearn.hpc.trained.export_transformers import check_out_folder, with_short_example, write_transformers
 from structlearn.hpc.trained.export_weights import write_weights
 from structlearn.hpc.trained.peft_models import has_adapters
 from structlearn.hpc.trained.preprocessors import HUB_OPTIONS, ImageInputs, PreprocessorSource, save_preprocessor
 from structlearn.hpc.trained.transformers_folder import STOCK_FILE, name_outputs, presents_as_transformer
+from structlearn.rebuild.transformers_models import inner_transformers
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors, map_tensors
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.model_traits import model_traits
@@ -66,7 +75,7 @@ def export_run(run_dir: Path, kind: str, out: Path, size: float | str | None = N
             cannot be written.
         ConfigError: there is no run.
     """
-    return write_export(load_exportable(run_dir, size), kind, out)
+    return write_export(load_exportable(run_dir, size, only_weights=kind == "safetensors"), kind, out)
 
 
 def export_folder(run_dir: Path, folder: Path, size: float | str | None = None) -> ExportResult:
@@ -136,13 +145,34 @@ def _move_export(staged: Path, out: Path) -> None:
     staged.replace(out)
 
 
-def load_exportable(run_dir: Path, size: float | str | None = None) -> ExportableModel:
+def load_exportable(run_dir: Path, size: float | str | None = None, *, only_weights: bool = False) -> ExportableModel:
     """Load the trained model from a run's newest intact checkpoint, as plain layers. Raises as :func:`export_run`."""
-    return make_exportable(load_finished_run(run_dir, plain=False, size=size), run_dir)
+    return make_exportable(load_finished_run(run_dir, plain=False, size=size), run_dir, only_weights=only_weights)
 
 
-def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
-    """Convert a run that was loaded with ``plain=False``. Its model is moved to the CPU, and may be modified."""
+def inference_module(finished: FinishedRun, run_dir: Path) -> tuple[nn.Module, Inputs]:
+    """Return the module that an export would hold, and its example. Only a model with layers to fold is compared."""
+    finished = finished.without_regularizers()
+    if finished.scaler is None:
+        model, _ = _single_model(finished)
+        found = None if _has_layers_to_fold(model) else find_signature(finished, model)
+        if found is not None:
+            needs_signature = _needs_signature(finished, model, shorten_signature(model, found))
+            return TensorInterface(model, found) if needs_signature else model, found.example
+    exportable = make_exportable(finished, run_dir, only_weights=True)
+    return exportable.tensor_module(), exportable.example
+
+
+def _has_layers_to_fold(model: nn.Module) -> bool:
+    return needs_folding(model) or any(isinstance(module, BATCH_NORMS) for module in model.modules())
+
+
+def make_exportable(finished: FinishedRun, run_dir: Path, *, only_weights: bool = False) -> ExportableModel:
+    """Convert a run that was loaded with ``plain=False``. Its model is moved to the CPU, and may be modified.
+
+    With `only_weights`, no program will be traced. Short sequences are then compared, unless something could go wrong
+    at long range alone: a layer is folded, or a configuration of transformers may describe the model.
+    """
     finished = finished.without_regularizers()
     (trained, notes), scaler = _single_model(finished), finished.scaler
     if scaler is not None and finished.config.task is not None:
@@ -154,12 +184,15 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
     with full_precision():
         found = find_signature(finished, trained)
         example = () if found is None else found.example
-        signature = found if found is not None and _needs_signature(finished, trained, found) else None
-        axes = DynamicAxes()
+        signature, axes, compared = None, DynamicAxes(), example
         if found is not None:
-            axes = DynamicAxes.find(trained, found, lengths=_may_vary_in_length(finished))
+            is_rebuilt = scaler is not None or _has_layers_to_fold(trained) or bool(inner_transformers(trained))
+            tried = shorten_signature(trained, found) if only_weights and not is_rebuilt else found
+            signature = found if _needs_signature(finished, trained, tried) else None
+            axes = DynamicAxes.find(trained, tried, lengths=not only_weights and _may_vary_in_length(finished))
+            compared = resize_inputs(tried.example, axes.batch)
         try:
-            reference = ReferenceOutputs(trained, resize_inputs(example, axes.batch), found or _weights)
+            reference = ReferenceOutputs(trained, compared, found or _weights)
         except Exception as error:
             raise RunError(
                 f"{run_dir}: the network fails on the CPU ({root_cause(error)}), where an export is compared with it; "

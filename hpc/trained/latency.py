@@ -31,7 +31,6 @@ from structlearn.hpc.files.hardware_names import processor_name
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import print_notice
-from structlearn.hpc.trained.export_formats import ExportableModel
 from structlearn.hpc.trained.export_inputs import Inputs
 from structlearn.tasks.batch_tree import iter_tensors, map_tensors
 
@@ -40,17 +39,17 @@ LATENCY_BATCH_SIZE: Final = 256
 MIN_CALLS, MIN_SECONDS = 3, 0.2
 """Minimum calls and duration of a measurement. The fastest call counts, because other programs only add time."""
 MAX_CPU_SAMPLE_MS, MAX_CPU_SAMPLE_VALUES = 20.0, 1 << 16
-"""A CPU gets no batch if one sample takes longer, or has more numbers: it may be that of a login node."""
+"""A CPU gets no batch if one sample takes longer, or has more inputs or outputs: it may be that of a login node."""
 
 
 def record_latency(
-    run_dir: Path, get_model: Callable[[], ExportableModel], *, again: bool, store: bool = True
+    run_dir: Path, get_model: Callable[[], tuple[nn.Module, Inputs]], *, again: bool, store: bool = True
 ) -> dict[str, Any]:
     """Measure the latency, store it in the run's folder, and return it. Problems are reported on standard error.
 
     Args:
         run_dir: the folder of a finished run.
-        get_model: returns its model; it is called only if a measurement is needed.
+        get_model: returns its model and an example; it is called only if a measurement is needed.
         again: replace an earlier measurement of this model.
         store: whether it is the run's final model. The file is neither read nor written for another size.
 
@@ -64,9 +63,9 @@ def record_latency(
         if store and not again and {key: stored[key] for key in network} == network and stored["ms"] > 0:
             return {key: stored[key] for key in ("device", "ms", "batch", "batch_ms")}
     try:
-        exportable, config = get_model(), load_frozen_config(run_dir)
+        (model, example), config = get_model(), load_frozen_config(run_dir)
         gpu = config is not None and config.compute.device != "cpu" and torch.cuda.is_available()
-        found = measure_latency(exportable.tensor_module(), exportable.example, gpu=gpu)
+        found = measure_latency(model, example, gpu=gpu)
     except Exception as error:  # noqa: BLE001 - a user's network may raise anything, and its scores still count
         print_notice(f"{run_dir}: no inference time ({type(error).__name__}: {error})")
         return {}
@@ -90,14 +89,20 @@ def measure_latency(model: nn.Module, example: Inputs, *, gpu: bool = False) -> 
     torch.set_num_threads(1)
     try:
         single_ms = _fastest_call_ms(model, example, 1)
-        values = sum(math.prod(each.shape[1:]) for each in iter_tensors(example))
-        if gpu or (single_ms <= MAX_CPU_SAMPLE_MS and values <= MAX_CPU_SAMPLE_VALUES):
+        if gpu or (single_ms <= MAX_CPU_SAMPLE_MS and _has_small_samples(model, example)):
             with suppress(torch.OutOfMemoryError):
                 batch_ms = _fastest_call_ms(model, example, LATENCY_BATCH_SIZE)
     finally:
         torch.set_num_threads(threads)
     device = torch.cuda.get_device_name() if gpu else f"{processor_name()}, 1 thread"
     return {"device": device, "ms": single_ms, "batch": LATENCY_BATCH_SIZE, "batch_ms": batch_ms}
+
+
+@torch.no_grad()
+def _has_small_samples(model: nn.Module, example: Inputs) -> bool:
+    inputs = [_timing_input(each, 1, is_alone=each is example) for each in iter_tensors(example)]
+    sizes = (sum(map(torch.numel, iter_tensors(tree))) for tree in (inputs, model(*inputs)))
+    return max(sizes) <= MAX_CPU_SAMPLE_VALUES
 
 
 @torch.no_grad()

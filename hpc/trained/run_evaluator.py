@@ -13,7 +13,7 @@ from structlearn.hpc.run_folder import SCORES_FILE
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.metrics.score_code import ScoreCode, find_score_code, read_score_code
-from structlearn.hpc.trained.export_model import make_exportable
+from structlearn.hpc.trained.export_model import inference_module
 from structlearn.hpc.trained.latency import record_latency
 from structlearn.hpc.trained.score_samples import parse_metrics, score_model, score_splits, without_training_samples
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score
@@ -79,7 +79,7 @@ class RunEvaluator:
             self._store(model, splits, scores, was_limited=was_limited)
         is_final = not finished.is_earlier_size and not self._last_epoch
         latency = record_latency(
-            run_dir, lambda: make_exportable(finished, run_dir), again=not self.data, store=is_final
+            run_dir, lambda: inference_module(finished, run_dir), again=not self.data, store=is_final
         )
         return {"run_dir": str(run_dir), **scores, "inference": latency}
 

@@ -210,7 +210,7 @@ The other columns show runs that name their exchange. Each has a run's defaults,
 The model: sync waits for the last rank, and all-reduces each bucket. balance first shares out whole batches, at least
 one for each rank. local_sgd all-reduces every tau steps, and also waits every fourth step to agree on stopping.
 async_mean and gossip never wait, but send less often on a slow link. Compression sends fewer bytes, and adds the time
-to encode and decode them. On a CPU, that is the time with a C compiler.
+to encode and decode them.
 
 It leaves out congested switches, faster links within a node, evaluations and checkpoints. It has been compared with up
 to eight CPU ranks on one machine, and for the default compressions with two. The times of NCCL, of compression on a GPU
@@ -477,9 +477,9 @@ samples are the test.
 
 Inference time: the model is timed as it is exported, in torch and float32, on a GPU if there is one, else on one
 thread. Set `CUDA_VISIBLE_DEVICES=` to time the CPU. The time is that of the fastest call within 0.2 s, for one sample
-and for 256. A CPU gets no batch if a sample takes more than 20 ms or has more than 65,536 values. Compare tiny models
-by the batch, and time a whole sweep at once on an idle machine. The result replaces `inference.json` in the run's
-folder, except with --data or an earlier --size.
+and for 256. A CPU gets no batch if a sample takes more than 20 ms or has over 65,536 inputs or outputs. Compare tiny
+models by the batch, and time a whole sweep at once on an idle machine. The result replaces `inference.json` in the
+run's folder, except with --data or an earlier --size.
 
 Ensembles average probabilities, or the outputs of a regression. No sample is scored that a member was trained on. If
 the seed splits the data, only the shared test samples remain: of a 20 % split, 4 % of the data for two seeds and 0.8 %

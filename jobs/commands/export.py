@@ -60,13 +60,14 @@ def export_command(
     from structlearn.hpc.trained.export_model import load_exportable, write_export
     from structlearn.hpc.trained.latency import record_latency
 
-    model = load_exportable(run_dir, size)
+    model = load_exportable(run_dir, size, only_weights=kind == "safetensors")
     done = write_export(model, kind, out)
     lines = [f"structlearn: {text}" for text in done.notes]
     lines.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
     if done.inputs:
         lines.append(f"inputs: {done.inputs}")
-    if timed := record_latency(run_dir, lambda: model, again=False, store=not model.is_earlier_size):
+    is_final = not model.is_earlier_size
+    if timed := record_latency(run_dir, lambda: (model.tensor_module(), model.example), again=False, store=is_final):
         lines.append(format_inference_time(timed))
     return "\n".join(lines)
 

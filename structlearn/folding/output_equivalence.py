@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 import torch
@@ -20,6 +21,8 @@ _MASK_SIZE: Final = 9e3
 """Size from which outputs may be masked logits, which models set to -1e4 or below."""
 _PERTURBATION: Final = 1e-5
 """Relative change of the inputs that shows how much a model amplifies rounding."""
+_PIECE: Final = 1 << 17
+"""Outputs that are compared at a time, in float64. A language model has hundreds of millions."""
 
 
 def is_unmodified(module: nn.Module) -> bool:
@@ -46,10 +49,11 @@ class ReferenceOutputs:
     ) -> None:
         self._call = call
         self.inputs, outputs = self._find_test_inputs(model, example)
-        self._expected = [_to_cpu_double(each) for each in outputs]
+        self._expected = [each.to("cpu", copy=True) for each in outputs]
         self._scales = [_error_scales(each) for each in self._expected]
-        self.is_random = self.error(self._compute_outputs(model, self.inputs, seed=1)) > TOLERANCE
         types = {each.dtype for each in (*model.parameters(), *outputs)} & {torch.float16, torch.bfloat16}
+        del outputs  # before the next pass makes as many
+        self.is_random = self.error(self._compute_outputs(model, self.inputs, seed=1)) > TOLERANCE
         self.tolerance = max([TOLERANCE, *(16 * torch.finfo(each).eps for each in types)])
         if isinstance(self.inputs, Tensor) and self.inputs.is_floating_point():
             noise = torch.randn(self.inputs.shape, generator=torch.Generator().manual_seed(1), device="cpu").to(
@@ -70,7 +74,7 @@ class ReferenceOutputs:
 
     def rescale(self, scale: Tensor, shift: Tensor) -> None:
         """Expect `scale * output + shift` from now on."""
-        self._expected = [each * scale + shift for each in self._expected]
+        self._expected = [_to_cpu_double(each) * scale + shift for each in self._expected]
         self._scales = [each * scale.abs() for each in self._scales]
 
     def outputs_of(self, model: nn.Module, call: Callable[[nn.Module, Any], Any] | None = None) -> list[Tensor]:
@@ -82,8 +86,8 @@ class ReferenceOutputs:
         if [each.shape for each in outputs] != [each.shape for each in self._expected]:
             return math.inf
         largest = 0.0
-        for output, expected, scale in zip(outputs, self._expected, self._scales, strict=True):
-            found = _to_cpu_double(output)
+        pieces = map(_pieces, outputs, self._expected, self._scales, strict=True)
+        for found, expected, scale in chain.from_iterable(pieces):
             last_digits = 16 * torch.finfo(torch.float32).eps  # matter where a shift is far larger than the scale
             same = torch.isclose(found, expected, rtol=last_digits, atol=0, equal_nan=True)
             errors = torch.where(same, 0, (found - expected).abs() / scale)
@@ -109,12 +113,19 @@ class ReferenceOutputs:
         return [tensor for tensor in iter_tensors(outputs) if tensor.numel()]
 
 
+def _pieces(*tensors: Tensor) -> Iterator[list[Tensor]]:
+    """Yield the same few entries of each tensor in float64. The others broadcast to the shape of the first."""
+    flat = [each.expand(tensors[0].shape).reshape(-1) for each in tensors]
+    for pieces in zip(*(each.split(_PIECE) for each in flat), strict=True):
+        yield [_to_cpu_double(piece) for piece in pieces]
+
+
 def _error_scales(outputs: Tensor) -> Tensor:
     """Return the size that differences are relative to: the largest output, but masked logits only for themselves."""
-    sizes = outputs.abs().nan_to_num(0, 0, 0)
-    largest = sizes.max()
+    largest = torch.stack([piece.abs().nan_to_num(0, 0, 0).max() for (piece,) in _pieces(outputs)]).max()
     if largest < _MASK_SIZE:
         return largest
+    sizes = _to_cpu_double(outputs).abs().nan_to_num(0, 0, 0)
     masked = sizes >= 0.99 * largest
     return torch.where(masked, largest, sizes.masked_fill(masked, 0).max())
 

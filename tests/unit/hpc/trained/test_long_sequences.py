@@ -1,0 +1,70 @@
+"""The checks of a language model are short where that hides nothing, and have the full length elsewhere."""
+
+import json
+import sys
+
+import numpy as np
+import pytest
+from safetensors.torch import save_file
+
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.rank import run_rank
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.trained import export_formats, export_model, export_weights
+from structlearn.jobs.commands.evaluate import evaluate_command
+
+MISTRAL = """
+from transformers import MistralConfig, MistralForCausalLM
+
+def build(outputs):
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2, "num_key_value_heads": 1}
+    config = MistralConfig(vocab_size=outputs, num_hidden_layers=1, sliding_window=96, initializer_range=0.3, **sizes)
+    return MistralForCausalLM(config)
+"""
+
+
+def train(folder, model):
+    for split in ("train", "val", "test"):
+        np.random.default_rng(len(split)).integers(50, size=1025, dtype=np.uint16).tofile(folder / f"{split}.bin")
+    data = {"name": "tokens", "root": str(folder), "length": 256, "batch_size": 2, "vocab_size": 50}
+    config = {"run_dir": str(folder / "run"), "steps": 1, "model": model, "data": data}
+    assert run_rank(validate_config(config), StopRequest(), progress="plain") == 0
+    return folder / "run"
+
+
+def test_evaluate_builds_no_export_and_a_wrong_late_position_is_not_exported(tmp_path, monkeypatch):
+    run = train(tmp_path, {"name": "gpt", "embedding": 16, "layers": 1, "heads": 2})
+    export_model.export_run(run, "safetensors", tmp_path / "right.safetensors")
+
+    def damage(path, tensors, metadata):
+        name = next(name for name, tensor in tensors.items() if tensor.numel() == 256 * 16)
+        wrong = tensors[name].clone()
+        wrong.view(-1)[-1] += 1
+        save_file(tensors | {name: wrong}, path, metadata)
+
+    monkeypatch.setattr(export_formats, "save_safetensors", damage)
+    with pytest.raises(RunError, match="differs from the model's"):
+        export_model.export_run(run, "safetensors", tmp_path / "wrong.safetensors")
+    monkeypatch.delattr(export_model, "make_exportable")
+    assert evaluate_command(run, [], as_json=True) == 0
+    assert json.loads((run / "inference.json").read_text())["ms"] > 0
+
+
+def test_a_folder_with_a_wrong_attention_window_is_not_written(tmp_path, monkeypatch):
+    pytest.importorskip("transformers")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    (tmp_path / "long_mistral.py").write_text(MISTRAL)
+    run, write_configs = train(tmp_path, {"name": "long_mistral:build"}), export_weights.write_configs
+    export_model.export_run(run, "safetensors", tmp_path / "right" / "model.safetensors")
+    assert (tmp_path / "right" / "config.json").exists()
+
+    def widen(model, folder):
+        write_configs(model, folder)
+        path = folder / "config.json"
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"sliding_window": 128}))
+
+    monkeypatch.setattr(export_weights, "write_configs", widen)
+    export_model.export_run(run, "safetensors", tmp_path / "wrong" / "model.safetensors")
+    assert not (tmp_path / "wrong" / "config.json").exists()
