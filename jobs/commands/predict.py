@@ -1,5 +1,6 @@
 """``structlearn predict``: write the predictions of a run's final model to a file."""
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -41,6 +42,8 @@ def predict_command(
     check_run_and_packages(run_dir, "predict", "train")
     if out.suffix.lower() not in OUTPUT_SUFFIXES or out.is_dir():
         raise ConfigError(f"--out: got {out}; give a file that ends in {' or '.join(OUTPUT_SUFFIXES)}")
+    if inputs is not None and os.path.realpath(out) == os.path.realpath(inputs):
+        raise ConfigError(f"--out: got {out}, which has the inputs and would be replaced; give another file")
     check_ensemble_options(others, ensemble=ensemble)
     from structlearn.hpc.trained.ensemble import find_members
     from structlearn.hpc.trained.predictions import predict_to_file

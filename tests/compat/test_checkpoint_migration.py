@@ -89,7 +89,7 @@ def recorded_corrections():
 
 def upgraded(keys, **stored):
     shared = {
-        "place": {"epoch": 3, "step": 30},
+        "place": {"epoch": 3, "step": 30, "ended_by": ""},
         "epoch_steps": 20,
         "answer": None,
         "pruning": {},

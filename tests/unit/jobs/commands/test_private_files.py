@@ -24,6 +24,7 @@ from structlearn.hpc.locks.private_files import allowed_mode_of_copy
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.export_model import export_run
 from structlearn.jobs.commands.collect import collect_sweep
+from structlearn.jobs.commands.predict import predict_command
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.training_runs import SweepRun
 from structlearn.jobs.sweep.state.stored_file import StoredFile
@@ -183,3 +184,21 @@ def test_an_export_holds_no_secret(tmp_path, monkeypatch):
     assert b"hidden" in content
     assert b"hidden-" not in content
     assert TOKEN.encode() not in content
+
+
+def test_an_exported_program_holds_no_samples_and_predictions_replace_no_inputs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("private.py").write_text(
+        "import torch\n\ndef load():\n"
+        "    return [{'input': torch.full([4], 7.3 + row), 'labels': row % 2} for row in range(20)]\n\n"
+        "def net():\n    return torch.nn.Linear(4, 2)\n"
+    )
+    keys = {"data": {"name": "private:load", "batch_size": 4}, "model": {"name": "private:net"}, "optimizer": "sgd"}
+    structlearn.train(run_dir="run", epochs=1, progress="none", **keys)
+    export_run(Path("run"), "pt2", Path("model.pt2"))
+    content = Path("model.pt2").read_bytes()
+    assert not [row for row in range(20) if np.full(4, 7.3 + row, np.float32).tobytes() in content]
+    Path("new.csv").write_text("1,2,3,4")
+    with pytest.raises(ConfigError, match="--out"):
+        predict_command(Path("run"), Path("new.csv"), tmp_path / "new.csv", probabilities=False)
