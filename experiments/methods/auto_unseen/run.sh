@@ -3,13 +3,10 @@
 set -e
 here=$(dirname "$0")
 [ -e data ] || ln -s "$1" data
-cp "$here"/study.yaml "$here"/half_rate.yaml "$here"/unseen_*.py "$here"/../auto_optimizer/muon.py .
+cp "$here"/study.yaml "$here"/unseen_*.py "$here"/../../_shared/muon.py .
 structlearn submit study.yaml --cluster local
 structlearn status runs/auto_unseen --follow
 
 paper="structlearn paper runs/auto_unseen --columns model --baseline variant=AdamW"
 $paper --x steps --out steps
 $paper --x train_seconds --score test_loss,train_seconds --out seconds
-
-structlearn submit half_rate.yaml --cluster debug
-structlearn paper runs/half_rate --baseline variant=auto --out half_rate

@@ -1,4 +1,4 @@
-# SOAP needs `pip install pytorch_optimizer==4.1.2`. Muon is ../auto_optimizer/muon.py, which run.sh copies.
+# SOAP needs `pip install pytorch_optimizer==4.1.2`. Muon is ../../_shared/muon.py, which run.sh copies.
 run_dir: runs/auto_unseen
 monitor: valid_loss
 answer: last

@@ -16,7 +16,7 @@ submit() {
     '{extends: Alrao, optimizer.clip_units: null, optimizer.rescue: false}' "$@"
 }
 submit --only exchange.name=sync --only seed=0
-submit --only variant=Alrao,auto --only seed=0
+submit --only variant=Alrao --only seed=0
 submit --only exchange.name=sync --only variant=SGD,ScaLP,budget,Alrao,'Published Alrao'
 
 structlearn collect runs/imagenet --out records.h5

@@ -9,11 +9,6 @@ sed -n '/^#     import /,/tofile/s/^#     //p' optimizers.yaml | python  # the f
 structlearn submit optimizers.yaml --cluster local --sweep.published null
 structlearn status runs/optimizers --follow
 
-# Where a slower rival ends ahead, auto gets as much time.
-structlearn submit optimizers.yaml --cluster local --sweep.published null --run_dir runs/longer \
-    --only variant=auto --only model=mlp,lstm,llama --steps 2400 --evaluation.every_steps 60
-structlearn status runs/longer --follow
-
 # AdamW has chosen a high weight decay for the GPT. Muon and SOAP get about the same product of rate and decay.
 structlearn submit optimizers.yaml --cluster debug --sweep.published null --run_dir runs/decay \
     --only variant=Muon,SOAP --only model=gpt --sweep.variants.Muon.tune null --sweep.variants.SOAP.tune null \
@@ -25,6 +20,4 @@ structlearn paper runs/decay --out decay
 paper="structlearn paper --columns model --width 17"
 $paper runs/optimizers --baseline variant=AdamW --x steps --out steps
 $paper runs/optimizers --baseline variant=AdamW --x train_seconds --score test_loss,train_seconds --out seconds
-$paper runs/longer --answer best --out longer
-$paper runs/optimizers --only variant=SGD,AdamW,Muon,SOAP,auto --x steps --curve test_loss --out by_steps
-$paper runs/optimizers runs/longer --only variant=SGD,AdamW,Muon,SOAP,auto --x train_seconds --curve test_loss --out by_seconds
+$paper runs/optimizers --only variant=AdamW,auto --x steps --curve test_loss --out by_steps

@@ -16,4 +16,3 @@ sweep:
       extends: AdamW
       optimizer.groups: [{match: "*.branch", ndim: 2, name: "torch.optim:Muon", lr: 0.02}]
       tune: [optimizer.groups.0.lr]
-    auto: {optimizer: {name: auto}, schedule: {name: constant}}

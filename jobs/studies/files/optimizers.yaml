@@ -30,6 +30,7 @@ steps: 600
 monitor: valid_loss
 answer: last
 schedule: {name: linear, warmup_fraction: 0.05}
+evaluation: {subset: random}   # each seed draws the scored samples, also of a text, as for the published values
 sweep:
   seeds: 3
   published: optimizers.csv
