@@ -100,6 +100,7 @@ MOVED = {
         "results.html#claims",
     ),
     "experiments/methods/tuned_study/README.html": {"": "experiments/methods/optimizers/README.html"},
+    "experiments/methods/auto_optimizer/README.html": {"": "experiments/methods/fine_tuning/README.html"},
     "upgrading.html": {"what-to-repeat": "upgrading.html#wrong-results"},
     "README.html": {"when-to-choose-something-else": "which-method.html#when-to-choose-something-else"},
     "tutorial.html": {

@@ -2,11 +2,9 @@
 
 import csv
 import sys
-from importlib import import_module
 from pathlib import Path
 
-import pytest
-
+from experiments.methods.fine_tuning import run as fine_tuning
 from experiments.methods.many_ranks import tune
 
 METHODS = Path(__file__).parents[3] / "experiments" / "methods"
@@ -17,31 +15,19 @@ def rows_by_run(file, fields):
         return {tuple(row[name] for name in fields): row for row in csv.DictReader(lines)}
 
 
-@pytest.fixture
-def auto_optimizer(monkeypatch):
-    """Make its scripts importable. Other experiments have modules of the same names."""
-    folder = METHODS / "auto_optimizer"
-    names = [file.stem for file in folder.glob("*.py")]
-    monkeypatch.syspath_prepend(folder)
-    for name in names:
-        monkeypatch.delitem(sys.modules, name, raising=False)
-    yield folder
-    for name in names:
-        sys.modules.pop(name, None)
+def test_fine_tuning_repeats_its_trials_winners_and_table(tmp_path, monkeypatch):
+    results, fields = METHODS / "fine_tuning" / "results", fine_tuning.Run._fields
+    stored = rows_by_run(results / "runs.csv", fields)
 
+    def replay(_task, run, _data):
+        row = stored[tuple("" if value is None else str(value) for value in run)]
+        return {name: row[name] for name in fine_tuning.SCORES}
 
-@pytest.mark.parametrize(("name", "file"), [("run", "recipe"), ("run", "muon"), ("run_starts", "starts/adamw")])
-def test_auto_optimizer_repeats_its_trials_and_winners(name, file, auto_optimizer, tmp_path, monkeypatch):
-    script, stored = import_module(name), auto_optimizer / "results" / f"{file}.csv"
-    fields, stored_row = script.Run._fields, script.stored_row
-
-    def replay(path, run, _train):
-        return stored_row(path, run, lambda: rows_by_run(stored.with_name(path.name), fields)[tuple(map(str, run))])
-
-    monkeypatch.setattr(script, "stored_row", replay)
-    for task in script.TASKS:
-        script.Experiment(tmp_path, tmp_path).complete(stored.stem, task, [0, 1, 2])
-    assert rows_by_run(tmp_path / stored.name, fields).keys() == rows_by_run(stored, fields).keys()
+    monkeypatch.setattr(fine_tuning, "train", replay)
+    monkeypatch.setattr(sys, "argv", ["run.py", "--data", "data", "--results", str(tmp_path)])
+    fine_tuning.main()
+    assert rows_by_run(tmp_path / "runs.csv", fields) == stored
+    assert (tmp_path / "table.md").read_bytes() == (results / "table.md").read_bytes()
 
 
 def test_many_ranks_repeats_its_baselines(tmp_path, monkeypatch):
