@@ -4,8 +4,6 @@ answer: last
 data: {name: tabular, root: housing.csv, task: regression, target: median_house_value, batch_size: 128}
 model: {name: mlp, widths: [32, 32]}
 evaluation: {every_epochs: 5, batch_size: 4096}
-callbacks: ["cpu_clock:StartClock"]
-metrics: ["cpu_clock:cpu_seconds"]
 sweep:
   seeds: 3
   variants:
@@ -14,5 +12,3 @@ sweep:
       schedule: {name: cosine, warmup_epochs: 2}
       tune: {optimizer.lr: [0.003, 0.01, 0.03, 0.1], optimizer.weight_decay: [0, 0.01, 0.1]}
     auto: {optimizer: {name: auto}}
-    auto x 0.3: {optimizer: {name: auto, lr_scale: 0.3}}
-    auto x 3: {optimizer: {name: auto, lr_scale: 3}}
