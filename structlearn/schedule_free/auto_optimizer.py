@@ -14,7 +14,7 @@ from torch.optim.adamw import adamw
 from structlearn.arguments import method_defaults as defaults
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica
-from structlearn.migrations.auto_state import upgrade_optimizer_state
+from structlearn.migrations.auto_state import upgrade_optimizer_state, upgrade_stack_states
 from structlearn.schedule_free.lead_update import LeadUpdate
 from structlearn.schedule_free.low_precision import RESIDUAL, as_float32, has_low_precision, in_float32
 from structlearn.schedule_free.matrix_batch import StackBatcher
@@ -112,7 +112,6 @@ class AutoOptimizer(ScheduleFreeAdamW):
             weaken weight decay, so that is divided by it.
         replicas: The ranks that have the same gradients.
         peak_norm: The peak norm of the gradient; 0 before the first.
-        repeated_warmup: The step within a second warm-up, which keeps the average; None if there has been none.
         explainer: Returns the text of :meth:`explain`.
     """
 
@@ -130,7 +129,6 @@ class AutoOptimizer(ScheduleFreeAdamW):
         self.rank_factor = 1.0
         self.replicas: Replicas = SingleReplica()
         self.peak_norm = torch.zeros((), device="cpu")
-        self.repeated_warmup: int | None = None
         self._layout: list[Any] = []
         """What the batches were made for."""
         self._batches: dict[str, _Batch] = {}
@@ -139,7 +137,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
     def __getstate__(self) -> dict[str, Any]:
         names = ("_default_decay", "matrices", "decayed", "rows", "lead_share", "decay_factor", "peak_norm")
-        own = {name: getattr(self, name) for name in (*names, "decayed_tables", "rank_factor", "repeated_warmup")}
+        own = {name: getattr(self, name) for name in (*names, "decayed_tables", "rank_factor")}
         return {**super().__getstate__(), **own, "replicas": SingleReplica(), "_layout": [], "_batches": self._batches}
 
     def explain(self) -> str:
@@ -159,7 +157,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         super().restart()
         self.forget_batches()
         self.peak_norm = torch.zeros_like(self.peak_norm)
-        self.lead_share, self.decay_factor, self.repeated_warmup = FULL_SHARE, 1.0, None
+        self.lead_share, self.decay_factor = FULL_SHARE, 1.0
 
     def gradient_unit(self) -> float:
         """Return the peak norm, or 1 while there is none, over the factor by which the ranks' mean is less noisy."""
@@ -288,16 +286,12 @@ class AutoOptimizer(ScheduleFreeAdamW):
             return
         self._update_batches()
         unit = self._measure(gradients)
-        if self.repeated_warmup is not None:
-            self.repeated_warmup += 1
         for index, group in enumerate(self.param_groups):
             if group["lr"] * self.scale:
                 self._step_batches(index, group, unit)
 
     def _step_batches(self, index: int, group: dict[str, Any], unit: Tensor) -> None:
         lr, newest = self._advance(group)
-        if self.repeated_warmup is not None and self.repeated_warmup < group["warmup_steps"]:
-            lr = min(lr, float(group["lr"]) * self.repeated_warmup / group["warmup_steps"])
         ratio, group["lead_share"] = self.lead_share / group["lead_share"], self.lead_share
         lr *= self.scale
         if newest >= 1:  # the first step shares the average with the initial weights
@@ -436,7 +430,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
     # --- the state that belongs to no single parameter -------------------------------------------------
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the bases, the peak norm, beta, a repeated warm-up, and the steps of sparse rows."""
+        """Return the bases, the peak norm, beta, and the steps of sparse rows."""
         self._update_batches()
         stacks = [[name, batch.stack.state_dict()] for name, batch in self._batches.items() if batch.stack is not None]
         # torch.distributed.checkpoint skips these in a parameter's state, because a new optimizer does not have them.
@@ -446,7 +440,6 @@ class AutoOptimizer(ScheduleFreeAdamW):
             "lead_share": self.lead_share,
             "decay_factor": self.decay_factor,
             "peak_norm": self.peak_norm,
-            "repeated_warmup": self.repeated_warmup,
             "stacks": stacks,
             **({ROW_STEPS: counts} if counts else {}),
         }
@@ -458,13 +451,12 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Load the result of :meth:`shared_state`, once the parameters have their shapes and :attr:`rows` is set."""
         self.lead_share, self.decay_factor = state["lead_share"], state["decay_factor"]
         self.peak_norm = state["peak_norm"].to("cpu", copy=True)
-        self.repeated_warmup = state["repeated_warmup"]
         self._layout = []  # the batchers may keep copies of the present bases
         self._update_batches()
         for index, counts in state.get(ROW_STEPS, []):
             table = self._parameters()[index]
             self.state_of(table)[ROW_STEPS] = counts.to(table.device, torch.float32, copy=True)
-        saved = dict(state["stacks"])
-        for name, batch in self._batches.items():
-            if batch.stack is not None and name in saved:
-                batch.stack.load_state_dict(saved[name])
+        stacks = {name: batch.stack for name, batch in self._batches.items() if batch.stack is not None}
+        present = {name: stack.state_dict() for name, stack in stacks.items()}
+        for name, saved in upgrade_stack_states(dict(state["stacks"]), present).items():
+            stacks[name].load_state_dict(saved)

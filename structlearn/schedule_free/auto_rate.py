@@ -37,8 +37,6 @@ EXPLODED: Final = 1000.0
 BACKOFF: Final = 3.0
 """Each recovery divides the learning rate by this."""
 MAX_RECOVERIES: Final = 5
-NOTABLE_RISE: Final = 1.05
-"""A loaded training repeats its warm-up if a rate is higher than it was by more than this factor."""
 
 
 @dataclass
@@ -428,11 +426,13 @@ class AutoRate(LastGoodState, RateControl):
         else:
             last_measured = self.steps - self.steps % measurement_interval(self.steps)
             self.optimizer.scale = self._scaled(choose_rates(self.facts)[0], last_measured)
-        self._warm_up_from(earlier_rates)
+        if earlier_rates:
+            self._keep_rates(earlier_rates, self.declared.lr_scale / saved_scale, state["facts"]["parameters"])
 
-    def _warm_up_from(self, earlier_rates: Mapping[str, float]) -> None:
-        """Repeat the warm-up from the step at which no parameter has a higher rate than it had."""
-        known = [each for each in list_decisions(self.facts, self.optimizer) if each.name in earlier_rates]
-        share = min((earlier_rates[each.name] / each.rate for each in known if each.rate), default=1.0)
-        if share * NOTABLE_RISE < 1:
-            self.optimizer.repeated_warmup = int(share * choose_warmup(self.facts))
+    def _keep_rates(self, rates: Mapping[str, float], factor: float, saved: Mapping[str, Mapping[str, Any]]) -> None:
+        """Continue at a multiple of these rates, except in layers that the user has since declared trained or new."""
+        for name, parameter, facts in self.facts.named_parameters():
+            if name in rates and facts.is_trained == saved[name]["is_trained"]:
+                present = self.optimizer.scale * self.optimizer.factors.get(parameter, 1.0)
+                facts.rate_factor = factor * rates[name] / present
+        self.optimizer.factors = choose_rates(self.facts)[1]

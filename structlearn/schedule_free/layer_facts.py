@@ -53,6 +53,8 @@ class ParameterFacts:
     """Whether it is a convolution's."""
     may_be_table: bool = False
     """Whether it is a long and thin matrix of a custom layer, as the factors of a product are."""
+    rate_factor: float = 1.0
+    """A factor on the rule's rate, with which a training that began at another rate keeps it."""
 
 
 class TypicalWeights(NamedTuple):

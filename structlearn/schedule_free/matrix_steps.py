@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from structlearn.interfaces.replicas import Replicas
-from structlearn.migrations.auto_state import upgrade_stack_state
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.row_shards import RowShard
 from structlearn.torch_utils.shards import local_shard
@@ -133,7 +132,6 @@ class MatrixStack:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
-        state = upgrade_stack_state(state)
         self.steps, self.has_added_floors = int(state["steps"]), state["has_added_floors"]
         for own, saved in zip(self.state_dict()["tensors"], state["tensors"], strict=True):
             own.copy_(saved)

@@ -75,6 +75,7 @@ class ScheduleFreeAdamW(AveragingOptimizer):
         """Forget the average and the squared gradients, and warm up again. State tensors stay the same objects."""
         for group in self.param_groups:
             group.update(_NEW_AVERAGE)
+            group.pop("warmup_start", None)
         super().restart()
 
     def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
@@ -113,7 +114,8 @@ class ScheduleFreeAdamW(AveragingOptimizer):
     def _advance(self, group: dict[str, Any]) -> tuple[float, float]:
         """Count a step, and return its learning rate and its share of the average."""
         group["steps"] += 1
-        lr = float(group["lr"]) * min(1.0, group["steps"] / max(1, group["warmup_steps"]))
+        warmed = group["steps"] - group.get("warmup_start", 0)
+        lr = float(group["lr"]) * min(1.0, warmed / max(1, group["warmup_steps"]))
         group["lr_max"] = max(lr, group["lr_max"])
         weight = group["steps"] ** group["r"] * group["lr_max"] ** 2
         group["weight_sum"] += weight

@@ -84,6 +84,7 @@ def choose_rates(model: ModelFacts) -> tuple[float, dict[Tensor, float]]:
     shared = {False: _rate_of_new_layers(model), True: _rate_of_trained_layers(model)}
     rates = {parameter: shared[facts.is_trained] for parameter, facts in model.parameters.items()}
     rates |= table_rates(model) | _adapter_rates(model) | _matrix_rates(model)
+    rates = {parameter: rate * model.parameters[parameter].rate_factor for parameter, rate in rates.items()}
     main = shared[model.fine_tunes]
     return main, {parameter: rate / main for parameter, rate in rates.items() if rate != main}
 

@@ -92,12 +92,8 @@ def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, releas
     summary, expected = resume(name), read_json(f"{name}.json")
     if has_auto and release.name < "0.7":  # it continues under today's rule, and may cut other units
         assert summary.keys() >= expected.keys() - {"answer_epoch"}  # the last epoch has no such key
-        assert summary["steps"] == expected["steps"]
-        assert summary["parameters"] == pytest.approx(expected["parameters"], rel=0.05)
-        if "test_accuracy" in expected:
-            assert summary["test_accuracy"] > expected["test_accuracy"] - 0.02
-        else:
-            assert summary["test_loss"] < 1.1 * expected["test_loss"]
+        assert (summary["steps"], summary["parameters"]) == (expected["steps"], expected["parameters"])
+        assert summary["test_loss"] < 1.05 * expected["test_loss"]
         assert "structlearn" in analysis.load(name).changes.key.tolist()
         return
     assert summary.keys() >= expected.keys()
