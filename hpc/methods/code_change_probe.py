@@ -7,6 +7,7 @@ show ``forward``.
 
 import copy
 import math
+from enum import IntEnum
 from typing import Final
 
 import numpy as np
@@ -15,7 +16,7 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
-from structlearn.hpc.methods.sharded_analysis import shorten_sequences
+from structlearn.hpc.methods.sharded_analysis import has_long_sequences, shorten_sequences
 from structlearn.tasks.batch_tree import Batch, iter_tensors, map_tensors
 from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.seeding import make_generator
@@ -27,6 +28,17 @@ _TOLERANCE: Final = 1e-4
 convolutions it was 1.2e-6 at most, over nine networks of up to 121 layers."""
 _MAX_DISTINCT_WEIGHTS: Final = 50_000_000
 """In a larger model, matrices of one shape share their fixed weights, so that it is not held twice."""
+
+
+class _Inputs(IntEnum):
+    """What a probe is taken on. Checkpoints store this number in the probe's number of axes."""
+
+    EXAMPLE = 0
+    SHORT_EXAMPLE = 1
+    MIXED_TOKENS = 2
+    """In place of an example of zeros, for which attention gives the same whatever it attends to."""
+    ONE_LONG_SAMPLE = 3
+    """The same, but only one sample has the full length. Two short ones show what depends on the batch."""
 
 
 def probe_model(config: ModelConfig, model: nn.Module, example: Batch, *, shorten: bool = False) -> Tensor | None:
@@ -44,27 +56,70 @@ def probe_model(config: ModelConfig, model: nn.Module, example: Batch, *, shorte
         The outputs; None for a built-in model, for a 16-bit model, whose rounding errors are too large, and for a model
         that cannot be called this way.
     """
+    kinds = [_Inputs.SHORT_EXAMPLE if shorten else _Inputs.EXAMPLE]
+    if not shorten and _is_blank_tokens(example):
+        kinds = [_Inputs.MIXED_TOKENS, *kinds]
+        if has_long_sequences(example):
+            kinds = [_Inputs.ONE_LONG_SAMPLE, *kinds]
+    probes = (_take_probe(config, model, example, kind) for kind in kinds)
+    return next((probe for probe in probes if probe is not None), None)
+
+
+def repeat_probe(stored: Tensor | None, config: ModelConfig, model: nn.Module, example: Batch) -> Tensor | None:
+    """Return what :func:`probe_model` does, but for the inputs of a stored probe; None if there is none."""
+    return None if stored is None else _take_probe(config, model, example, _inputs_of(stored))
+
+
+def needs_repeat(stored: Tensor | None, now: Tensor | None) -> bool:
+    """Return whether a stored probe has other inputs than a new one. A model that was too large for those is spared."""
+    return stored is not None and now is not None and _inputs_of(now) not in {_inputs_of(stored), _Inputs.SHORT_EXAMPLE}
+
+
+def _inputs_of(probe: Tensor) -> _Inputs:
+    return _Inputs((probe.dim() - 1) // 2)
+
+
+def _take_probe(config: ModelConfig, model: nn.Module, example: Batch, kind: _Inputs) -> Tensor | None:
     if not isinstance(config, CustomModel) or any(each.dtype.itemsize < 4 for each in model.parameters()):
         return None
     try:
         with torch.no_grad(), seeded_global_rngs(0):
             memo = _shared_matrices(model)
-            shape = [1, -1] if memo else [-1]  # the number of axes tells the kinds of probe apart
-            if shorten:
-                example, shape = shorten_sequences(example), [1, 1, *shape]
+            shape = [1] * (2 * kind + bool(memo)) + [-1]  # the number of axes tells the kinds of probe apart
+            shared = set(map(id, memo.values()))
             copied = copy.deepcopy(model, memo)  # a call may change more than tensors, and only rank 0 makes it
             copied.eval()
-            for number, parameter in enumerate(copied.parameters(), 1):
+            last_writers = {
+                (each.shape, each.dtype) if id(each) in shared else number: (number, each)
+                for number, each in enumerate(copied.parameters(), 1)
+            }
+            for number, parameter in last_writers.values():
                 _fix_weights(number, parameter)
-            is_numbers = isinstance(example, Tensor) and example.is_floating_point()
-            batch = (
-                _uniform(make_generator(0, "probe", 0), example) if is_numbers else map_tensors(torch.clone, example)
-            )
-            tensors = list(iter_tensors(ModelCall.from_signature(copied, batch)(copied, batch), in_records=False))
-            outputs = _evenly_spaced([each.as_subclass(Tensor).detach().flatten() for each in tensors])
+            return torch.cat([_some_outputs(copied, batch) for batch in _batches(example, kind)]).view(shape)
     except Exception:  # noqa: BLE001 - it is the user's code: perhaps it runs on another device only
         return None
-    return outputs.view(shape)
+
+
+def _is_blank_tokens(example: Batch) -> bool:
+    return isinstance(example, Tensor) and example.dim() == 2 and not example.is_floating_point() and not example.any()
+
+
+def _batches(example: Batch, kind: _Inputs) -> list[Batch]:
+    generator = make_generator(0, "probe", 0)
+    if kind in {_Inputs.MIXED_TOKENS, _Inputs.ONE_LONG_SAMPLE}:
+        # Any vocabulary has 0 and 1. Ones get more frequent along a sequence, so each window sees another mixture.
+        is_one = generator.random(tuple(example.shape)) < np.linspace(0.2, 0.8, example.shape[1])
+        tokens = torch.from_numpy(is_one).to(example)
+        return [tokens] if kind is _Inputs.MIXED_TOKENS else [shorten_sequences(tokens), tokens[:1]]
+    if kind is _Inputs.SHORT_EXAMPLE:
+        example = shorten_sequences(example)
+    is_numbers = isinstance(example, Tensor) and example.is_floating_point()
+    return [_uniform(generator, example) if is_numbers else map_tensors(torch.clone, example)]
+
+
+def _some_outputs(model: nn.Module, batch: Batch) -> Tensor:
+    tensors = iter_tensors(ModelCall.from_signature(model, batch)(model, batch), in_records=False)
+    return _evenly_spaced([each.as_subclass(Tensor).detach().flatten() for each in tensors])
 
 
 def _evenly_spaced(vectors: list[Tensor]) -> Tensor:
@@ -74,11 +129,6 @@ def _evenly_spaced(vectors: list[Tensor]) -> Tensor:
         kept.append(vector[start::step].double())
         start = (start - len(vector)) % step
     return torch.cat(kept)
-
-
-def is_short_probe(probe: Tensor | None) -> bool:
-    """Return whether a probe was taken on shortened sequences."""
-    return probe is not None and probe.dim() > 2
 
 
 def _shared_matrices(model: nn.Module) -> dict[int, nn.Parameter]:

@@ -27,7 +27,7 @@ from structlearn.hpc.files.checkpoints.run_checkpoints import open_run_checkpoin
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model, without_load_report
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.changed_attributes import SavedAttributes, load_attributes, owners_in
-from structlearn.hpc.methods.code_change_probe import is_short_probe, probe_model, probes_differ
+from structlearn.hpc.methods.code_change_probe import probes_differ, repeat_probe
 from structlearn.hpc.methods.last_model import ModelNotStoredError, load_last_model, stored_and_reported_epochs
 from structlearn.hpc.methods.loss_parameters import is_loss_parameter
 from structlearn.hpc.methods.model_object import check_model_object, model_builder, needs_model_error
@@ -201,7 +201,7 @@ def load_finished_run(
         attached = keep_for_evaluation(training, shared.get("regularizers", {}), is_pruned=is_cut)
     if like is not None:
         remember_objects(run_dir, objects)
-    model, example = training.model, call.inputs(_example_batch(shared))
+    model, example = training.model, call.inputs(stored_example(shared))
     keep_eval = eval_modules(model_traits(model).model)
     model.eval()
     scaler = None
@@ -348,13 +348,13 @@ def _restore_training(
     With `last_checkpoint`, the model is that of its training state. This may raise ModelNotStoredError.
     `owners` is filled with the objects in the model that have attributes.
     """
-    data, batch = shared["data"], _example_batch(shared)
+    data, batch = shared["data"], stored_example(shared)
     calls, inputs = list[ModelCall](), list[Any]()
     attributes, host = _selected_attributes(shared), torch.device("cpu")
 
     def load(model: nn.Module) -> None:
         probe = shared["probe"]
-        if probes_differ(probe, probe_model(config.model, model, batch, shorten=is_short_probe(probe))):
+        if probes_differ(probe, repeat_probe(probe, config.model, model, batch)):
             if _has_model_object(config):
                 raise needs_model_error(run_dir, "the same weights give other outputs than in training")
             on_code_change(
@@ -410,7 +410,7 @@ def selected_plan_of(shared: Mapping[str, Any]) -> Plan:
     return Plan.from_dict(shared["answer_plan"])
 
 
-def _example_batch(shared: Mapping[str, Any]) -> Batch:
+def stored_example(shared: Mapping[str, Any]) -> Batch:
     """Return ``DataSet.example`` of a run."""
     if "example_batch" in shared:
         return from_stored(shared["example_batch"])

@@ -11,7 +11,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
-from structlearn.hpc.methods.sharded_analysis import shorten_sequences
+from structlearn.hpc.methods.sharded_analysis import has_long_sequences, shorten_sequences
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.task_setup import check_signature, has_plain_loss, needs_trial_batch
 from structlearn.methods.method import Task
@@ -29,8 +29,6 @@ _LEADING_AXES: Final[Mapping[Task, tuple[str, ...]]] = {
     "regression": ("samples",),
 }
 """Axes of the outputs before the last one; a regression may have more, if its targets do."""
-_LONG_SEQUENCE: Final = 256
-"""Tokens from which a pass on the host is worth avoiding."""
 
 
 def check_model(config: Config, model: nn.Module, example: Batch, task: Task, outputs: int) -> bool:
@@ -86,9 +84,9 @@ def _fits_when_short(config: Config, model: nn.Module, inputs: Tensor, task: Tas
 
     Short sequences never lead to a refusal: whatever is wrong with them is checked again at the full length.
     """
-    short = shorten_sequences(inputs)
-    if short.shape == inputs.shape or inputs.shape[1] < _LONG_SEQUENCE:
+    if not has_long_sequences(inputs):
         return False
+    short = shorten_sequences(inputs)
     try:
         found = list(_trial_outputs(model, short))
     except ConfigError:

@@ -33,6 +33,8 @@ from structlearn.training.model_analysis import ModelAnalysis
 
 SHORT_LENGTH: Final = 19
 """Tokens of a shortened sequence. A prime, so that it is not taken for a width."""
+LONG_SEQUENCE: Final = 256
+"""Tokens from which a pass on the host is worth avoiding."""
 
 
 class ShardedAnalysis(ModelAnalysis):
@@ -99,6 +101,11 @@ def shorten_sequences[T](batch: T) -> T:
         return tensor[:, kept].contiguous() if tensor.dim() > 1 and tensor.shape[1] in lengths else tensor
 
     return cast("T", map_tensors(shorten, batch))
+
+
+def has_long_sequences(batch: Batch) -> bool:
+    """Return whether a batch has sequences of at least `LONG_SEQUENCE` tokens."""
+    return max(_long_lengths(batch), default=0) >= LONG_SEQUENCE
 
 
 def _long_lengths(batch: Batch) -> set[int]:

@@ -3,6 +3,7 @@
 import sys
 
 import h5py
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -10,7 +11,7 @@ from torch import nn
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.model import CustomModel, Mlp
 from structlearn.hpc.config.source_checksums import custom_source_checksums
-from structlearn.hpc.methods.code_change_probe import _evenly_spaced, probe_model, probes_differ
+from structlearn.hpc.methods.code_change_probe import _evenly_spaced, probe_model, probes_differ, repeat_probe
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
@@ -122,6 +123,49 @@ def test_a_changed_attention_window_is_noticed():
     assert probes_differ(before, after)
 
 
+RELATIVE = """
+import torch
+from torch import nn
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.table, self.head = nn.Embedding(7, 8), nn.Linear(8, 7)
+
+    def forward(self, tokens):
+        x, places = self.table(tokens), torch.arange(tokens.shape[1])
+        distances = places[:, None] - places
+        mask = (distances >= 0) & (distances < 32)
+        return self.head(nn.functional.scaled_dot_product_attention(x, x, x, mask).relu())
+
+def build(input_shape, outputs):
+    return Net()
+"""
+
+
+@pytest.mark.parametrize(
+    ("length", "old", "new"),
+    [
+        (128, "< 32", "< 64"),
+        (256, "< 32", "< 33"),
+        (256, "< 32", "< 200"),
+        (256, "x, x, x,", "x, x, x.flip(0),"),
+    ],
+)
+def test_a_model_without_absolute_positions_shows_what_it_attends_to(length, old, new):
+    example = torch.zeros(2, length).long()
+    before = probe_model(OWN, built(RELATIVE), example)
+    assert before.equal(repeat_probe(before, OWN, built(RELATIVE), example))
+    assert probes_differ(before, probe_model(OWN, built(RELATIVE.replace(old, new)), example))
+
+
+def test_a_model_that_needs_its_length_is_probed_at_that_length():
+    code, example = RELATIVE.replace("tokens.shape[1]", "256"), torch.zeros(2, 256).long()
+    before = probe_model(OWN, built(code), example)
+    assert probes_differ(before, repeat_probe(before, OWN, built(code.replace("< 32", "< 64")), example))
+    assert not probes_differ(before, repeat_probe(before, OWN, built(RELATIVE), example))
+
+
 def test_a_probe_keeps_the_entries_that_stored_probes_have():
     vectors = [torch.randn(size) for size in (1000, 3, 0, 77)]
     assert _evenly_spaced(vectors).equal(torch.cat(vectors).double()[::17])
@@ -173,6 +217,29 @@ def test_a_run_whose_network_has_changed_is_refused(edit, capsys):
     assert "its code has changed. Its weights are taken all the same" in capsys.readouterr().err
     edit()
     train(2)
+    load_finished_run(_path("run"))
+
+
+@pytest.mark.parametrize(("is_released", "change"), [(False, ("< 32", "< 64")), (True, (".relu()", ".tanh()"))])
+def test_a_resume_compares_the_probe_of_a_language_model(is_released, change, edit, tmp_path, monkeypatch, capsys):
+    for split in ("train", "val", "test"):
+        np.random.default_rng(len(split)).integers(7, size=1025, dtype=np.uint16).tofile(f"{split}.bin")
+
+    def run(steps, code):
+        edit(CODE, code)
+        data = {"name": "tokens", "root": str(tmp_path), "length": 256, "batch_size": 2, "vocab_size": 7}
+        values = {"run_dir": "run", "steps": steps, "model": {"name": "net:build"}, "data": data}
+        return run_rank(validate_config(values | {"evaluation": {"every_steps": 1}}), StopRequest(), progress="plain")
+
+    with monkeypatch.context() as patch:
+        if is_released:  # up to 0.7.0, the tokens were all zeros
+            patch.setattr("structlearn.hpc.methods.code_change_probe._is_blank_tokens", lambda _: False)
+        assert run(1, RELATIVE) == 0
+    assert run(2, RELATIVE.replace(*change)) != 0
+    assert "its code has changed" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="gives different outputs"):
+        load_finished_run(_path("run"))
+    assert run(2, RELATIVE) == 0
     load_finished_run(_path("run"))
 
 
