@@ -46,7 +46,7 @@ ASYNC_PEER_S: Final = 0.2e-3
 """
 ASYNC_POLLING_STEPS: Final = 1 / 12
 """The steps for which a round of async_mean waits for polls: four times half of the interval between two."""
-ASYNC_CODING_FACTOR: Final = 1.1
+ASYNC_CODING_FACTOR: Final = 1.8
 """How many times as long async_mean computes for a round as persyn does with int8, on two CPU ranks."""
 MEMORY_BANDWIDTH: Final = 10e9
 """Bytes per second that a rank copies, adds or mixes."""

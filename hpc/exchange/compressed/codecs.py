@@ -150,13 +150,13 @@ class Int4Codec(Codec):
         torch.add(low, high, alpha=16, out=rows[:, 1:]).bitwise_xor_(0x88)  # which subtracts 8 from both
 
     def unpack(self, rows: Tensor) -> Decoded:
-        """Return the multiples and their step."""
+        """Return 16 times the multiples and a sixteenth of their step. That is exact, and spares two shifts."""
         pairs = rows[:, 1:].view(torch.int8)
         multiples = pairs.new_empty((len(rows), CODEC_BLOCK))
         low, high = multiples.chunk(2, 1)
-        torch.bitwise_right_shift(pairs * 16, 4, out=low)
-        torch.bitwise_right_shift(pairs, 4, out=high)
-        steps = codec_tables(rows.device).int4.scales_of(rows[:, :1])
+        torch.mul(pairs, 16, out=low)
+        torch.bitwise_and(pairs, -16, out=high)
+        steps = codec_tables(rows.device).int4.scales_of(rows[:, :1]).div_(16)
         if rows.is_cpu:  # there, each operator would convert the multiples anew
             return Decoded(multiples.float().mul_(steps))
         return Decoded(multiples, steps)
