@@ -23,7 +23,7 @@ MIN_GPU_BATCH_WEIGHTS: Final = 2**22
 MAX_GPU_BATCH_WEIGHTS: Final = 2**24
 GPU_BATCHES: Final = 8
 """Between these limits, a batch has up to one in so many of the optimizer's weights. Each needs 12 temporary bytes."""
-MAX_KEPT_WEIGHTS: Final = 2**19
+MAX_KEPT_WEIGHTS: Final = 2**21
 """An optimizer with up to this many weights keeps its buffers, whose views take as long to make as to compute with."""
 
 
