@@ -7,7 +7,8 @@ A resumed run, and a run that is added to a sweep, take the stored set, so their
   null, ``structlearn/arguments/used_values.py`` says what the record needs.
 - **To change a default**, change the field, and add a :class:`Changed` with the old value under a new number. The same
   goes for a new key whose default is a new behavior: ``before`` is the value that gives the old one.
-- **To remove a default**, add a :class:`Required` under a new number, and its check to ``required_keys.py``.
+- **To remove a default**, add a :class:`Required` under a new number, and its check to ``required_keys.py``,
+  unless that needs the data.
 - **To make a default depend on other keys**, write a rule in ``derived_defaults.py``, and add a :class:`Derived` under
   a new number. A later rule overrides an earlier one; do not edit a released rule.
 
@@ -177,6 +178,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived | Required, ...]]] = {
         Changed("optimizer.rule", before=4, names=("auto",)),
         Required("optimizer.name"),
         Required("pruning.strength"),
+        Required("metrics.positive"),
         Derived("model_of_pretrained_weights"),
     ),
 }

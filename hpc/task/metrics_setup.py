@@ -11,6 +11,7 @@ from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.metric_checks import unknown_monitor_message
+from structlearn.hpc.config.default_sets import required_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, Monitor
 from structlearn.hpc.data import BatchLoader, DataSet
@@ -20,6 +21,7 @@ from structlearn.hpc.task.evaluation import dummy_batch, evaluate_model
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
 from structlearn.hpc.task.metrics import metric_set
 from structlearn.hpc.task.metrics.metric_set import MetricComputeError, MetricError, MetricSet, build_metrics
+from structlearn.hpc.task.metrics.positive_class import check_positive_class
 from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.task import Task
 from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, iter_tensors
@@ -38,7 +40,9 @@ def prepare_metrics(
     Raises:
         ConfigError: a metric cannot be computed, or the monitor is none of the run's scores.
     """
-    metrics = build_metrics(config, task, dataset.scaler)
+    if "metrics.positive" in required_keys(config.defaults_version):
+        check_positive_class(config, dataset.task, dataset.labels)
+    metrics = build_metrics(config, task, dataset.scaler, dataset.labels)
     is_asked = any(not entry.is_default for entry in metrics.all_entries)
     if not (is_asked or config.monitor or task.metric_names):
         return metrics

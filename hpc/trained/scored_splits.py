@@ -101,7 +101,7 @@ class ScoredSplit:
         """Return the scores of the model, or of a function in its place, under keys such as `test_loss`."""
         network = self.network
         with self._evaluating():
-            metrics = build_metrics(network.config, task, network.scaler)
+            metrics = build_metrics(network.config, task, network.scaler, network.about["labels"])
             score = (progress or ScoringProgress()).evaluate(model, self.batches(), task, self.name, metrics)
         network.metric_modes.update(metrics.modes)
         network.metric_origins.update(metrics.origins)

@@ -38,7 +38,7 @@ from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.config.sections.metrics import recorded_name
+from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.locks.lease import Lease
@@ -81,8 +81,9 @@ class DataName(NamedTuple):
 def name_other_data(keys: Mapping[str, Any], run_dirs: Sequence[Path]) -> DataName:
     """Name data after their file and their other keys. A name that these runs use for others gets a number."""
     keys = {key.lower(): value for key, value in keys.items() if key.lower() not in _LOADER_KEYS}
-    if "encoding" in keys and not _calls_data_function(keys, run_dirs):  # a function's own option may mean anything
-        del keys["encoding"]
+    of_reading = keys.keys() & {"encoding", "new_categories"}
+    if of_reading and not _calls_data_function(keys, run_dirs):  # a function's own option may mean anything
+        keys = {key: value for key, value in keys.items() if key not in of_reading}
     if not keys:
         return DataName()
     words = [f"{key}_{Path(str(value)).name}" for key, value in sorted(keys.items()) if key not in {"root", "name"}]
@@ -156,8 +157,8 @@ def _new_entries(
     if not row:
         return entries
     recorded = _read_row(model.run_dir, int(row["epoch"])) or row
-    sections = {recorded_name(metric): asdict(metric) for metric in model.config.metrics}
-    own = {recorded_name(metric): asdict(metric) for metric in model.finished.config.metrics}
+    sections = {recorded_name(metric): _metric_keys(metric) for metric in model.config.metrics}
+    own = {recorded_name(metric): _metric_keys(metric) for metric in model.finished.config.metrics}
     for column, value in scores.items():
         part, _, metric = column.partition("_")
         is_recorded = not data.name and not math.isnan(recorded.get(column, math.nan))
@@ -183,6 +184,11 @@ def _new_entries(
             )
         )
     return entries
+
+
+def _metric_keys(metric: MetricConfig) -> dict[str, Any]:
+    """Return the keys that define a metric. An unset `positive` is left out, as in the hashes of earlier releases."""
+    return {key: value for key, value in asdict(metric).items() if (key, value) != ("positive", None)}
 
 
 def _read_row(run_dir: Path, epoch: int) -> dict[str, float]:

@@ -43,6 +43,7 @@ from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import using_objects
+from structlearn.hpc.task.metrics.positive_class import check_positive_class
 from structlearn.hpc.task.plain_loss import LOSS_FACTS_KEY, LossFacts
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
@@ -134,6 +135,7 @@ class TrainedModel:
         names = {recorded_name(metric) for metric in metrics}
         kept = [metric for metric in self.config.metrics if recorded_name(metric) not in names]
         self.config = replace(self.config, metrics=(*metrics, *kept))
+        check_positive_class(self.config, self.about["task"], self.about["labels"], exempt=self.finished.config.metrics)
 
     def task(self, batch: Batch | None = None) -> Task:
         """Return the task that calls and scores the model as the run did.

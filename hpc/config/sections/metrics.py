@@ -8,6 +8,7 @@ from pydantic import BeforeValidator, Field, Tag
 
 from structlearn.arguments.used_values import IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
+from structlearn.hpc.config.sections.data_common import ColumnName
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator, name_to_section
 from structlearn.methods.options import Count, Flag, Fraction, Text, section
 
@@ -60,7 +61,7 @@ class ClassMetric(MetricSection):
     All but `accuracy`, `perplexity` and `bits_per_token` come from torchmetrics. Each token and each pixel is a sample,
     so `iou` and `dice` count over the whole split, not per image.
 
-    - With two classes, a score is that of class 1, as in scikit-learn. Otherwise it is the unweighted mean over the
+    - With two classes, a score is that of the `positive` one. Otherwise it is the unweighted mean over the
       classes, without those that are neither a target nor predicted.
     - `auroc` and `average_precision` take each class against the rest, and leave out classes that lack positive or
       negative samples.
@@ -76,8 +77,12 @@ class ClassMetric(MetricSection):
     average: Annotated[
         Literal["binary", "macro", "micro", "weighted"] | None, IfNull(reason="the metric is no average over classes")
     ] = None
-    """How classes are averaged, as in scikit-learn; null: `binary` (the score of class 1) for two classes, else
-    `macro`. For `accuracy` it is `micro`. Not for `mcc`, `cohen_kappa`, `perplexity` and `bits_per_token`."""
+    """How classes are averaged, as in scikit-learn; null: `binary` (the score of `positive`) for two classes,
+    else `macro`. For `accuracy` it is `micro`. Not for `mcc`, `cohen_kappa`, `perplexity` and `bits_per_token`."""
+    positive: Annotated[ColumnName | None, IfNull(rule="of two classes, the second")] = None
+    """With two classes: the name of the one to score, such as `fraud`; null: class 1, as in scikit-learn. It is
+    required if the score depends on it, unless your code numbers the classes, or they are a pair such as 0 and 1, no
+    and yes, false and true, or negative and positive."""
     threshold: Annotated[Fraction | None, IfNull(reason="the metric takes the likeliest class or label")] = None
     """With two classes, or multiple labels: the probability above which a prediction is positive; null: 0.5."""
     top_k: Annotated[Count | None, IfNull(reason="only the likeliest class counts")] = None
@@ -90,7 +95,7 @@ class ClassMetric(MetricSection):
     @property
     def arguments(self) -> dict[str, Any]:
         """The options that are set."""
-        given = {key: getattr(self, key) for key in ("average", "threshold", "top_k", "thresholds")}
+        given = {key: getattr(self, key) for key in ("average", "threshold", "top_k", "thresholds", "positive")}
         return {key: value for key, value in given.items() if value is not None}
 
 

@@ -1,7 +1,7 @@
 """Turn the entries of ``metrics``, and the metric objects of a custom task, into metrics that can be fed."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
@@ -66,7 +66,9 @@ class MetricEntry:
     is_default: bool = False
 
 
-def configured_entry(key: str, section: MetricConfig, device: torch.device) -> MetricEntry:
+def configured_entry(
+    key: str, section: MetricConfig, device: torch.device, class_names: Sequence[str] = ()
+) -> MetricEntry:
     """Return the entry for a section of ``metrics``. Raises ConfigError if its code cannot be loaded."""
     title, name = f"{key}: {section.name}", recorded_name(section)
     if isinstance(section, CustomMetric):
@@ -88,9 +90,8 @@ def configured_entry(key: str, section: MetricConfig, device: torch.device) -> M
     from structlearn.hpc.task.metrics import from_torchmetrics
 
     if isinstance(section, ClassMetric):
-        return MetricEntry(
-            key, title, name, partial(from_torchmetrics.build_class_metric, section, device=device), mode
-        )
+        build_class = partial(from_torchmetrics.build_class_metric, section, device=device, class_names=class_names)
+        return MetricEntry(key, title, name, build_class, mode)
     build_regression = partial(from_torchmetrics.build_regression_metric, section.name, device=device)
     return MetricEntry(key, title, name, build_regression, mode, is_mean=True)
 

@@ -4,7 +4,8 @@ Importing this module imports torchmetrics, which takes seconds. A run does so o
 """
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -34,7 +35,9 @@ _REGRESSION_METRICS: Final = {
 _KEEP_CONFUSION_MATRIX: Final = ("JaccardIndex", "MatthewsCorrCoef", "CohenKappa", "ConfusionMatrix")
 
 
-def build_class_metric(section: ClassMetric, batch: Predictions, device: torch.device) -> TorchMetric:
+def build_class_metric(
+    section: ClassMetric, batch: Predictions, device: torch.device, class_names: Sequence[str]
+) -> TorchMetric:
     """Build a built-in metric of classes or labels, with the averages of scikit-learn."""
     options, labels = section.arguments, batch.probabilities[0].shape[1] if not batch.has_classes else 0
     form = _task_form(batch, options)
@@ -42,6 +45,8 @@ def build_class_metric(section: ClassMetric, batch: Predictions, device: torch.d
         raise UnsuitedMetricError(f"has average: binary, but there are {batch.width} outputs; take macro or micro")
     if form == "binary":
         options.pop("average", None)
+        if batch.has_classes:
+            options.pop("positive", None)
     elif section.name not in {"mcc", "cohen_kappa"}:
         options.setdefault("average", "micro" if section.name == "accuracy" else "macro")
     if (cls := getattr(classification, form.title() + _CLASS_METRICS[section.name], None)) is None:
@@ -54,6 +59,11 @@ def build_class_metric(section: ClassMetric, batch: Predictions, device: torch.d
         options["average"] = "none"
     metric = cls(**task_arguments(cls, batch, options), **options)
     feed = family_feed(metric, batch)
+    if section.positive is not None:
+        names = list(class_names) if len(class_names) == 2 else ["0", "1"]
+        if section.positive not in names:
+            raise UnsuitedMetricError(f"has positive: {section.positive!r}; give {names[0]!r} or {names[1]!r}")
+        feed = partial(_positive_probabilities, positive=names.index(section.positive))
     return TorchMetric(_MeanWhereDefined(metric, weighted=weighted) if ranks_samples else metric, feed, device)
 
 
@@ -146,10 +156,10 @@ def _check_classes(batch: Predictions, advice: str) -> None:
         )
 
 
-def _positive_probabilities(batch: Predictions) -> tuple[Tensor, Tensor]:
+def _positive_probabilities(batch: Predictions, positive: int = 1) -> tuple[Tensor, Tensor]:
     probabilities, targets = batch.probabilities
     if batch.has_classes:
-        return probabilities[:, 1], targets
+        return probabilities[:, positive], targets if positive else 1 - targets
     labelled = targets != IGNORE_INDEX
     return probabilities[labelled], targets[labelled]
 

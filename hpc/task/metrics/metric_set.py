@@ -220,13 +220,14 @@ class MetricSet:
         return score._replace(metrics=values)
 
 
-def build_metrics(config: Config, task: Task, scaler: TargetScaler | None = None) -> MetricSet:
+def build_metrics(config: Config, task: Task, scaler: TargetScaler | None, labels: Sequence[str]) -> MetricSet:
     """Build the metrics that a configuration and its task ask for, to be passed to ``evaluate_model``.
 
     Args:
         config: the run.
         task: its task.
         scaler: by which the outputs and targets of a regression are standardized; None if they are not.
+        labels: the names of the model's classes.
 
     Raises:
         ConfigError: a metric cannot be loaded.
@@ -236,7 +237,9 @@ def build_metrics(config: Config, task: Task, scaler: TargetScaler | None = None
         by_loss = isinstance(task, SupervisedTask) and task.criterion is None and task.target_kind.has_classes
     else:  # without `predict`, only the user's loss knows how logits and tokens line up
         by_loss = not hasattr(user, "predict") and task.kind in {"custom", "sequence"}
-    entries = [configured_entry(f"metrics.{index}", each, task.device) for index, each in enumerate(config.metrics)]
+    entries = [
+        configured_entry(f"metrics.{index}", each, task.device, labels) for index, each in enumerate(config.metrics)
+    ]
     entries = [
         replace(entry, is_from_loss=by_loss and section.name == "perplexity")
         for entry, section in zip(entries, config.metrics, strict=True)

@@ -5,10 +5,12 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 import yaml
 from jsonschema import validate
+from sklearn import metrics as sk
 
 from structlearn.analysis import load
 from structlearn.hpc.config.checks.all_checks import check_config
@@ -17,6 +19,8 @@ from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.metrics import metric_set
+from structlearn.hpc.trained.predictions import predict
+from structlearn.hpc.trained.score_samples import evaluate
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from tests.support.with_sgd import resolve_with_sgd
@@ -55,6 +59,30 @@ def train(tmp_path, capsys):
         return json.loads(out), load(tmp_path / folder).epochs, err
 
     return run
+
+
+def test_the_positive_class_is_named_unless_that_is_clear_or_the_run_is_older(train, tmp_path):
+    x = np.random.default_rng(0).normal(size=(300, 2))
+    pd.DataFrame({"x": x[:, 0], "y": np.where(x.sum(1) > 0.7, "fraud", "ok")}).to_csv(tmp_path / "t.csv", index=False)
+    data = {"name": "tabular", "root": str(tmp_path / "t.csv"), "batch_size": 8}
+    with pytest.raises(ConfigError, match=r"metrics\.1\.positive.*'fraud' or 'ok'"):
+        train("refused", data=data, metrics=["auroc", "f1"])
+    with pytest.raises(ConfigError, match="'fraud' or 'ok'"):
+        train("misspelled", data=data, metrics=[{"name": "f1", "positive": "frod"}])
+    named = [{"name": name, "positive": "fraud"} for name in ("f1", "average_precision")]
+    summary, _, _ = train(data=data, metrics=named)
+    found = predict(tmp_path / "run", probabilities=True)
+    is_fraud = found["target"] == "fraud"
+    assert 0 < summary["test_f1"] == pytest.approx(sk.f1_score(is_fraud, found["class"] == "fraud"))
+    expected = sk.average_precision_score(is_fraud, found["probabilities"][:, 0])
+    assert summary["test_average_precision"] == pytest.approx(expected)
+    assert evaluate(tmp_path / "run")["test_f1"] == pytest.approx(summary["test_f1"])
+    with pytest.raises(ConfigError, match="positive"):
+        evaluate(tmp_path / "run", metrics=["recall"])
+    older, _, _ = train("older", data=data, metrics=["f1"], defaults_version=15)
+    found = predict(tmp_path / "older")
+    assert older["test_f1"] == pytest.approx(sk.f1_score(found["target"], found["class"], pos_label="ok"))
+    assert evaluate(tmp_path / "older", metrics=["auroc"])["test_f1"] == pytest.approx(older["test_f1"])
 
 
 def test_a_metric_is_everywhere_by_its_name_and_leaves_the_training_as_it_is(train, tmp_path, capsys):
