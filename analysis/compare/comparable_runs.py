@@ -34,7 +34,7 @@ _METHOD_DATA_KEYS: Final = frozenset(
     {"augment", "batch_size", "carry", "centre", "continue_order", "contrast_norm", "grow", "normalize", "size", "zca"}
     | {"collate", "convert_inputs", "convert_targets", "encode_targets", "move_channels", "standardize_targets"}
     | {"length", "placement", "prefetch", "root", "stage", "threads", "train_crop_size", "validation", "workers"}
-    | {"root_folders", "similar_classes"}
+    | {"new_categories", "root_folders", "similar_classes"}
 )
 """The keys of `data` that say where a method finds its samples, and how it takes them. Any other changes the task."""
 

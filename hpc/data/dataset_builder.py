@@ -68,6 +68,7 @@ from structlearn.hpc.data.trees.targets import TRIAL_SAMPLES
 from structlearn.hpc.data.trees.tree_dataset import example_batch, training_batches_on_host
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.object_names import DATA_NAME
 from structlearn.tasks.batch_tree import describe_tree, map_tensors, split_batch, with_targets
 from structlearn.torch_utils.seeding import make_generator
 
@@ -160,7 +161,9 @@ def _refuse_unknown_split(dataset: DataSet, config: DataConfig, pretrained: Pret
     classes = dataset.labels if dataset.task == "classification" else ()
     columns, earlier = dataset.details.get("columns", []), pretrained.metadata
     is_alike = (dataset.name, list(dataset.labels)) == (earlier["name"], earlier["labels"])
-    if is_alike and columns == earlier.get("columns", []) and not all(map(str.isdecimal, (*columns, *classes))):
+    is_function = isinstance(config, CustomData) and config.name != DATA_NAME  # all given objects have that name
+    has_names = is_function or not all(map(str.isdecimal, (*columns, *classes)))
+    if is_alike and columns == earlier.get("columns", []) and has_names:
         fault = (
             f"{pretrained.key}: {pretrained.source} was trained on data with these columns and classes, but its split "
             f"cannot be reproduced, so this run may hold out samples that it was trained on"

@@ -180,6 +180,7 @@ def predict(
     size: float | str | None = None,
     ensemble: bool = False,
     encoding: str | None = None,
+    new_categories: str | None = None,
 ) -> Arrays:
     """Return the predictions of a run's trained model, on a GPU if there is one.
 
@@ -198,6 +199,8 @@ def predict(
         size: one of the run's `pruning.sizes`; None: the last.
         ensemble: average the finished seeds of a sweep of one setting, or of the setting of this run of a sweep.
         encoding: that of the text files that are read, as in `data.encoding`; None: the run's, or else UTF-8.
+        new_categories: `allow` or `refuse` a column with none of the trained categories, as in `data.new_categories`;
+            None: as the run does.
 
     Returns:
         Arrays with a row for each sample. `sample`: its index from 0, or the path of an image. For classification:
@@ -211,8 +214,9 @@ def predict(
         ConfigError: there is no run, the inputs do not fit the model, or the members do not fit each other.
     """
     found = predict_batches(
-        run_dir, inputs, probabilities=probabilities, size=size, ensemble=ensemble, encoding=encoding
-    )
+        run_dir, inputs, probabilities=probabilities, size=size, ensemble=ensemble, encoding=encoding,
+        new_categories=new_categories,
+    )  # fmt: skip
     return found.concatenate()
 
 
@@ -224,9 +228,12 @@ def predict_to_file(
     probabilities: bool,
     size: float | str | None = None,
     encoding: str | None = None,
+    new_categories: str | None = None,
 ) -> int:
     """Write the result of :func:`predict` batch by batch, as .csv or .npz, and return the number of samples."""
-    found = predict_batches(run_dir, inputs, probabilities=probabilities, size=size, encoding=encoding)
+    found = predict_batches(
+        run_dir, inputs, probabilities=probabilities, size=size, encoding=encoding, new_categories=new_categories
+    )
     write_batches(found, out)
     return found.samples
 
@@ -239,14 +246,19 @@ def predict_batches(
     size: float | str | None = None,
     ensemble: bool = False,
     encoding: str | None = None,
+    new_categories: str | None = None,
 ) -> PredictionBatches:
     """Return the result of :func:`predict` as lazily computed batches."""
     inputs = expand_user_path(inputs) if isinstance(inputs, str | Path) else inputs
     encoding = None if encoding is None else parse_encoding(encoding)
+    if new_categories not in {None, "allow", "refuse"}:
+        raise ConfigError(f"data.new_categories: got {new_categories!r}; give allow or refuse")
     if ensemble or not isinstance(run_dir, str | PathLike):
-        return _predict_ensemble(find_members(run_dir), inputs, size, encoding, probabilities=probabilities)
+        return _predict_ensemble(
+            find_members(run_dir), inputs, size, encoding, new_categories, probabilities=probabilities
+        )
     network = TrainedModel(expand_user_path(run_dir), size=size)
-    _set_encoding(network, encoding)
+    _set_data_keys(network, encoding, new_categories)
     if inputs is None:
         dataset = network.original_data("name inputs")
         if not len(dataset.test):
@@ -260,11 +272,15 @@ def predict_batches(
     return _predict_model(network, inputs, encoding, probabilities=probabilities)(network.model)
 
 
-def _set_encoding(network: TrainedModel, encoding: str | None) -> None:
-    """Put a given encoding in the place of the run's, if its kind of data has that key."""
+def _set_data_keys(network: TrainedModel, encoding: str | None, new_categories: Any) -> None:
+    """Put the given values in the place of the run's, if its kind of data has these keys."""
     data = network.config.data
     if encoding is not None and isinstance(data, Tabular | TextFiles | ImageFolders):
-        network.config = replace(network.config, data=replace(data, encoding=encoding))
+        data = replace(data, encoding=encoding)
+    if new_categories is not None and isinstance(data, Tabular):
+        data = replace(data, new_categories=new_categories)
+    if data is not network.config.data:
+        network.config = replace(network.config, data=data)
 
 
 class _TestSamples(NamedTuple):
@@ -275,15 +291,16 @@ class _TestSamples(NamedTuple):
 
 
 def _predict_ensemble(
-    members: Sequence[Path], inputs: Any, size: float | str | None, encoding: str | None, *, probabilities: bool
-) -> PredictionBatches:
+    members: Sequence[Path], inputs: Any, size: float | str | None, encoding: str | None, new_categories: str | None,
+    *, probabilities: bool,
+) -> PredictionBatches:  # fmt: skip
     """Run the members one after the other, and return the predictions of their mean."""
     runs = Ensemble(members, size)
     shared = runs.shared_samples({"encoding": encoding} if encoding else None, ["test"]) if inputs is None else None
     with ExitStack() as stack:
         mean = stack.enter_context(OutputMean())
         for network in runs.load_each():
-            _set_encoding(network, encoding)
+            _set_data_keys(network, encoding, new_categories)
             if shared is not None:
                 (split,) = shared.splits_of(network)
                 inputs = _TestSamples(split.samples, shared.test_indices)

@@ -161,6 +161,12 @@ def predict(
     encoding: Annotated[
         str | None, typer.Option("--data.encoding", help="The encoding of a text table; default: the run's.")
     ] = None,
+    new_categories: Annotated[
+        str | None,
+        typer.Option(
+            "--data.new_categories", help="allow or refuse a column with no trained category; default: the run's."
+        ),
+    ] = None,
 ) -> None:
     """Write the predictions of a run's final model for samples, which need no targets."""
     from structlearn.jobs.commands.predict import predict_command
@@ -177,6 +183,7 @@ def predict(
             ensemble=ensemble,
             others=others or (),
             encoding=encoding,
+            new_categories=new_categories,
         )
     )
 

@@ -21,6 +21,7 @@ def predict_command(
     ensemble: bool = False,
     others: Sequence[Path] = (),
     encoding: str | None = None,
+    new_categories: str | None = None,
 ) -> str:
     """Write the predictions, and return a description of the file.
 
@@ -34,6 +35,7 @@ def predict_command(
         ensemble: average the seeds of a sweep, or of this run's setting.
         others: runs to average with this one.
         encoding: that of the text files that are read; None: the run's.
+        new_categories: as `data.new_categories`; None: the run's.
 
     Raises:
         ConfigError: the folder does not exist, or a file has an unsupported type.
@@ -50,6 +52,7 @@ def predict_command(
 
     members = find_members([run_dir, *others] if others else run_dir) if ensemble or others else []
     samples = predict_to_file(
-        members or run_dir, inputs, out, probabilities=probabilities, size=size, encoding=encoding
-    )
+        members or run_dir, inputs, out, probabilities=probabilities, size=size, encoding=encoding,
+        new_categories=new_categories,
+    )  # fmt: skip
     return f"predict: {out} ({samples:,} samples{f', the mean of {len(members):,} runs' * bool(members)})"

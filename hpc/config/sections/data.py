@@ -249,6 +249,7 @@ class Tabular(DataSection):
       values that look like measurements, set `task: regression` or list it in `columns.categorical`.
     - Row numbers would betray the target of a sorted table. A column counts as such if it rises by 1 from 0 or 1 and is
       not the only input, or if it has distinct whole numbers under a name like `Id`. `columns.keep` makes it an input.
+      Other whole numbers that rise through a table that is sorted by class need `columns.ignore` or `columns.keep`.
     - Titles above the header, units below it, and lines that start with `#` are skipped.
     - JSON has an object or array on each line, an array of these, or a layout of `DataFrame.to_json`. Nested keys
       become columns such as `address.city`. Of a workbook, the first visible sheet is read; if that lacks the target or
@@ -282,6 +283,10 @@ class Tabular(DataSection):
     """Fraction of the rows held out for the test when `root` is a single file."""
     columns: Columns = Columns()
     """Columns to leave out, to keep, or to treat as categories."""
+    new_categories: Literal["refuse", "allow"] = "refuse"
+    """What happens if a column of categories has several values in another file, and none is among those of the
+    training, as with `M` and `F` after `male` and `female`. `allow`: they count as unseen, as new towns should.
+    `evaluate` and `predict` use the run's choice, unless you give them `--data.new_categories`."""
     header: Annotated[Flag | None, IfNull(reason="the file has arrays")] = None
     """Whether the first row holds the column names; null: detected."""
     missing: Annotated[tuple[Cell, ...] | None, IfNull(rule="the usual marks, such as NA")] = None

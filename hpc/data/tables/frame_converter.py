@@ -53,6 +53,7 @@ class TableOptions(NamedTuple):
     trained_marks: frozenset[str] = frozenset()
     """The marks that the model has as classes. They stay classes in any target."""
     keep: Sequence[str] = ()
+    new_categories: Literal["refuse", "allow"] = "refuse"
 
     @property
     def missing_in_targets(self) -> Sequence[str] | None:
@@ -67,7 +68,7 @@ class TableOptions(NamedTuple):
         return cls(
             config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
             config.unlabelled, config.header, config.encoding, (trained or {}).get("default_decimal"),
-            keep=config.columns.keep,
+            keep=config.columns.keep, new_categories=config.new_categories,
         )  # fmt: skip
 
 
@@ -82,7 +83,7 @@ class FrameConverter:
     def __init__(self, path: str, frame: Frame, roles: ColumnRoles, options: TableOptions, *, numeric: bool) -> None:
         """Keep the rows that have targets, which are `numeric` or classes. `path` names the frame in errors."""
         self._path, self._frame, self._roles, self._options = path, frame, roles, options
-        self.notes, self.has_row_numbers = list(frame.notes), False
+        self.notes, self.has_row_numbers, self._has_classes = list(frame.notes), False, not numeric
         self._types = {number: each.kind for number, each in frame.cells.dtypes.items()}
         self._cells = self._read_cells()
         self._cells_of_all_rows = self._cells
@@ -175,7 +176,20 @@ class FrameConverter:
             is_id = _ID.fullmatch(column.name) is not None and _are_distinct_integers(content)
             if is_id or (len(inputs) > 1 and _is_row_counter(content)):
                 found.append(number)
+            elif len(inputs) > 1 and _are_rising_integers(content) and self._is_sorted_by_class():
+                raise RunError(
+                    f"{self._path}: the rows are sorted by class, and {column.name!r} rises from each to the next. If "
+                    f"it numbers them, it betrays the class: name it in data.columns.ignore. If it is a quantity, name "
+                    f"it in data.columns.keep"
+                )
         return found
+
+    def _is_sorted_by_class(self) -> bool:
+        """Return whether there are several classes, and the rows of each follow one another."""
+        if not self._has_classes or not self._roles.targets:
+            return False
+        codes = self.class_target(self._roles.targets[0]).codes
+        return 1 < len(np.unique(codes)) == 1 + np.count_nonzero(np.diff(codes))
 
     def _infer_column(self, number: int) -> Column | str:
         name, decimal = self._frame.names[number], self._frame.decimal
@@ -190,9 +204,17 @@ class FrameConverter:
             check_same_decoding(self._path, content.uniques, column.values, self._options.encoding)
         if column.kind == "date" and self._types[number] in "iuf":  # such as a spreadsheet's days
             self._cells[number] = cells.as_text_column(content)
-        return self._convert_or_raise(
+        values = self._convert_or_raise(
             number, lambda content: column_encoding.column_values(column, content, self._frame.decimal)
         )
+        if len(column.values) > 1 and self._options.new_categories == "refuse" and not (values >= 0).any():
+            texts = cells.as_text_column(content).uniques
+            if len(texts) > 1:
+                raise RunError(
+                    f"{self._path}: column {column.name!r} has the values {format_names(texts)}, but the training has "
+                    f"{format_names(column.values)}; spell them alike. If all are new, set data.new_categories: allow"
+                )
+        return values
 
     def _convert_or_raise[T](self, number: int, make: Callable[[ColumnCells], T]) -> T:
         """Apply `make` to a column's cells. Raises RunError with the location of a cell that it rejects."""
@@ -267,6 +289,12 @@ def _are_distinct_integers(content: ColumnCells) -> bool:
     if isinstance(content, TextColumn) or len(content) < _MIN_NUMBERED_ROWS:
         return False
     return bool((content == np.floor(content)).all()) and len(np.unique(content)) == len(content)
+
+
+def _are_rising_integers(content: ColumnCells) -> bool:
+    return (
+        not isinstance(content, TextColumn) and bool((np.diff(content) > 0).all()) and _are_distinct_integers(content)
+    )
 
 
 def _as_rows(values: Sequence[Floats], count: int) -> Rows:

@@ -62,6 +62,8 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     options = options._replace(plain=prior.evaluated is not None and known is None)
     if config.task == "classification" and config.missing is None and config.unlabelled == "refuse":
         options = options._replace(trained_marks=frozenset(filter(is_missing, prior.classes)))
+    if prior.resumed:
+        options = options._replace(new_categories="allow")
     if begun := TableSchema.from_metadata(prior.recorded or {}):
         options = options._replace(keep=[*options.keep, *(column.name for column in begun.columns)])
     pretrained = TableSchema.from_metadata(prior.sources[0].metadata) if prior.sources else None
@@ -182,7 +184,7 @@ def _read_tables_like(
 ) -> dict[str, Table] | None:
     """Read the tables with an earlier run's schema; None if the configuration asks for different inputs."""
     try:
-        tables = _read_tables(config, files, earlier, options)
+        tables = _read_tables(config, files, earlier, options._replace(new_categories="allow"))
     except ConfigError, RunError:  # a column is missing, or holds something else
         return None
     layout = next(iter(tables.values())).layout

@@ -190,6 +190,31 @@ def test_an_export_is_refused_on_its_grown_table(fit, tmp_path):
     assert "not known which samples first.safetensors was trained on" in said
 
 
+def test_an_export_is_refused_on_more_samples_of_its_function(fit, tmp_path):
+    sys.modules["custom"].first = lambda count: (torch.arange(2.0 * count).view(-1, 2), torch.arange(count) % 2)
+    fit("first", {"name": "custom:first", "count": 100})
+    export_run(tmp_path / "first", "safetensors", tmp_path / "first.safetensors")
+    grown = configure("second", {"name": "custom:first", "count": 120}, "first.safetensors")
+    with pytest.raises(ConfigError, match="folder of its run"):
+        build_components(grown, SingleProcess(), StopRequest(), print)
+    fit("second", {"name": "custom:first", "count": 100}, "first.safetensors")
+    assert split_of("second") == split_of("first")
+
+
+def test_new_rows_with_none_of_the_trained_categories_need_a_key(fit):
+    frame = rows(100).assign(sex=["male", "female"] * 50)
+    fit("first", table("rows.csv", frame, target="label"))
+    new = rows(20, 200).assign(sex=["M", "F"] * 10)
+    new.to_csv("new.csv", index=False)
+    for refused in (lambda: predict("first", new), lambda: evaluate("first", {"root": "new.csv"})):
+        with pytest.raises(RunError, match=r"data\.new_categories"):
+            refused()
+    found = predict("first", "new.csv", new_categories="allow")
+    assert found["probability"].tolist() == predict("first", new.assign(sex="other"))["probability"].tolist()
+    scores = evaluate("first", {"root": "new.csv", "new_categories": "allow"})
+    assert scores["test_accuracy"] == pytest.approx((found["class"] == new["label"]).mean())
+
+
 def test_unrelated_samples_are_split_by_the_seed(fit):
     fit("first", table("a.csv", rows(200)))
     data = table("b.csv", rows(150, 1000))

@@ -213,6 +213,26 @@ def test_row_numbers_are_no_input_unless_they_are_kept(columns: dict, keys: dict
     assert data.load_dataset(section(**keys), 0).metadata()["columns"] == inputs
 
 
+def test_integers_that_rise_through_sorted_classes_need_a_role() -> None:
+    write(ticket=np.arange(5, 26) ** 2, x=[0.5, 1.5, 4.0] * 7, y=sorted("abc" * 7))
+    with pytest.raises(RunError, match=r"'ticket'.*data.columns.ignore.*data.columns.keep"):
+        data.load_dataset(section(), 0)
+    assert data.load_dataset(section(columns={"ignore": ["ticket"]}), 0).metadata()["columns"] == ["x"]
+    begun = data.load_dataset(section(columns={"keep": ["ticket"]}), 0).metadata()
+    resumed = data.load_dataset(section(), 0, data.PriorTraining(resumed=True, recorded=begun))
+    assert resumed.metadata()["columns"] == ["ticket", "x"]
+
+
+def test_a_test_file_with_none_of_the_trained_categories_needs_a_key() -> None:
+    files = {"train.csv": "sex,x,y\nmale,1.5,a\nfemale,2.5,b\n", "test.csv": "sex,x,y\nM,3.5,a\nF,4.5,b\n"}
+    with pytest.raises(RunError, match=r"M, F.*female, male.*data.new_categories"):
+        folder(files)
+    allowed = folder(files, new_categories="allow")
+    assert allowed.test.inputs.tolist() == [[0, 0, 3.5], [0, 0, 4.5]]
+    resumed = data.load_dataset(section(".", validation=0), 0, data.PriorTraining(resumed=True))
+    assert resumed.fingerprint() == allowed.fingerprint()
+
+
 def test_a_begun_run_keeps_its_row_numbers() -> None:
     write(Id=range(1, 22), x=[0.5, 1.5, 4.0] * 7, y=["a", "c", "b"] * 7)
     begun = data.load_dataset(section(columns={"keep": ["Id"]}), 0)
