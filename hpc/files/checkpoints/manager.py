@@ -117,6 +117,7 @@ class CheckpointManager:
         keep: how many of the newest complete checkpoints to keep.
         deadline_s: longest wait for the disk.
         upgrade: returns a shared state in today's form, given it, its checkpoint's folder and its number of ranks.
+        has_samples: whether the shared state holds training samples. Only its owner can then read its file.
     """
 
     def __init__(
@@ -127,9 +128,11 @@ class CheckpointManager:
         keep: int,
         deadline_s: float = 600.0,
         upgrade: Callable[[Any, Path, int], Any] = lambda shared, _folder, _ranks: shared,
+        *,
+        has_samples: bool = False,
     ) -> None:
         self._folder, self._comm, self._run_id, self._keep = folder, comm, run_id, keep
-        self._upgrade = upgrade
+        self._upgrade, self._has_samples = upgrade, has_samples
         self._writer = WriterThread(folder, deadline_s)
         self._pending: _PendingSave | None = None
         self._copies: dict[str, dict[str, Any]] = {}
@@ -395,6 +398,8 @@ class CheckpointManager:
 
     def _write_file(self, path: Path, state: Snapshot) -> dict[str, Any]:
         with replacing_atomically(path, only_writer=True) as temporary:
+            if self._has_samples and path.name == SHARED_FILE:
+                return tensorfile.write_state(temporary, state, 0o600)
             return tensorfile.write_state(temporary, state)
 
     def _commit(self, folder: Path, step: int, files: dict[str, Any]) -> None:

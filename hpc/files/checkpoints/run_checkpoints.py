@@ -19,14 +19,16 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.migrations.checkpoint import StoredRun, upgrade_shared_state
 
 
-def open_run_checkpoints(run_dir: Path, config: Config, comm: Ranks) -> CheckpointManager:
+def open_run_checkpoints(run_dir: Path, config: Config, comm: Ranks, *, has_samples: bool = False) -> CheckpointManager:
     """Return the manager of the checkpoints in a run's folder."""
 
     def upgrade(shared: dict[str, Any], checkpoint: Path, ranks: int) -> dict[str, Any]:
         return upgrade_shared_state(shared, partial(_read_run, checkpoint, ranks, config))
 
     keep, deadline_s = config.checkpoint.keep, config.compute.deadline_s
-    return CheckpointManager(run_dir / CHECKPOINTS_DIR, comm, compute_run_id(config), keep, deadline_s, upgrade)
+    return CheckpointManager(
+        run_dir / CHECKPOINTS_DIR, comm, compute_run_id(config), keep, deadline_s, upgrade, has_samples=has_samples
+    )
 
 
 def read_begun_state(config: Config) -> dict[str, Any] | None:

@@ -40,8 +40,8 @@ class DamagedFileError(Exception):
     """A file does not match its manifest entry: it is truncated, altered, foreign, or of another version."""
 
 
-def write_state(path: Path, state: Any) -> dict[str, Any]:
-    """Write a nested state, or its :class:`Snapshot`, to a new file, and fsync it.
+def write_state(path: Path, state: Any, mode: int = 0o666) -> dict[str, Any]:
+    """Write a nested state, or its :class:`Snapshot`, to a new file with at most the permissions `mode`, and fsync it.
 
     Returns:
         The manifest entry that :func:`read_state` needs: size, checksums, and each tensor's offset and shape (JSON).
@@ -54,7 +54,7 @@ def write_state(path: Path, state: Any) -> dict[str, Any]:
     skeleton, arrays, dtypes, links = state if isinstance(state, Snapshot) else view_state(state)
     text = json.dumps(skeleton, check_circular=False).encode()
     datasets, entries = dict[str, Any](), dict[str, Any]()
-    with ThreadPoolExecutor(1) as pool, path.open("xb", buffering=1 << 16) as file:
+    with ThreadPoolExecutor(1) as pool, open(path, "xb", 1 << 16, opener=partial(os.open, mode=mode)) as file:
         file.seek(ARRAYS_OFFSET)
         for name, array in arrays:
             checksum = _start_crc32(array.data, pool)

@@ -196,6 +196,8 @@ def test_an_exported_program_holds_no_samples_and_predictions_replace_no_inputs(
     )
     keys = {"data": {"name": "private:load", "batch_size": 4}, "model": {"name": "private:net"}, "optimizer": "sgd"}
     structlearn.train(run_dir="run", epochs=1, progress="none", **keys)
+    modes = {(path.name, mode_of(path)) for path in Path("run/checkpoints").glob("*/*.h5")}
+    assert modes == {("shared.h5", 0o600), ("rank-0000.h5", 0o664)}
     export_run(Path("run"), "pt2", Path("model.pt2"))
     content = Path("model.pt2").read_bytes()
     assert not [row for row in range(20) if np.full(4, 7.3 + row, np.float32).tobytes() in content]
