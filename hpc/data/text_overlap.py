@@ -22,6 +22,8 @@ _BLOCK: Final = 64
 _PASSAGES: Final = 32
 _MAX_OCCURRENCES: Final = 3
 """A passage that training has more often is a pattern of the text, not a copy."""
+_MAX_SHARE: Final = 0.25
+"""A smaller share of a held-out text may be quotations and templates, which new texts have as well."""
 _END_TOKENS: Final = 1 << 25
 """Tokens that are searched at each end of a longer text, since held-out ones are usually cut from there."""
 _LARGE_END_TOKENS: Final = 1 << 17
@@ -29,7 +31,7 @@ _LARGE_END_TOKENS: Final = 1 << 17
 
 
 def check_text_overlap(source: RawDataset, config: DataConfig) -> RawDataset:
-    """Raise ConfigError if training has most of a held-out text. If that is allowed, add a note to the dataset."""
+    """Raise ConfigError if training has much of a held-out text. Add a note on any overlap that remains."""
     assert isinstance(source.train, TensorSamples)
     limit = _LARGE_END_TOKENS if source.train.is_large else _END_TOKENS
     trained = np.concatenate([_hash_blocks(source.train, rows) for rows in _ends(source.train, limit)])
@@ -39,9 +41,11 @@ def check_text_overlap(source: RawDataset, config: DataConfig) -> RawDataset:
         if not isinstance(part, TensorSamples):
             continue
         share = max(_share_found(part, rows, trained) for rows in _ends(part, limit))
-        if share > 0.5:
-            fault = f"data: the parts overlap: the training text has {share:.0%} of some passages of the {name} text"
+        fault = f"data: the parts overlap: the training text has {share:.0%} of some passages of the {name} text"
+        if share > _MAX_SHARE:
             notes.append(refuse_overlap(config, fault, f"remove the {name} text from the training files"))
+        elif share:
+            notes.append(fault)
     return replace(source, notes=(*source.notes, *notes))
 
 

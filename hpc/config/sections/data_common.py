@@ -47,7 +47,8 @@ class DataSection:
     """What happens if held-out samples cannot be kept from training: if most training samples are also in your own
     validation or test split, or if `model.weights` or a teacher has trained on the samples that would be scored.
     `refuse`: the run does not start. `allow`: it scores them, as for a check that a model can fit its training samples.
-    A smaller overlap is left out in either case. A held-out text that is mostly in the training text is refused, too.
+    A smaller overlap is left out in either case, except from a text: that is refused if the training text has over a
+    quarter of 32 passages of it, and a smaller share is stated.
     Of other data, `evaluate` leaves out the samples that were trained on; with `allow` it scores all.
 
     A `Dataset` above 20,000 samples or 2^26 values is searched for copies only if 4,096 random samples of each split,

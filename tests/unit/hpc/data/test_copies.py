@@ -1,5 +1,7 @@
 """Copies of a sample are never both trained on and scored. Inputs that are equal by chance are no copies."""
 
+import re
+
 import cv2
 import numpy as np
 import pytest
@@ -149,3 +151,10 @@ def test_a_test_text_that_was_left_in_the_training_text_is_refused(is_large, tmp
     with pytest.raises(ConfigError, match="of the test text"):
         load_dataset(config, 0)
     assert len(load_dataset(config, 0, BEGUN).test) == 99
+    if not is_large:
+        np.save(tmp_path / "test.npy", ids[5200:6000].tolist() + ids[7000:8200].tolist())  # 40 %
+        with pytest.raises(ConfigError, match="of the test text"):
+            load_dataset(config, 0)
+        np.save(tmp_path / "test.npy", ids[5700:6000].tolist() + ids[7000:8700].tolist())  # 15 %
+        (share,) = re.findall(r"has (\d+)% of some passages", " ".join(load_dataset(config, 0).notes))
+        assert int(share) == pytest.approx(15, abs=5)
