@@ -2,10 +2,11 @@
 
     python -m benchmarks.methods.regularizers [--rounds 11] [--shade]
 
-One core, one thread. The whole step (forward, loss, backward, torch.optim.SGD) with the regulariser over that without,
-of the same network on the same batch: the mean of ten steps, so that REVE with a refresh of 10 has its share of the
-SVD. Blot 2018, section 5.4, has batches of 128; for one core the wide ResNet is narrowed, where less is computed for
-each value that SHADE looks at, or has small batches. With a GPU also there, with batches of 128.
+One core, one thread, in CPU time. The whole step (forward, loss, backward, torch.optim.SGD) with the regulariser over
+that without, of the same network on the same batch: the mean of ten steps, so that REVE with a refresh of 10 has its
+share of the SVD. Blot 2018, section 5.4, has batches of 128; for one core the wide ResNet is narrowed, where less is
+computed for each value that SHADE looks at, or has small batches. With a GPU also there, in wall time, with batches of
+128.
 
 ``--shade`` prints SHADE on the narrowed wide ResNet alone, in three times as many rounds of one step, with the page
 faults of both sides.
@@ -65,12 +66,13 @@ def step(model: nn.Module, regularizer: Regularizer | None, x: Tensor, y: Tensor
             torch.cuda.synchronize()
 
     def measure() -> float:
+        clock = time.perf_counter if x.is_cuda else time.process_time
         wait()
-        start = time.perf_counter()
+        start = clock()
         for _ in range(steps):
             once()
         wait()
-        return (time.perf_counter() - start) / steps
+        return (clock() - start) / steps
 
     once()
     return measure
