@@ -3,6 +3,7 @@
 import inspect
 import operator
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import fields, replace
 from typing import Any, Final, NamedTuple, cast
 
@@ -230,7 +231,10 @@ def check_signature(name: str, model: nn.Module, batch: Batch) -> None:
 
 def check_model_takes(config: Config, task: SupervisedTask, model: nn.Module, batch: Batch) -> None:
     """Raise ConfigError if a model fails on a batch. The model is left as it is."""
-    with trial_pass(model), evaluating(model):
+    with suppress(ConfigError), trial_pass(model), evaluating(model), torch.no_grad():
+        _call_model(config, task, model, batch)
+        return
+    with trial_pass(model), evaluating(model):  # it may need gradients, which take more memory
         _call_model(config, task, model, batch)
 
 
