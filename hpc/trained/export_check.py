@@ -45,7 +45,10 @@ def write_checked(network: ExportableModel, kind: str, path: Path) -> CheckedFil
             inputs = EXPORT_FORMATS[kind].write(network, path)
         with export_context(), full_precision():
             run, notes = EXPORT_FORMATS[kind].load(network, path)
-            difference = reference.error(run(reference))
+            is_loaded_into_model = kind == "safetensors"  # after a comparison of its bytes
+            difference = (
+                reference.error(run(reference)) if is_loaded_into_model else reference.error_on_all(network.model, run)
+            )
     except RunError, OSError:
         raise
     except Exception as error:
@@ -92,7 +95,7 @@ def _other_sizes(network: ExportableModel) -> Iterator[tuple[ReferenceOutputs, b
     """Yield the model's outputs for other sizes that it takes, and whether each has another length, of more than 1."""
     axes, signature = network.axes, network.signature
     inputs = tuple(iter_tensors(network.reference.inputs))  # a single tensor would be replaced by a random one
-    pairs = zip(inputs, iter_tensors(network.example), strict=True)  # the reference has more samples than the example
+    pairs = zip(inputs, iter_tensors(network.example), strict=True)  # the reference has another number of samples
     batch = frozenset((0, len(tensor)) for tensor, first in pairs if first.dim() and (0, len(first)) in axes.batch)
     lengths = axes.lengths
     trials = [(lengths, nearby, True), (lengths, doubled, True), (lengths, single, False), (batch, single, False)]

@@ -76,6 +76,7 @@ from structlearn.hpc.methods.pretrained.load_weights import (
     RECONFIGURED_KEY,
     encode_merged_norms,
 )
+from structlearn.hpc.methods.sharded_analysis import has_long_sequences
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.trained.export_inputs import DynamicAxes, Inputs, ModelSignature, TensorInterface
 from structlearn.hpc.trained.export_recurrent import Placeholders, onnx_operators, replace_placeholders
@@ -128,6 +129,11 @@ class ExportableModel(NamedTuple):
         if self.uncallable:
             raise RunError(self.uncallable)
         return self.model if self.signature is None else TensorInterface(self.model, self.signature)
+
+    @property
+    def takes_long_sequences(self) -> bool:
+        """Whether a pass on its example is worth avoiding."""
+        return has_long_sequences(self.example)
 
     @property
     def input_names(self) -> tuple[str, ...]:
@@ -253,7 +259,8 @@ def load_onnx(network: ExportableModel, path: Path) -> tuple[RunFile, list[str]]
     def run(reference: ReferenceOutputs) -> list[Tensor]:
         tensors = iter_tensors(reference.inputs)
         inputs = {name: tensor.numpy() for name, tensor in zip(network.input_names, tensors, strict=True)}
-        return [torch.from_numpy(np.array(output, np.float64)) for output in session.run(None, inputs)]
+        outputs = map(np.asarray, session.run(None, inputs))
+        return [torch.from_numpy(np.array(each, None if each.dtype == np.float32 else np.float64)) for each in outputs]
 
     return run, notes
 

@@ -24,6 +24,7 @@ from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.methods.build_model import describe_model
 from structlearn.hpc.methods.final_model import FinishedRun, describe_best_head, load_finished_run
+from structlearn.hpc.methods.sharded_analysis import has_long_sequences
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel, layer_widths
@@ -185,14 +186,16 @@ def make_exportable(finished: FinishedRun, run_dir: Path, *, only_weights: bool 
         found = find_signature(finished, trained)
         example = () if found is None else found.example
         signature, axes, compared = None, DynamicAxes(), example
+        is_folded = scaler is not None or _has_layers_to_fold(trained)
         if found is not None:
-            is_rebuilt = scaler is not None or _has_layers_to_fold(trained) or bool(inner_transformers(trained))
+            is_rebuilt = is_folded or bool(inner_transformers(trained))
             tried = shorten_signature(trained, found) if only_weights and not is_rebuilt else found
             signature = found if _needs_signature(finished, trained, tried) else None
             axes = DynamicAxes.find(trained, tried, lengths=not only_weights and _may_vary_in_length(finished))
             compared = resize_inputs(tried.example, axes.batch)
+        in_turn = bool(axes.batch) and not is_folded and isinstance(compared, Tensor) and has_long_sequences(compared)
         try:
-            reference = ReferenceOutputs(trained, compared, found or _weights)
+            reference = ReferenceOutputs(trained, compared, found or _weights, in_turn=in_turn)
         except Exception as error:
             raise RunError(
                 f"{run_dir}: the network fails on the CPU ({root_cause(error)}), where an export is compared with it; "

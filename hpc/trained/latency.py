@@ -2,7 +2,8 @@
 
 ## Latency
 
-`structlearn export` and `evaluate` write `inference.json` into the run's folder.
+`structlearn export` and `evaluate` write `inference.json` into the run's folder. An export to safetensors leaves
+that to `evaluate` if the model takes 256 tokens or more.
 
 | key | column of `records.runs` | meaning |
 |---|---|---|

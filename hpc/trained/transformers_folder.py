@@ -35,7 +35,7 @@ def unwrap_transformer(model: nn.Module, reference: ReferenceOutputs) -> nn.Modu
         with building_quietly():
             merged = without_adapters(model, merge=True)
     inner: nn.Module = inner_transformers(merged)[0]
-    if inner is not model and not reference.matches(inner):
+    if inner is not model and not reference.matches(inner, original=model):
         raise ValueError(f"the {type(inner).__name__} alone gives other outputs than the {type(model).__name__}")
     return inner
 
@@ -107,7 +107,7 @@ def load_like(model: Any, folder: Path) -> nn.Module:
 
 def check_loaded(loaded: nn.Module, model: nn.Module, reference: ReferenceOutputs) -> None:
     """Raise ValueError unless a model that was loaded has the outputs and the class names of the trained one."""
-    if not reference.matches(loaded.eval()):
+    if not reference.matches(loaded.eval(), original=model):
         raise ValueError("the model that is loaded gives other outputs than the trained one")
     names = [[each.config.id2label for each in inner_transformers(one)] for one in (loaded, model)]
     if names[0] != names[1]:

@@ -67,7 +67,9 @@ def export_command(
     if done.inputs:
         lines.append(f"inputs: {done.inputs}")
     is_final = not model.is_earlier_size
-    if timed := record_latency(run_dir, lambda: (model.tensor_module(), model.example), again=False, store=is_final):
+    if kind == "safetensors" and model.takes_long_sequences:  # timing would take far longer than the export
+        lines.append("inference time: not measured for sequences this long; structlearn evaluate measures it")
+    elif timed := record_latency(run_dir, lambda: (model.tensor_module(), model.example), again=False, store=is_final):
         lines.append(format_inference_time(timed))
     return "\n".join(lines)
 

@@ -1,10 +1,11 @@
 """Checks that a simplified or exported model computes what the original does."""
 
+import copy
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import torch
 from torch import Tensor, nn
@@ -23,6 +24,8 @@ _PERTURBATION: Final = 1e-5
 """Relative change of the inputs that shows how much a model amplifies rounding."""
 _PIECE: Final = 1 << 17
 """Outputs that are compared at a time, in float64. A language model has hundreds of millions."""
+_SHORT_LENGTH: Final = 19
+"""Tokens of the sequences that are compared together, if the long ones are taken in turn."""
 
 
 def is_unmodified(module: nn.Module) -> bool:
@@ -37,6 +40,8 @@ class ReferenceOutputs:
         model: The model, in evaluation mode. It is not changed, nor is torch's random state.
         example: A batch that it takes. In place of a tensor, random ones like it are used where the model takes them.
         call: Calls a model with a batch.
+        in_turn: The example is a tensor of long sequences. If the model takes a single one, only the outputs of the
+            first test sample are kept, and :meth:`error_on_all` takes the others in turn.
 
     Attributes:
         inputs: The test inputs.
@@ -45,12 +50,17 @@ class ReferenceOutputs:
     """
 
     def __init__(
-        self, model: nn.Module, example: Any, call: Callable[[nn.Module, Any], Any] = lambda model, x: model(x)
+        self,
+        model: nn.Module,
+        example: Any,
+        call: Callable[[nn.Module, Any], Any] = lambda model, x: model(x),
+        *,
+        in_turn: bool = False,
     ) -> None:
-        self._call = call
-        self.inputs, outputs = self._find_test_inputs(model, example)
-        self._expected = [each.to("cpu", copy=True) for each in outputs]
-        self._scales = [_error_scales(each) for each in self._expected]
+        self._call, self._example = call, example
+        self._other_inputs: list[Tensor] = []
+        inputs, outputs = (in_turn and self._find_first_sample(model)) or self._find_test_inputs(model, example)
+        self._expect(inputs, outputs)
         types = {each.dtype for each in (*model.parameters(), *outputs)} & {torch.float16, torch.bfloat16}
         del outputs  # before the next pass makes as many
         self.is_random = self.error(self._compute_outputs(model, self.inputs, seed=1)) > TOLERANCE
@@ -62,6 +72,21 @@ class ReferenceOutputs:
             amplified = self.error(self._compute_outputs(model, self.inputs * (1 + _PERTURBATION * noise)))
             if math.isfinite(amplified):
                 self.tolerance = max(self.tolerance, 4 * amplified)
+
+    def _expect(self, inputs: Any, outputs: list[Tensor]) -> None:
+        self.inputs = inputs
+        self._expected = [each.to("cpu", copy=True) for each in outputs]
+        self._scales = [_error_scales(each) for each in self._expected]
+
+    def _find_first_sample(self, model: nn.Module) -> tuple[Tensor, list[Tensor]] | None:
+        """Return the first random sample with its outputs, and keep the other inputs; None if that does not work."""
+        batch = next(_random_batches(model, self._example))
+        with suppress(Exception):  # a model may take only some values or batch sizes
+            outputs = self._compute_outputs(model, batch[:1])
+            if not any(each.isnan().any() for each in outputs):
+                self._other_inputs = [batch[:, :_SHORT_LENGTH].contiguous(), *batch[1:].split(1)]
+                return batch[:1], outputs
+        return None
 
     def _find_test_inputs(self, model: nn.Module, example: Any) -> tuple[Any, list[Tensor]]:
         """Return the first random batch whose outputs are finite, with these; otherwise the example, with its own."""
@@ -94,13 +119,44 @@ class ReferenceOutputs:
             largest = max(largest, float(errors.nan_to_num(math.inf, math.inf).max()))
         return largest
 
-    def matches(self, model: nn.Module, tolerance: float | None = None) -> bool:
-        """Return whether a model runs and gives the expected outputs, by default within :attr:`tolerance`."""
+    def error_on_all(self, original: nn.Module, run: Callable[[Self], Sequence[Tensor]]) -> float:
+        """Return the :meth:`error` of all test samples.
+
+        Samples in turn never lead to a refusal, since a file may take only one length or several samples. If they fail,
+        all are compared at once, from then on.
+
+        Args:
+            original: The model, which gives the expected outputs that were not kept.
+            run: Returns the other form's outputs for the inputs of a reference.
+        """
+        if self._other_inputs:
+            with suppress(Exception):  # a forward pass may raise any error
+                errors = [self._error_on(inputs, original, run) for inputs in self._other_inputs]
+                if (largest := max(self.error(run(self)), *errors)) <= self.tolerance:
+                    return largest
+            self._other_inputs = []
+            self._expect(*self._find_test_inputs(original, self._example))
+        return self.error(run(self))
+
+    def _error_on(self, inputs: Tensor, original: nn.Module, run: Callable[[Self], Sequence[Tensor]]) -> float:
+        other = copy.copy(self)
+        other._expect(inputs, self._compute_outputs(original, inputs))  # noqa: SLF001 - of this class
+        return other.error(run(other))
+
+    def matches(self, model: nn.Module, tolerance: float | None = None, *, original: nn.Module | None = None) -> bool:
+        """Return whether a model runs and gives the expected outputs, by default within :attr:`tolerance`.
+
+        With `original`, as :meth:`error_on_all` takes it, the samples whose outputs were not kept count too.
+        """
+
+        def run(reference: Self) -> list[Tensor]:
+            return reference.outputs_of(model)
+
         try:
-            outputs = self.outputs_of(model)
+            error = self.error(run(self)) if original is None else self.error_on_all(original, run)
         except Exception:  # noqa: BLE001  a forward pass may raise any error
             return False
-        return self.error(outputs) <= (self.tolerance if tolerance is None else tolerance)
+        return error <= (self.tolerance if tolerance is None else tolerance)
 
     @torch.no_grad()
     def _compute_outputs(

@@ -5,14 +5,18 @@ import sys
 
 import numpy as np
 import pytest
+import torch
 from safetensors.torch import save_file
 
+from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import export_formats, export_model, export_weights
 from structlearn.jobs.commands.evaluate import evaluate_command
+from structlearn.jobs.commands.export import export_command
+from structlearn.tasks.batch_tree import iter_tensors
 
 MISTRAL = """
 from transformers import MistralConfig, MistralForCausalLM
@@ -35,7 +39,8 @@ def train(folder, model):
 
 def test_evaluate_builds_no_export_and_a_wrong_late_position_is_not_exported(tmp_path, monkeypatch):
     run = train(tmp_path, {"name": "gpt", "embedding": 16, "layers": 1, "heads": 2})
-    export_model.export_run(run, "safetensors", tmp_path / "right.safetensors")
+    export_command(run, None, tmp_path / "right.safetensors")
+    assert not (run / "inference.json").exists()
 
     def damage(path, tensors, metadata):
         name = next(name for name, tensor in tensors.items() if tensor.numel() == 256 * 16)
@@ -49,6 +54,33 @@ def test_evaluate_builds_no_export_and_a_wrong_late_position_is_not_exported(tmp
     monkeypatch.delattr(export_model, "make_exportable")
     assert evaluate_command(run, [], as_json=True) == 0
     assert json.loads((run / "inference.json").read_text())["ms"] > 0
+
+
+def test_a_program_is_compared_on_one_long_sample_at_a_time(tmp_path, monkeypatch):
+    run, shapes = train(tmp_path, {"name": "llama", "embedding": 16, "layers": 1, "heads": 2}), []
+    outputs_of = ReferenceOutputs.outputs_of
+
+    def watched(reference, *arguments):
+        shapes.append(tuple(next(iter_tensors(reference.inputs)).shape))
+        return outputs_of(reference, *arguments)
+
+    monkeypatch.setattr(ReferenceOutputs, "outputs_of", watched)
+    export_model.export_run(run, "pt2", tmp_path / "model.pt2")
+    assert set(shapes) == {(6, 19), (1, 256), (1, 255), (1, 512), (1, 1)}
+
+
+def test_samples_in_turn_show_each_wrong_one_and_refuse_nothing_else():
+    model, example = torch.nn.Embedding(10_000, 2), torch.zeros(2, 300).long()
+    tokens = ReferenceOutputs(model, example).inputs
+
+    def error(change):
+        reference = ReferenceOutputs(model, example, in_turn=True)
+        return reference.error_on_all(model, lambda each: [change(each.inputs, *each.outputs_of(model))])
+
+    for sample in tokens:
+        assert error(lambda inputs, outputs, late=sample[-1]: outputs + (inputs == late)[..., None]) > 0.1
+    assert error(lambda _, outputs: outputs.flip(0)) > 0.1
+    assert error(lambda _, outputs: outputs.view(6, 300, 2)) == 0
 
 
 def test_a_folder_with_a_wrong_attention_window_is_not_written(tmp_path, monkeypatch):
