@@ -179,7 +179,8 @@ class local_sgd(ExchangeMethod):
     - Beside `scalp`, `norm`, `bn_lasso` and the rule `threshold` of `shrinknets`, the error of `sign` stays in each
       rank's own weights. The consensus is then free of it, so the weights of unused units can vanish there.
     - It needs 10 bytes per weight on the device, 4 more with `outer_momentum`, and up to three messages. Without NCCL,
-      two messages are pinned in host memory. On a GPU, encoding briefly takes about 0.3 bytes per weight.
+      two messages are pinned in host memory. On a GPU, encoding takes about 0.3 bytes per weight, or up
+      to 0.2 GB if that is more.
 
     Evaluation keeps one more copy of the model, to restore the rank's own weights.
     """
@@ -283,7 +284,8 @@ class gossip(ExchangeMethod, AsynchronousOptions):
     - It sends the same tensors as compressed local SGD. `payload`, `slices`, `momentum` and `peers` other than
       `uniform` and `ring` are refused.
     - It needs 2 bytes per weight on the device for each neighbor, 2 more, and a few messages. Up to five messages of at
-      most 255 MiB are pinned in host memory. On a GPU, encoding briefly takes about 0.3 bytes per weight.
+      most 255 MiB are pinned in host memory. On a GPU, encoding takes about 0.3 bytes per weight, or up
+      to 0.2 GB if that is more.
     """
 
     name: Literal["gossip"] = "gossip"
@@ -392,7 +394,7 @@ class async_mean(ExchangeMethod, AsynchronousOptions):
     - Buffers, such as BatchNorm statistics, are averaged only for evaluation. The optimizer's state stays local. In a
       run, do not unfreeze a weight during training.
     - It needs about 9 bytes per weight on the device, and 3 in host memory. A rank that falls behind by many rounds
-      needs up to 8 more on the host.
+      needs up to 8 more on the host. On a GPU, encoding a small model takes up to 0.2 GB more.
     """
 
     name: Literal["async_mean"] = "async_mean"
