@@ -61,7 +61,7 @@ class Derived:
 
 @dataclass(frozen=True)
 class Required:
-    """A key that must be given from this set on, where ``required_keys.py`` says so.
+    """A key that must be given from this set on, where its check says so.
 
     Attributes:
         key: the dotted key.
