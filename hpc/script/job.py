@@ -263,10 +263,11 @@ class Job:
         if self.run_dir is None:
             return state
         from structlearn.hpc.script.checkpoints import load_checkpoint, set_rng_states
-        from structlearn.hpc.script.script_objects import is_restorable, restore
+        from structlearn.hpc.script.script_objects import is_restorable, restore, warn_of_missing_scheduler
 
         self._listen()
         self._objects.remember(state)
+        warn_of_missing_scheduler(state)
         if (saved := load_checkpoint(self.run_dir, self._ranks)) is None:
             if self.rank == 0:
                 self._rows.write_event("no_checkpoint")

@@ -11,7 +11,7 @@ to be assumed becomes a warning of the run.
 import copy
 import math
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Final
@@ -46,8 +46,8 @@ TIME_OVERSTATED: Final = (
     "any work that they have repeated; use job.load to resume, or log more often"
 )
 TOTAL_FELL: Final = (
-    "the script's samples, tokens, network_bytes or train_seconds fell when it resumed; "
-    "put these totals in its checkpoints"
+    "the script's samples, tokens, network_bytes or train_seconds fell when it resumed, so the record lacks that "
+    "total; put these totals in its checkpoints"
 )
 WARNINGS: Final = (EPOCHS_GUESSED, ROWS_REPLACED, TIME_OVERSTATED, TOTAL_FELL)
 _TOTALS: Final = frozenset({"samples", "tokens", "network_bytes", "train_seconds"})
@@ -65,6 +65,7 @@ class _Progress:
         interruption: the time since the last row.
         ending: how the attempt with the last row has ended.
         warnings: what was assumed.
+        fallen: the totals that have begun again at a resume, and so are unknown.
     """
 
     rows: Sequence[LoggedRow] = ()
@@ -72,6 +73,7 @@ class _Progress:
     interruption: Interruption = Interruption()  # noqa: RUF009 - a tuple
     ending: str = ""
     warnings: frozenset[str] = frozenset()
+    fallen: frozenset[str] = frozenset()
 
     @property
     def current_rows(self) -> Sequence[LoggedRow]:
@@ -96,7 +98,10 @@ class JoinedRows:
     @property
     def rows(self) -> Sequence[LoggedRow]:
         """The rows that count, in order, each with its epoch and its time in the run."""
-        return self._run.current_rows
+        rows, fallen = self._run.current_rows, self._run.fallen
+        if not fallen:
+            return rows
+        return [row._replace(values={k: v for k, v in row.values.items() if k not in fallen}) for row in rows]
 
     @property
     def seconds(self) -> float:
@@ -206,7 +211,8 @@ class JoinedRows:
 
     def _finish(self, segment: Segment, rows: Sequence[LoggedRow]) -> None:
         run = self._run
-        if _has_falling_total(run.current_rows, rows):
+        if fallen := set(_falling_totals(run.current_rows, rows)):
+            run.fallen |= fallen
             self._warn(TOTAL_FELL)
         run.rows = sorted([*run.rows, *rows], key=attrgetter("seconds"))
         current = run.current_rows
@@ -346,12 +352,11 @@ def _differ(old: Sequence[LoggedRow], new: Sequence[LoggedRow]) -> bool:
     return not shared or any(before[at] and not have_same_values(before[at], now[at]) for at in shared)
 
 
-def _has_falling_total(old: Sequence[LoggedRow], new: Sequence[LoggedRow]) -> bool:
-    """Return whether a count that has only risen so far is lower in its first new row."""
+def _falling_totals(old: Sequence[LoggedRow], new: Sequence[LoggedRow]) -> Iterator[str]:
+    """Yield the name of each count that has only risen so far, and is lower in its first new row."""
     before, now = group_by_series(old), group_by_series(new)
     for series in before.keys() & now.keys():
         name = series[1]
         values = [row.values[name] for row in before[series]] if name in _TOTALS else []
         if values and values == sorted(values) and now[series][0].values[name] < values[-1]:
-            return True
-    return False
+            yield name

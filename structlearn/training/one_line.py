@@ -87,8 +87,8 @@ def optimizer(
 
     With `budget`:
 
-    - The example is a batch of the first step, and stays in the optimizer's state. If it holds objects of your own
-      classes, `torch.load` must be allowed to load these.
+    - The example is a batch of the first step, of which the optimizer's state keeps a made-up copy. If it holds objects
+      of your own classes, `torch.load` must be allowed to load these.
     - There is no distillation. If the script calls only parts of the model, their inputs and outputs keep their sizes.
     - A fraction refers to the model as it was built, also when this call is repeated, unless it has got new layers.
     - Name a target network or an average in ``budget(copies=[...])``. Without that option, it follows the cuts only if

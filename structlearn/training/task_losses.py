@@ -57,13 +57,10 @@ class InferredTaskLoss:
         if len(fitting) == 1:
             self._task = fitting[0]
         elif fitting and self._task is None:
-            warnings.warn(
-                f"outputs of the shape {tuple(outputs.shape)} could have their classes on axis 1 or on the last axis, "
-                f'and axis 1 is taken; give prepare(..., task="sequence") for the last one, or task="classification" '
-                f"for axis 1",
-                stacklevel=2,
+            raise ValueError(
+                f"outputs of the shape {tuple(outputs.shape)} could have their classes on axis 1 or on the last axis; "
+                f'give prepare(..., task="sequence") for the last one, or task="classification" for axis 1'
             )
-            self._task = "classification"
         return TARGET_KINDS[self._task or "classification"]
 
 

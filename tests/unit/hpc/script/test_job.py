@@ -244,3 +244,15 @@ def test_the_script_may_write_a_config_and_checkpoints_of_its_own(tmp_path):
     ScriptRecord(ScriptLog(tmp_path)).write(tmp_path, run_id="a", world_size=1, state="done")
     with h5py.File(tmp_path / "record.h5") as record:
         assert b"lr: 0.5" in record.attrs["config"]
+
+
+@pytest.mark.parametrize(("name", "warns"), [("", True), ("scheduler", False), ("lr_schedule", False), ("none", False)])
+def test_a_scheduler_that_would_start_again_gets_a_warning(tmp_path, recwarn, name, warns):
+    def script():
+        optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+        state = {"": {}, "none": {"scheduler": None}}.get(name, {name: scheduler})
+        assert list(structlearn.job().epochs(2, optimizer=optimizer, **state)) == [0, 1]
+
+    attempt(make_run(tmp_path), script)
+    assert any("scheduler=" in str(each.message) for each in recwarn) == warns

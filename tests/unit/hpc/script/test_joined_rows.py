@@ -260,11 +260,12 @@ def test_a_script_that_only_logs_reaches_each_rung(run, log, has_checkpoints):
 
 
 @pytest.mark.parametrize("restores", [False, True])
-def test_a_total_that_is_not_restored_gets_a_warning(run, restores):
+def test_a_total_that_is_not_restored_is_unknown(run, restores):
     for first in (0, 3):
         counts = [(n, 8 * (n - first * (not restores))) for n in range(first + 1, first + 4)]
         run.attempt(lambda rows=counts: [(run.work(9), structlearn.job().log(epoch=n, samples=k)) for n, k in rows])
     assert run.warnings == [TOTAL_FELL] * (not restores)
+    assert [samples for _, _, samples in run.curve("samples")] == [8, 16, 24, 32, 40, 48] * restores
 
 
 def note(run, event):

@@ -301,6 +301,15 @@ def test_as_many_positions_as_classes_get_a_warning_unless_an_earlier_batch_has_
     torch.testing.assert_close(run.loss(run.model(square), square), cross_entropy(run.model(square).mT, square))
 
 
+def test_without_a_task_or_a_criterion_an_unclear_class_axis_is_refused():
+    model, square = FORMS["sequence"].model().to(DEVICE), TOKENS[:, :4].to(DEVICE)
+    run = structlearn.prepare(model)
+    with pytest.raises(ValueError, match='task="sequence"'):
+        run.loss(run.model(square), square)
+    run = structlearn.prepare(model, task="sequence")
+    torch.testing.assert_close(run.loss(run.model(square), square), cross_entropy(run.model(square).mT, square))
+
+
 def test_void_pixels_are_not_counted():
     form = FORMS["void pixels"]
     masks = form.batch["labels"]
