@@ -57,6 +57,15 @@ def test_checkpoint_times_writing_and_reading(run_benchmark):
     assert column(rows) == ["write", "read"]
 
 
+def test_commands_compares_each_with_a_plain_script(run_benchmark):
+    pytest.importorskip("transformers")
+    tiny = "Sizes(32, 64, 16, 1)"
+    rows = run_benchmark(
+        "training.commands --rounds 1", {"START": tiny, "STEPS": f"[{tiny}]", "FINISHED": tiny, "ROWS": 200}
+    )
+    assert [title.split("`")[1] for title in column(rows)] == ["train", "train", "evaluate", "export", "predict"]
+
+
 def test_corpus_start_times_a_start_and_a_resume(run_benchmark):
     rows = run_benchmark("training.corpus_start --rounds 1", {"CORPORA": {"small": (2, 5000), "large": (3, 5000)}})
     assert column(rows) == ["start, CPU", "start, clock", "resume, CPU", "resume, clock"]
