@@ -536,6 +536,7 @@ The file is written only if, on the CPU, its outputs are within 0.1 % of the mod
 weights). ONNX values cannot be compared for a model that draws random numbers in evaluation. Autocast is not exported,
 so under bfloat16 a nearly tied prediction may differ from evaluate's. Of Alrao, only the best head is kept.
 Of variational, only the mean weights are kept, and custom regularizers are removed. A note says what that changes.
+An export to safetensors does not time a model of 256 tokens or more; evaluate does.
 
 A BatchNorm stays if it or its layer has a hook, a parametrization, its own forward, 16-bit weights or other uses.
 ShrinkNets' switches on such layers stay in pt2 and onnx, and safetensors is refused.
