@@ -45,8 +45,7 @@ def build_class_metric(
         raise UnsuitedMetricError(f"has average: binary, but there are {batch.width} outputs; take macro or micro")
     if form == "binary":
         options.pop("average", None)
-        if batch.has_classes:
-            options.pop("positive", None)
+        options.pop("positive", None)
     elif section.name not in {"mcc", "cohen_kappa"}:
         options.setdefault("average", "micro" if section.name == "accuracy" else "macro")
     if (cls := getattr(classification, form.title() + _CLASS_METRICS[section.name], None)) is None:
@@ -161,7 +160,8 @@ def _positive_probabilities(batch: Predictions, positive: int = 1) -> tuple[Tens
     if batch.has_classes:
         return probabilities[:, positive], targets if positive else 1 - targets
     labelled = targets != IGNORE_INDEX
-    return probabilities[labelled], targets[labelled]
+    probabilities, targets = probabilities[labelled], targets[labelled]
+    return (probabilities, targets) if positive else (1 - probabilities, 1 - targets)
 
 
 def _one_hot_maps(batch: Predictions) -> tuple[Tensor, Tensor]:

@@ -15,10 +15,13 @@ from sklearn import metrics as sk
 from structlearn.analysis import load
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import config_from_stored, config_json_schema, config_to_dict
+from structlearn.hpc.config.sections.metrics import ClassMetric
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.metrics import metric_set
+from structlearn.hpc.task.metrics.from_torchmetrics import build_class_metric
+from structlearn.hpc.task.metrics.predictions import Predictions
 from structlearn.hpc.trained.predictions import predict
 from structlearn.hpc.trained.score_samples import evaluate
 from structlearn.jobs.commands.status import print_status
@@ -83,6 +86,16 @@ def test_the_positive_class_is_named_unless_that_is_clear_or_the_run_is_older(tr
     found = predict(tmp_path / "older")
     assert older["test_f1"] == pytest.approx(sk.f1_score(found["target"], found["class"], pos_label="ok"))
     assert evaluate(tmp_path / "older", metrics=["auroc"])["test_f1"] == pytest.approx(older["test_f1"])
+
+
+@pytest.mark.parametrize("positive", ["fraud", "ok"])
+def test_a_single_logit_scores_either_class(positive):
+    logits, targets = torch.tensor([2.0, -1, 1, -3, 0.5]), torch.tensor([1.0, 0, 0, 0, 0])
+    batch = Predictions(logits, targets, "custom", None)
+    metric = build_class_metric(ClassMetric(name="f1", positive=positive), batch, logits.device, ["fraud", "ok"])
+    metric.update(batch)
+    expected = sk.f1_score(targets, logits > 0, pos_label=int(positive == "ok"))
+    assert float(metric.compute()) == pytest.approx(expected)
 
 
 def test_a_metric_is_everywhere_by_its_name_and_leaves_the_training_as_it_is(train, tmp_path, capsys):
