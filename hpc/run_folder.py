@@ -52,6 +52,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Literal, TextIO, cast
 
+from structlearn.arguments.secrets import hide_environment_secrets
 from structlearn.hpc.finished_record import is_record_damaged, read_finished_record
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
@@ -251,6 +252,7 @@ def write_final_status(
     run_dir: Path, state: str, error: str, exit_code: int, *, raised: bool = False, ended_by: str = ""
 ) -> None:
     """Add how a run ended to its last status. Any failing rank, or the launcher, may call this."""
+    error = hide_environment_secrets(error)
     how = {"state": state, "error": error, "exit_code": exit_code, "raised": raised, "heartbeat": time.time()}
     before = {key: value for key, value in read_status(run_dir).items() if key not in {"ended_by", "failed"}}
     status = {**before, **how}

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal, get_args
 
+from structlearn.arguments.secrets import hide_environment_secrets
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import WARNINGS_FILE
 
@@ -38,7 +39,7 @@ def show_and_save(run_dir: Path, rank: int, notify: Callable[[str], None], scope
 def save_warnings(run_dir: Path, texts: Iterable[str], scope: Scope) -> None:
     """Add the warnings that are new. Only rank 0 calls this."""
     stored = _load(run_dir)
-    merged = list(dict.fromkeys([*stored[scope], *texts]))[:MAX_WARNINGS]
+    merged = list(dict.fromkeys([*stored[scope], *map(hide_environment_secrets, texts)]))[:MAX_WARNINGS]
     if merged != stored[scope]:
         _store(run_dir, stored | {scope: merged})
 
@@ -48,7 +49,7 @@ def replace_warning(run_dir: Path, start: str, text: str) -> None:
     stored = _load(run_dir)
     warnings = [warning for warning in stored["run"] if not warning.startswith(start)]
     if text:
-        warnings.append(text)
+        warnings.append(hide_environment_secrets(text))
     if warnings != stored["run"]:
         _store(run_dir, stored | {"run": warnings})
 
@@ -63,7 +64,8 @@ def clear_warnings(run_dir: Path, scope: Scope) -> None:
 def remove_warnings(run_dir: Path, texts: Collection[str]) -> None:
     """Forget some warnings and notes, whatever their scope. Only rank 0 calls this."""
     stored = _load(run_dir)
-    kept = {scope: [text for text in listed if text not in texts] for scope, listed in stored.items()}
+    removed = set(map(hide_environment_secrets, texts))
+    kept = {scope: [text for text in listed if text not in removed] for scope, listed in stored.items()}
     if kept != stored:
         _store(run_dir, kept)
 

@@ -10,6 +10,7 @@ import traceback
 from pathlib import Path
 from typing import Final
 
+from structlearn.arguments.secrets import hide_environment_secrets
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.ulfm import UlfmCommunicator
 from structlearn.hpc.config.run_config import Config
@@ -159,6 +160,7 @@ def _code_and_message(error: BaseException, comm: Communicator) -> tuple[int, st
     """Return an error's exit code and its description for the user."""
     code = error.exit_code if isinstance(error, RunError) else 1
     message = str(error) if isinstance(error, RunError) else f"{type(error).__name__}: {error}"
+    message = hide_environment_secrets(message)  # before it is shortened, which could leave half of a secret
     return code, f"{RANK_LOST_MESSAGE} ({message.strip()})" if comm.is_rank_failure(error) else message
 
 

@@ -91,7 +91,7 @@ def write_artifact(
             versions, in_records = anonymize_records(records, contents.anonymizer)
             texts = _format_texts(contents, folder, parts, versions)
             own_entries = {
-                entry: _without_credentials(path, Path(scratch, str(number)))
+                entry: _without_credentials(entry, path, Path(scratch, str(number)))
                 for number, (entry, path) in enumerate(contents.own_files.items())
             }
             _write_zip(file, {**texts, RECORDS_ENTRY: records, **own_entries})
@@ -129,13 +129,13 @@ def _format_texts(
     return {"README.md": readme, REQUIREMENTS_ENTRY: format_requirements(packages), **studies}
 
 
-def _without_credentials(path: Path, copy: Path) -> Path:
+def _without_credentials(entry: str, path: Path, copy: Path) -> Path:
     """Return a file of the author's, or `copy` with its text if that had a credential."""
     try:
         text = path.read_bytes().decode()
     except UnicodeDecodeError:
         return path
-    hidden = hide_in_source(text, lambda _: ANONYMOUS)
+    hidden = hide_in_source(text, lambda _: ANONYMOUS, entry)
     if hidden == text:
         return path
     copy.write_bytes(hidden.encode())

@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from structlearn.arguments.secrets import hide_environment_secrets
 from structlearn.hpc.code_copy.run_code import prepare_attempt
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE, paused_epoch
 from structlearn.hpc.files.heartbeat import read_hosts
@@ -370,6 +371,7 @@ def classify_attempt(
         return "stopped", ""
     hosts = sorted(read_hosts(run_dir)) if fresh else []
     where = f" on {', '.join(hosts)}" if len(hosts) > 1 else ""
+    last_output = hide_environment_secrets(last_output)
     reason = f"the ranks{where} ended with code {code}: {last_output or 'they were killed, or ran out of memory'}"
     if is_script_run(run_dir):
         reason = f"the script's supervisor ended with code {code}: {'it was killed' if code > 128 else last_output}"

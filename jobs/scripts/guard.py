@@ -28,6 +28,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, Final
 
+from structlearn.arguments.secrets import hide_environment_secrets
 from structlearn.hpc.machine.gpus import torch_finds_no_gpu
 from structlearn.hpc.machine.job_gpus import describe_unusable_gpus, job_holds_gpus
 from structlearn.hpc.run_folder import STOP_FILE
@@ -132,7 +133,8 @@ class Guard:
         interrupted = not undisturbed or (self._stop.name == "SIGTERM")
         self._end_leftovers(child)
         copier.join(LEFTOVER_S)
-        lines = (line.rstrip().rpartition("\r")[2] for line in self._tail.decode(errors="replace").split("\n"))
+        tail = hide_environment_secrets(self._tail.decode(errors="replace"))
+        lines = (line.rstrip().rpartition("\r")[2] for line in tail.split("\n"))
         return RankExit(rank, code, ended, interrupted, [line for line in lines if line][-MAX_LINES:], seconds)
 
     def _is_stopping(self) -> bool:

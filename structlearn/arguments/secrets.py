@@ -75,6 +75,16 @@ _ASSIGNED_TEXT: Final = re.compile(
     r"""(?<![\w-])(?P<name>[A-Za-z_][\w-]*+)["']?\]?(?:: *\w+)? *[=:] *(?P<quote>["'])(?P<value>[^"'\s]+)(?P=quote)"""
 )
 """A quoted text that code or a settings file gives a name: `KEY = "x"`, `KEY: str = "x"`, `env["KEY"] = "x"`."""
+_ASSIGNED_WORD: Final = re.compile(
+    r"(?<![\w$-])-*+(?P<name>[A-Za-z_][\w-]*+)(?:=|: +| += *)(?!--|[A-Z_]+=|[\w.]+[(\[])"
+    r"""(?P<value>[\w+/-][^\s"'`]*)(?<![,;)}\]\\])"""
+)
+"""The same without quotes: `key: x`, `KEY=x`. A call, a list, a reference or another assignment is no such value."""
+_UNQUOTED_SUFFIXES: Final = (
+    *(".yaml", ".yml", ".ini", ".cfg", ".conf", ".args", ".properties", ".txt", ".md"),
+    *(".sh", ".bash", ".zsh", ".slurm", ".sbatch"),
+)
+"""The endings of files in which a word without quotes is a text, and not a variable."""
 
 
 def is_secret(key: str, value: object) -> bool:
@@ -127,22 +137,30 @@ def hide_in_values(value: Any, replace: Replace, key: str = "") -> Any:
     return value if hidden == value else hidden  # a subclass of str keeps its type
 
 
-def hide_in_source(code: str, replace: Replace) -> str:
-    """Return source code without the texts that it assigns to a credential's name, and without prefixed tokens.
+def hide_in_source(code: str, replace: Replace, file: str = "") -> str:
+    """Return the code or settings of a `file` without the credentials that it assigns, and without prefixed tokens.
 
     The code must still run, so whatever may be a word of a tokenizer or the name of a variable stays.
     """
 
     def hide(found: re.Match[str]) -> str:
-        name, value = found["name"], found["value"]
-        is_name = _snake_case(name) == "token" or re.fullmatch(r"[A-Z_]+", value) or _kind_of_key(value) != "ordinary"
-        if _kind_of_key(name) != "credential" or _is_placeholder(value):
+        name, value, text = found["name"], found["value"], found.string
+        is_literal = found.re is _ASSIGNED_WORD and re.fullmatch(r"(?i)true|false|yes|no|null|none|[-+\d.]{1,5}", value)
+        if is_literal or not _is_assigned_credential(name, value):
             return found[0]
-        if is_name and not _looks_like_credential(value):
-            return found[0]
-        return f"{code[found.start() : found.start('value')]}{replace(value)}{found['quote']}"
+        return text[found.start() : found.start("value")] + replace(value) + text[found.end("value") : found.end()]
 
-    return _PREFIXED_TOKEN.sub(lambda found: replace(found[0]), _ASSIGNED_TEXT.sub(hide, code))
+    code = _ASSIGNED_TEXT.sub(hide, code)
+    if file.endswith(_UNQUOTED_SUFFIXES):
+        code = _ASSIGNED_WORD.sub(hide, code)
+    return _PREFIXED_TOKEN.sub(lambda found: replace(found[0]), code)
+
+
+def hide_environment_secrets(text: str) -> str:
+    """Return a message that is to be stored, without the values of this process's secret environment variables."""
+    # PWD is the shell's working directory, and no password.
+    found = (value for name, value in os.environ.items() if name != "PWD" and value in text and is_secret(name, value))
+    return hide_known_secrets(text, dict.fromkeys(found, HIDDEN))
 
 
 def hide_known_secrets(text: str, stand_ins: Mapping[str, str]) -> str:
@@ -236,6 +254,18 @@ def _items_with_keys(items: Sequence[Any], key: str) -> Iterator[tuple[str, Any]
     for item in items:
         yield option or key, item
         option = item if isinstance(item, str) and item.startswith("--") and "=" not in item else ""
+
+
+def _is_assigned_credential(name: str, value: str) -> bool:
+    """Judge a text in a file. Unless its name is certain, it must be long, random, and not called a checksum."""
+    kind = _kind_of_key(name)
+    if kind == "ordinary" or _is_placeholder(value):
+        return False
+    if kind != "credential":
+        is_checksum = re.search(r"(^|_)(cache|hash|checksum|digest|md5|sha\d*)(_|$)", _snake_case(name))
+        return not is_checksum and bool(re.fullmatch(r"[A-Za-z0-9]{32,}", value)) and _looks_like_credential(value)
+    is_name = _snake_case(name) == "token" or re.fullmatch(r"[A-Z_]+", value) or _kind_of_key(value) != "ordinary"
+    return not is_name or _looks_like_credential(value)
 
 
 def _is_placeholder(value: object) -> bool:

@@ -4,6 +4,7 @@ import json
 import os
 import runpy
 import stat
+import subprocess
 import sys
 from pathlib import Path
 
@@ -21,10 +22,13 @@ from structlearn.hpc.config.identity import compute_run_id, identity_differences
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, config_to_yaml, validate_config
 from structlearn.hpc.files.record_file import COLUMNS, RecordContents
 from structlearn.hpc.locks.private_files import allowed_mode_of_copy
+from structlearn.hpc.run_folder import read_status, write_final_status
+from structlearn.hpc.run_warnings import read_warnings_and_notes, save_warnings
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.export_model import export_run
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.predict import predict_command
+from structlearn.jobs.scripts.outcome import clear_exits, read_exits
 from structlearn.jobs.sweep.file.resources import Resources
 from structlearn.jobs.sweep.file.training_runs import SweepRun
 from structlearn.jobs.sweep.state.stored_file import StoredFile
@@ -33,6 +37,7 @@ from structlearn.jobs.sweep.state.sweep_folder import SweepFolder
 pytestmark = pytest.mark.cpu("it only writes files")
 
 TOKEN, OTHER_TOKEN = "made-up-Xy91-first", "made-up-Xy91-second"
+HEX = "0f3c9a17be" * 4
 
 
 @pytest.fixture(autouse=True)
@@ -170,6 +175,49 @@ def test_a_copy_of_code_has_the_readers_of_its_original(folder_mode, file_mode, 
 )
 def test_source_code_loses_its_credentials_and_nothing_else(code, secret):
     assert hide_in_source(code, lambda _: "X") == (code.replace(secret, "X") if secret else code)
+
+
+@pytest.mark.parametrize(
+    ("file", "code", "secret"),
+    [
+        ("a.yaml", f"lr: 0.1\nwandb_api_key: {HEX}  # mine\n", HEX),
+        ("a.yaml", "db:\n  password: Tr0ub4dor-x91\r\n", "Tr0ub4dor-x91"),
+        ("a.yaml", "db: {password: letmein, port: 1}\nargs: --api-key=letmein\nenv: API_KEY=letmein", "letmein"),
+        ("a.ini", "[db]\npassword = letmein\npasswd=letmein", "letmein"),
+        ("a.sh", f"export WANDB_API_KEY={HEX}; python a.py", HEX),
+        ("a.py", f'login(key="{HEX}")', HEX),
+        ("a.py", f'password = args.pw; f(key="accuracy", sha256="{HEX}", cache_key="{HEX}", api_key=mine)', ""),
+        ("a.yaml", f"token: 5\nkey: accuracy\nsha1: {HEX}\nuse_auth_token: true\npassword:\n  file: a", ""),
+        ("a.yaml", "password: null\napi_key: ${oc.env:KEY}\nsecret: *base\npasswd: !env PW\ntoken: cls", ""),
+        ("a.sh", "API_KEY=$1 PASSWORD=$(cat a) HF_TOKEN= python a.py ${SECRET:-}", ""),
+    ],
+)
+def test_settings_without_quotes_and_long_keys_are_hidden_and_nothing_else(file, code, secret):
+    assert hide_in_source(code, lambda _: "X", file) == (code.replace(secret, "X") if secret else code)
+
+
+def test_a_stored_error_or_warning_has_no_secret_of_the_environment(tmp_path, monkeypatch):
+    monkeypatch.setenv("MY_API_KEY", TOKEN)
+    monkeypatch.setenv("PWD", str(tmp_path))
+    text, expected = (f"401 for /v1/{key} in {tmp_path}" for key in (TOKEN, "hidden"))
+    write_final_status(tmp_path, "failed", text, 1)
+    for _ in range(2):
+        save_warnings(tmp_path, [text], "run")
+    assert read_status(tmp_path)["error"] == expected
+    assert read_warnings_and_notes(tmp_path) == ((expected,), ())
+
+
+def test_the_last_lines_of_a_script_have_no_secret_of_the_environment(tmp_path, monkeypatch):
+    monkeypatch.setenv("MY_API_KEY", TOKEN)
+    program = """
+import os, pathlib, types
+from structlearn.jobs.scripts.guard import Guard
+launch = types.SimpleNamespace(words=["sh", "-c", "echo 401 for /v1/$MY_API_KEY; exit 2"], working_dir=".")
+Guard(pathlib.Path(), 10, types.SimpleNamespace(requested=False, name="")).run_script(launch, 0, os.environ)
+"""
+    clear_exits(tmp_path)
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True, timeout=60)
+    assert [each.lines for each in read_exits(tmp_path)] == [["401 for /v1/hidden"]]
 
 
 def test_an_export_holds_no_secret(tmp_path, monkeypatch):
