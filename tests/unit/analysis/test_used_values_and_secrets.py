@@ -79,7 +79,7 @@ def test_hidden_records_have_no_secret_and_keep_their_settings_apart(write_run, 
     assert loaded.runs["config.wandb_key"].tolist() == [stand_in("INVENTED0"), stand_in("INVENTED1")]
 
 
-@pytest.mark.parametrize("recorded", ["INVENTEDone", stand_in("INVENTEDone")])
+@pytest.mark.parametrize("recorded", ["INVENTEDone", "hidden"])
 def test_the_error_of_a_failed_run_has_no_secret(recorded, write_run, config_of, tmp_path) -> None:
     write_run(tmp_path / "run", config=config_of(wandb_key=recorded), state="running")
     (tmp_path / "run" / "config.yaml").write_text("wandb_key: INVENTEDone")
