@@ -11,7 +11,7 @@ from structlearn.methods.options import Count, Flag, Positive, section
 class Compute:
     """Devices, precision and communication of the ranks.
 
-    No GPU has run this code. What follows about NCCL is tested through gloo and simulated devices.
+    No real GPU has run NCCL with this code. What follows about it is tested through gloo and simulated devices.
 
     - NCCL needs a GPU for each rank. For direct copies, the ranks of a node must see each other's GPUs: ask SLURM
       with `--gpus-per-node`, as sweeps do, and not with `--gpus-per-task`.
