@@ -162,8 +162,9 @@ def _refuse_unknown_split(dataset: DataSet, config: DataConfig, pretrained: Pret
     columns, earlier = dataset.details.get("columns", []), pretrained.metadata
     is_alike = (dataset.name, list(dataset.labels)) == (earlier["name"], earlier["labels"])
     is_function = isinstance(config, CustomData) and config.name != DATA_NAME  # all given objects have that name
-    has_names = is_function or not all(map(str.isdecimal, (*columns, *classes)))
-    if is_alike and columns == earlier.get("columns", []) and has_names:
+    is_resized = dataset.split is not None and dataset.split.samples != earlier["split"].get("samples")
+    has_names = not all(map(str.isdecimal, (*columns, *classes)))
+    if is_alike and columns == earlier.get("columns", []) and (has_names or (is_function and is_resized)):
         fault = (
             f"{pretrained.key}: {pretrained.source} was trained on data with these columns and classes, but its split "
             f"cannot be reproduced, so this run may hold out samples that it was trained on"

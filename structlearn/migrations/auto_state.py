@@ -18,6 +18,8 @@ _ByName = Mapping[str, Mapping[str, Any]]
 _WIDTH_RATE: Final = 0.2
 """A matrix had this over the root of its inputs; a linear probe, over that of 1 plus their squared norm."""
 _MIN_INPUTS: Final = 32
+_BASE_WARMUP: Final = 50
+"""Under rule 4 a new model warmed up for at least so many steps."""
 _FIRST_LEAD_SHARE: Final = 0.2
 
 
@@ -74,7 +76,9 @@ def _upgrade_facts(state: Mapping[str, Any], present: _ByName) -> dict[str, Any]
         parameters = {name: _facts_from_probe(name, facts, probe) for name, facts in present.items()}
     rows, probe_rate = state.get("rows", control.get("rows", 0.0)), state.get("linear_probe_rate")
     has_trained_matrices = any(facts["is_trained"] and facts["width"] for facts in parameters.values())
+    warmup = 0
     if state.get("rule") == 4 and not (has_trained_matrices or probe_rate or probe["has_opponent"]):
+        warmup = _BASE_WARMUP
         for facts in parameters.values():
             facts["rate_factor"] = _factor_of_few_inputs(facts, probe["weight_scale"])
     return {
@@ -84,6 +88,7 @@ def _upgrade_facts(state: Mapping[str, Any], present: _ByName) -> dict[str, Any]
         "rows": rows,
         "has_counted_rows": bool(rows) and not control.get("rows_assumed"),
         "probe_squared_norm": (_WIDTH_RATE / probe_rate) ** 2 - 1 if probe_rate else None,
+        "least_warmup": warmup,
     }
 
 

@@ -32,6 +32,7 @@ class ModelFacts:
         has_counted_rows: Whether these were counted, and not assumed.
         probe_squared_norm: The mean squared norm of a linear probe's first inputs, up to their number. None for other
             models.
+        least_warmup: The steps of a warm-up with which the training began, if that is longer than the rule's.
     """
 
     def __init__(self, model: nn.Module, declared: Declarations) -> None:
@@ -42,6 +43,7 @@ class ModelFacts:
         self.rows = 0.0
         self.has_counted_rows = False
         self.probe_squared_norm: float | None = None
+        self.least_warmup = 0
 
     @property
     def fine_tunes(self) -> bool:
@@ -132,6 +134,7 @@ class ModelFacts:
             "rows": self.rows,
             "has_counted_rows": self.has_counted_rows,
             "probe_squared_norm": self.probe_squared_norm,
+            "least_warmup": self.least_warmup,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -139,7 +142,7 @@ class ModelFacts:
         self._load_parameters(state["parameters"])
         self.batch_norms, self.has_opponent = state["batch_norms"], state["has_opponent"]
         self.rows, self.has_counted_rows = state["rows"], state["has_counted_rows"]
-        self.probe_squared_norm = state["probe_squared_norm"]
+        self.probe_squared_norm, self.least_warmup = state["probe_squared_norm"], state["least_warmup"]
         self._apply_declarations()
 
     def _load_parameters(self, by_name: dict[str, dict[str, Any]]) -> None:

@@ -100,7 +100,7 @@ def choose_warmup(model: ModelFacts) -> int:
         facts.width and facts.is_trained and not facts.is_frozen for facts in model.parameters.values()
     )
     width = model.typical(trained=False).width if model.has_new_layer_norm and not tunes_matrices else 0
-    return max(MIN_WARMUP, width // WIDTH_PER_WARMUP_STEP)
+    return max(MIN_WARMUP, width // WIDTH_PER_WARMUP_STEP, model.least_warmup)
 
 
 # --- the rates of each kind of parameter ---------------------------------------------------------------------

@@ -70,8 +70,8 @@ def prepare(
         task: The task, which determines the loss: cross-entropy, or the mean squared error. In a "sequence", each
             position has a class, on the last axis; in a "segmentation" each pixel, on axis 1; "multilabel" has a yes or
             no for each output. By default it is the task of a model of transformers, or the shapes decide between
-            classification and sequence; if they are ambiguous, the loss warns, and if the targets cannot be classes,
-            it raises an error.
+            classification and sequence; if they are ambiguous, or the targets cannot be classes, the loss raises an
+            error.
         criterion: A custom loss, called with the model's outputs and the targets.
         samples: Number of training samples, for strengths that are defined relative to a prior.
         steps: Number of optimizer steps that the training will take, for methods that prune to a size.

@@ -24,7 +24,7 @@ class InferredTaskLoss:
     """The cross-entropy for a training without an explicit task; the class axis is inferred from the shapes.
 
     torch expects classes on axis 1, while a sequence model has them last. If the shapes fit both, the last unambiguous
-    batch decides; without one it is axis 1, with a warning.
+    batch decides; without one they are refused.
 
     Float targets should be probabilities. Other weights of classes, such as counts, cause a warning, because they may
     be those of a regression. Targets that cannot be weights of classes are an error. Only the first batch of them is

@@ -25,6 +25,7 @@ def test_fine_tuning_repeats_its_trials_winners_and_table(tmp_path, monkeypatch)
 
     monkeypatch.setattr(fine_tuning, "train", replay)
     monkeypatch.setattr(sys, "argv", ["run.py", "--data", "data", "--results", str(tmp_path)])
+    monkeypatch.setattr("torch.set_flush_denormal", lambda _: None)  # it would outlast the test
     fine_tuning.main()
     assert rows_by_run(tmp_path / "runs.csv", fields) == stored
     assert (tmp_path / "table.md").read_bytes() == (results / "table.md").read_bytes()

@@ -47,11 +47,10 @@ def test_an_option_that_another_overrides_changes_nothing(method, options, ignor
 @pytest.mark.parametrize(
     ("shape", "targets"),
     [
-        ((4, 3, 6), CLASSES.view(4, 3)),
         ((12, 6), one_hot(CLASSES) * torch.linspace(0.5, 2, 12)[:, None]),
         ((12, 6), (INPUTS[:, :3] > 0).float()),
     ],
-    ids=["as many positions as classes", "weighted samples", "several right classes"],
+    ids=["weighted samples", "several right classes"],
 )
 def test_targets_that_do_not_show_the_task_get_the_cross_entropy_of_torch(shape, targets):
     run = structlearn.prepare(nn.Linear(6, 3))

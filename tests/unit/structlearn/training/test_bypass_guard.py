@@ -224,10 +224,10 @@ def test_a_model_that_fails_on_its_example_is_folded_with_a_warning():
         assert run.export_model()(INPUTS.double()).shape == (12, 3)
 
 
-def test_without_a_task_the_shapes_tell_a_sequence_and_an_ambiguous_one_is_warned():
+def test_without_a_task_the_shapes_tell_a_sequence_and_an_ambiguous_one_is_refused():
     run = prepared(model=nn.Linear(6, 3))
     square, longer = run.model(INPUTS.view(4, 3, 6)), run.model(INPUTS.view(3, 4, 6))
-    with pytest.warns(UserWarning, match=r'give prepare\(\.\.\., task="sequence"\)'):
+    with pytest.raises(ValueError, match=r'give prepare\(\.\.\., task="sequence"\)'):
         run.loss(square, CLASSES.view(4, 3))
     expected = cross_entropy(run.model(INPUTS), CLASSES)
     torch.testing.assert_close(run.loss(longer, CLASSES.view(3, 4)), expected)
