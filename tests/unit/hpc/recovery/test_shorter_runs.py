@@ -60,7 +60,7 @@ def write_network(folder, noise):
     return {"model": {"name": "shorter_runs_network:Bigram"}}
 
 
-def submit(folder, lengths, keys, key="steps"):
+def submit(folder, lengths, keys, key="steps", *, harmless=False):
     """Return the folders of the sweep's runs by their lengths."""
     values = {
         "run_dir": str(folder),
@@ -70,7 +70,7 @@ def submit(folder, lengths, keys, key="steps"):
         "sweep": {"grid": {key: lengths}},
     }
     folder.with_suffix(".yaml").write_text(json.dumps(values | keys))
-    submit_sweep(folder.with_suffix(".yaml"), (), "debug", dry_run=False, as_json=False)
+    submit_sweep(folder.with_suffix(".yaml"), (), "debug", dry_run=False, as_json=False, harmless=harmless)
     return {yaml_io.load_yaml(file)[key]: file.parent for file in folder.glob("*/config.yaml")}
 
 
@@ -171,7 +171,7 @@ def test_a_beginning_that_cannot_be_used_only_costs_time(tmp_path, loss, step):
         clean_sweep(tmp_path / "runs", everything=False, dry_run=False, as_json=False)
     else:
         np.fromfile("train.bin", "<u2")[::-1].tofile("train.bin")
-    longer = submit(tmp_path / "runs", [5, 10, 20], ADAMW)[20]
+    longer = submit(tmp_path / "runs", [5, 10, 20], ADAMW, harmless=loss == "other data")[20]
     assert shared_step(longer) == step
     assert_as_if_alone(longer, 20, ADAMW)
 
@@ -190,7 +190,7 @@ def test_clean_keeps_a_beginning_for_which_a_run_waits(tmp_path):
 def test_custom_code_shares_a_beginning_only_if_that_gives_the_same_weights(tmp_path, first, then, step):
     submit(tmp_path / "runs", [10], ADAMW | write_network(tmp_path, first))
     keys = ADAMW | write_network(tmp_path, then)
-    longer = submit(tmp_path / "runs", [10, 20], keys)[20]
+    longer = submit(tmp_path / "runs", [10, 20], keys, harmless=first != then)[20]
     assert shared_step(longer) == step
     assert_as_if_alone(longer, 20, keys)
 
