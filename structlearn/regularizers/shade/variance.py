@@ -22,7 +22,7 @@ from structlearn.torch_utils.buffer_pool import BufferPool, is_held_only_by_auto
 CPU_CHUNK_SIZE: Final = 1 << 18
 """Number of values in a part on a CPU, so that the passes over a part stay in the cache."""
 _MIN_EXPONENT: Final = -100
-"""Of two. It keeps denormal numbers away, which slow a CPU."""
+"""The lowest power of two that is computed. Lower ones lead to denormal numbers, which slow a CPU."""
 
 _log = logging.getLogger(__name__)
 
