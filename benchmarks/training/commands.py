@@ -94,7 +94,7 @@ if job == "train":
 elif job == "save":
     torch.save({"model": model.state_dict()}, f"{folder}.pt")
 else:
-    model.load_state_dict(torch.load(f"{folder}.pt", mmap=True)["model"])
+    model.load_state_dict(torch.load(f"{folder}.pt", mmap=True, weights_only=True)["model"])
     score(4) if job == "evaluate" else save_file(model.state_dict(), "plain.safetensors")
 """
 TABLE_RUN = "{run_dir: table, steps: 1, data: {name: tabular, root: train.csv}, model: {name: mlp, widths: [256, 256]}}"
