@@ -37,7 +37,7 @@ def partition_samples(
     workers = count_workers(config.exchange, comm.size)
     servers = comm.size - workers
     labels = _known_labels(config, dataset, loader)
-    sample_ranks = assign_ranks(dataset, labels, partition, workers, config.seed)
+    sample_ranks = assign_ranks(dataset, labels, partition, workers, config.seed, config.defaults_version)
     checksum = f"{zlib.crc32(sample_ranks.tobytes()):08x}"
     differing = find_differing_ranks(comm, checksum, "compare the partition")
     if differing:

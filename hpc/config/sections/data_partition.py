@@ -17,8 +17,9 @@ class DirichletPartition:
     """Shares of equal size with skewed labels (Hsu et al. 2019). It needs one known class for each sample.
 
     Each rank draws its class proportions from Dir(`alpha` p), where p holds the proportions of all training samples.
-    The ranks then draw their samples without replacement. When a class runs out, they continue with their proportions
-    of the other classes. Every sample gets a rank, so few ranks have several classes each, however small `alpha` is.
+    The ranks then draw their samples without replacement, one rank after the other in a random order. When a class runs
+    out, a rank continues with its proportions of the other classes, and the last rank takes what remains. Every sample
+    gets a rank, so few ranks have several classes each, however small `alpha` is.
 
     The classes of a custom data set must be known at the start. If they are not read then, as for dicts that are
     over 20,000 or whose data set declares `classes`, list them in its attribute `targets`.
@@ -65,3 +66,8 @@ PartitionConfig = Annotated[
     | Annotated[CustomPartition, Tag(CUSTOM_TAG)],
     name_discriminator("dirichlet", custom=True),
 ]
+
+
+def may_be_skewed(partition: PartitionConfig | None) -> bool:
+    """Return whether the ranks' shares may differ by more than chance."""
+    return partition is not None and not isinstance(partition, RandomPartition)

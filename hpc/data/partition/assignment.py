@@ -13,11 +13,12 @@ from structlearn.hpc.data.partition.equal_shares import dirichlet_ranks, random_
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.migrations.dirichlet_shares import earlier_filling
 from structlearn.torch_utils.seeding import make_generator, seed_for
 
 
 def assign_ranks(
-    dataset: DataSet, labels: Indices | None, partition: PartitionConfig, ranks: int, seed: int
+    dataset: DataSet, labels: Indices | None, partition: PartitionConfig, ranks: int, seed: int, defaults_version: int
 ) -> Indices:
     """Return each training sample's index among the ranks that train, (samples,).
 
@@ -27,6 +28,7 @@ def assign_ranks(
         partition: the section ``data.partition``.
         ranks: number of ranks that train.
         seed: the master seed.
+        defaults_version: the run's set of defaults.
 
     Raises:
         ConfigError: the samples cannot be partitioned in this way, or the user's function fails.
@@ -45,7 +47,7 @@ def assign_ranks(
         return random_ranks(len(dataset.train), ranks, generator)
     if labels is None:
         raise ConfigError(_no_labels_message(dataset))
-    return dirichlet_ranks(labels, ranks, partition.alpha, generator)
+    return dirichlet_ranks(labels, ranks, partition.alpha, generator, earlier_filling(defaults_version))
 
 
 def _no_labels_message(dataset: DataSet) -> str:

@@ -4,6 +4,7 @@ import numpy as np
 import numpy.typing as npt
 
 from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.migrations.dirichlet_shares import Filling
 
 
 def random_ranks(samples: int, ranks: int, generator: np.random.Generator) -> Indices:
@@ -11,14 +12,17 @@ def random_ranks(samples: int, ranks: int, generator: np.random.Generator) -> In
     return generator.permutation(np.repeat(np.arange(ranks), _share_sizes(samples, ranks)))
 
 
-def dirichlet_ranks(labels: Indices, ranks: int, alpha: float, generator: np.random.Generator) -> Indices:
+def dirichlet_ranks(
+    labels: Indices, ranks: int, alpha: float, generator: np.random.Generator, fill: Filling | None = None
+) -> Indices:
     """Return each sample's rank, (samples,), in shares of the sizes of `random_ranks`.
 
     Each rank's class proportions follow Dir(alpha p), where p are those of `labels`, as far as the classes last.
+    `fill` replaces the way in which the ranks draw their classes, for a run that began with another.
     """
     class_sizes = np.unique(labels, return_counts=True)[1]
     log_weights = _log_gamma_draws(alpha * (class_sizes / len(labels)), ranks, generator)
-    counts = _fill_shares(log_weights, class_sizes, _share_sizes(len(labels), ranks), generator)
+    counts = (fill or _fill_shares)(log_weights, class_sizes, _share_sizes(len(labels), ranks), generator)
     shuffled = generator.permutation(len(labels))
     by_class = shuffled[np.argsort(labels[shuffled], kind="stable")]
     sample_ranks = np.empty(len(labels), np.int64)
@@ -50,20 +54,17 @@ def _fill_shares(
 ) -> Indices:
     """Return how many samples of each class each rank gets, (ranks, classes), with these sums of columns and rows.
 
-    In each round, all ranks ask at once for the samples that they lack, so that no rank is left with the others'
-    remains. A class with too few grants a random subset of the requests. Each round but the last uses up a class.
+    The ranks fill their shares one after the other, in a drawn order, so the last one takes what remains. A rank's
+    draws of a class that has run out are repeated among the other classes.
     """
     counts = np.zeros(log_weights.shape, np.int64)
-    left, lacking = class_sizes.copy(), share_sizes.copy()
-    while lacking.any():
-        ranks, classes = np.flatnonzero(lacking), np.flatnonzero(left)
-        block = np.ix_(ranks, classes)
-        logits = log_weights[block]
-        weights = np.exp(logits - logits.max(axis=1, keepdims=True))
-        taken = generator.multinomial(lacking[ranks], weights / weights.sum(axis=1, keepdims=True))
-        for column in np.flatnonzero(taken.sum(axis=0) > left[classes]):
-            taken[:, column] = generator.multivariate_hypergeometric(taken[:, column], left[classes[column]])
-        counts[block] += taken
-        lacking[ranks] -= taken.sum(axis=1)
-        left[classes] -= taken.sum(axis=0)
+    left = class_sizes.copy()
+    for rank in generator.permutation(len(share_sizes)):
+        while lacking := share_sizes[rank] - counts[rank].sum():
+            classes = np.flatnonzero(left)
+            logits = log_weights[rank, classes]
+            weights = np.exp(logits - logits.max())
+            taken = np.minimum(generator.multinomial(lacking, weights / weights.sum()), left[classes])
+            counts[rank, classes] += taken
+            left[classes] -= taken
     return counts

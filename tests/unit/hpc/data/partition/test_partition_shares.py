@@ -6,6 +6,7 @@ import pytest
 from structlearn.hpc.data.loading.batch_loader import partition_order
 from structlearn.hpc.data.partition.class_counts import count_classes, describe_shares
 from structlearn.hpc.data.partition.equal_shares import dirichlet_ranks, random_ranks
+from structlearn.migrations.dirichlet_shares import earlier_filling
 
 
 def class_table(sample_ranks, labels):
@@ -34,6 +35,35 @@ def test_the_proportions_have_the_variance_of_a_dirichlet_distribution(alpha):
     np.testing.assert_allclose((table / size).var(axis=0), expected, rtol=0.1)
 
 
+def largest_class_of_single_draws(classes, ranks, size, alpha, generator):
+    """Hsu 2019 as its authors' code has it: each client in turn draws sample by sample from the classes that remain."""
+    left, largest = np.full(classes, ranks * size // classes), []
+    for proportions in generator.dirichlet(np.full(classes, alpha / classes), ranks):
+        own = np.zeros(classes, int)
+        for uniform in generator.random(size):
+            bounds = np.cumsum((proportions + 1e-300) * (left > own))
+            own[np.searchsorted(bounds, uniform * bounds[-1], side="right")] += 1
+        left -= own
+        largest.append(own.max() / size)
+    return np.mean(largest)
+
+
+@pytest.mark.parametrize("alpha", [0.1, 1, 10])
+def test_the_shares_are_as_skewed_as_those_of_single_draws(alpha):
+    labels, generator = np.arange(300) % 10, np.random.default_rng(0)
+    tables = [class_table(dirichlet_ranks(labels, 10, alpha, generator), labels) for _ in range(100)]
+    expected = np.mean([largest_class_of_single_draws(10, 10, 30, alpha, generator) for _ in range(100)])
+    assert np.mean(np.max(tables, axis=2)) / 30 == pytest.approx(expected, abs=0.03)
+
+
+@pytest.mark.parametrize("ranks", [2, 5, 10])
+def test_with_an_alpha_near_zero_a_rank_has_whole_classes(ranks):
+    labels = np.arange(400) % 10
+    for seed in range(20):
+        table = class_table(dirichlet_ranks(labels, ranks, 1e-6, np.random.default_rng(seed)), labels)
+        assert set(table.flat) == {0, 40}
+
+
 def test_a_thousand_classes_stay_skewed_after_the_first_have_run_out():
     labels = np.arange(20_000) % 1000
     table = class_table(dirichlet_ranks(labels, 4, 0.1, np.random.default_rng(0)), labels)
@@ -43,7 +73,22 @@ def test_a_thousand_classes_stay_skewed_after_the_first_have_run_out():
 def test_the_shares_of_a_seed_stay_as_they_are():
     """A begun run cannot resume with others."""
     labels = np.arange(12) % 3
-    assert dirichlet_ranks(labels, 3, 1.0, np.random.default_rng(0)).tolist() == [1, 2, 0, 1, 0, 2, 1, 1, 2, 0, 2, 0]
+    begun = dirichlet_ranks(labels, 3, 1.0, np.random.default_rng(0), earlier_filling(15))
+    assert begun.tolist() == [1, 2, 0, 1, 0, 2, 1, 1, 2, 0, 2, 0]
+    assert dirichlet_ranks(labels, 3, 1.0, np.random.default_rng(0), earlier_filling(16)).tolist() == [
+        1,
+        2,
+        0,
+        1,
+        2,
+        0,
+        1,
+        2,
+        0,
+        1,
+        2,
+        0,
+    ]
     assert random_ranks(12, 3, np.random.default_rng(0)).tolist() == [2, 0, 1, 1, 1, 2, 0, 0, 1, 2, 2, 0]
 
 
