@@ -207,8 +207,12 @@ class Communicator(ABC):
         """Open a channel that is isolated from all other messages. ``threaded``: a second thread will use it."""
 
     @abstractmethod
-    def open_all_to_all(self) -> AllToAll:
-        """Open a group for all-to-all collectives. It may be that of an earlier call, whose user must be done."""
+    def open_all_to_all(self, purpose: str = "") -> AllToAll:
+        """Open a group for all-to-all collectives.
+
+        It may be that of an earlier call with the same `purpose`, whose user must be done. With NCCL, all purposes
+        share one, so each rank must start its collectives on the device in the same order.
+        """
 
     def poll_until(self, done: Callable[[], bool], label: str) -> None:
         """Call a function that drives a channel until it returns true, with the deadline. Not collective."""

@@ -38,7 +38,7 @@ class GlooCommunicator(Communicator):
         self.rendezvous, self.launcher = rendezvous, launcher
         self.rank, self.size, self._deadline_s = rendezvous.rank, rendezvous.size, rendezvous.deadline_s
         self._group = self._open_group()
-        self._all_to_all: AllToAll | None = None
+        self._all_to_alls: dict[str, AllToAll] = {}
         hosts = self.all_gather(socket.gethostname(), "find the ranks of this machine")
         self.local_rank = int(variables.get("LOCAL_RANK", hosts[: self.rank].count(hosts[self.rank])))
         self.local_size = int(variables.get("LOCAL_WORLD_SIZE", hosts.count(hosts[self.rank])))
@@ -91,11 +91,11 @@ class GlooCommunicator(Communicator):
         remedy = "Use sync or local_sgd"
         raise ConfigError(needs_mpi_message("an asynchronous exchange", self.launcher, self.size, remedy))
 
-    def open_all_to_all(self) -> AllToAll:
+    def open_all_to_all(self, purpose: str = "") -> AllToAll:
         """Return the all-to-all, whose group the first call opens. Each group has threads and sockets."""
-        if self._all_to_all is None:
-            self._all_to_all = GroupAllToAll(self._open_group())
-        return self._all_to_all
+        if purpose not in self._all_to_alls:
+            self._all_to_alls[purpose] = GroupAllToAll(self._open_group())
+        return self._all_to_alls[purpose]
 
     def claim_error_report(self) -> bool:
         """Count the ranks that have failed in the store. The launcher ends the others only with a stop signal."""

@@ -248,7 +248,7 @@ class MpiCommunicator(Communicator):
             self._wait(call_mpi(self._comm.Ialltoall, sent, received), "connect all pairs of ranks")
         return MpiChannel(self._mpi, self._duplicate_comm())
 
-    def open_all_to_all(self) -> AllToAll:
+    def open_all_to_all(self, purpose: str = "") -> AllToAll:
         """Open all-to-all collectives on a duplicate of the communicator."""
         return MpiAllToAll(self._wait, self._mpi, self._duplicate_comm())
 

@@ -63,7 +63,7 @@ class SingleProcess(Communicator):
         """Raise NotImplementedError: there is no other rank."""
         raise NotImplementedError("one process has no channel")
 
-    def open_all_to_all(self) -> AllToAll:
+    def open_all_to_all(self, purpose: str = "") -> AllToAll:
         """Return an all-to-all that copies the only row."""
         return _LocalAllToAll()
 

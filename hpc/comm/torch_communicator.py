@@ -46,7 +46,7 @@ class TorchCommunicator(Communicator):
         self.transport: str = library
         self._deadline_s = rendezvous.deadline_s
         self._groups: list[TorchGroup] = []
-        self._all_to_all: AllToAll | None = None
+        self._all_to_alls: dict[str, AllToAll] = {}
 
     def start(self, limit_s: float) -> None:
         """Create the group for sums and means, and check its results. Collective; raises if that fails on this rank."""
@@ -122,12 +122,13 @@ class TorchCommunicator(Communicator):
             return self._groups[0].start_sum(values, label, self.size)
         return self.host.start_mean(values, label)
 
-    def open_all_to_all(self) -> AllToAll:
+    def open_all_to_all(self, purpose: str = "") -> AllToAll:
         """Return the all-to-all, whose group the first call opens. Each group of NCCL takes memory on the device."""
-        if self._all_to_all is None:
+        key = "" if self._library == "nccl" else purpose
+        if key not in self._all_to_alls:
             host = self.host.open_all_to_all() if self._library == "nccl" else None
-            self._all_to_all = GroupAllToAll(self._open_group(self._deadline_s), host)
-        return self._all_to_all
+            self._all_to_alls[key] = GroupAllToAll(self._open_group(self._deadline_s), host)
+        return self._all_to_alls[key]
 
     def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
         """Broadcast on the host."""

@@ -79,7 +79,7 @@ class OptimizerHooks:
             self._follow_move(optimizer)
         self.before_methods()
         self._check_step(optimizer)
-        _unscale_gradients(optimizer)
+        unscale_gradients(optimizer)
         share: Tensor | float = 1.0
         hooks = self._hooks
         for each in hooks:
@@ -162,7 +162,7 @@ def _has_gradients(optimizer: Optimizer) -> bool:
     return False
 
 
-def _unscale_gradients(optimizer: Any) -> None:
+def unscale_gradients(optimizer: Any) -> None:
     """Unscale the gradients: a GradScaler leaves this to fused optimizers, but the methods need it done first."""
     scale: Tensor | None = getattr(optimizer, "grad_scale", None)
     if scale is not None:

@@ -273,7 +273,7 @@ class Rank(SingleProcess):
     def barrier(self, what: str) -> None:
         self._share(None, what)
 
-    def open_all_to_all(self) -> AllToAll:
+    def open_all_to_all(self, purpose: str = "") -> AllToAll:
         self.groups += 1
         return AllToAll(self.world, self.rank, self.groups)
 

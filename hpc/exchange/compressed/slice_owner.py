@@ -33,6 +33,12 @@ class HostCopy:
         """Return whether :attr:`tensor` can be read. This does not wait for the device."""
         return self._event is None or bool(self._event.query())
 
+    def wait(self) -> None:
+        """Wait until :attr:`tensor` can be read. Kernels that were queued after the copy are not waited for."""
+        if not self.is_ready():
+            assert self._event is not None
+            self._event.synchronize()
+
 
 class SliceOwner:
     """Averages the ranks' encoded changes of one slice of the blocks, and encodes the mean with error feedback.
