@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.shard_groups import ShardGroups
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.exchange.compressed.corrected_exchange import CorrectedExchange
 from structlearn.hpc.exchange.messages.exchanged_tensors import running_averages as running_averages
 from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buffers as weights_and_buffers
 from structlearn.hpc.exchange.messages.pause_schedule import Pause as Pause
@@ -24,15 +25,23 @@ from structlearn.hpc.exchange.strategy import Exchange as Exchange
 
 
 def build_exchange(
-    config: Config, comm: Communicator, model: nn.Module, optimizer: Optimizer, pause_schedule: PauseSchedule
+    config: Config,
+    comm: Communicator,
+    model: nn.Module,
+    optimizer: Optimizer,
+    pause_schedule: PauseSchedule,
+    *,
+    knows_shares: bool = True,
 ) -> Exchange:
-    """Build the exchange strategy that a configuration selects."""
+    """Build the strategy that a configuration selects. ``knows_shares``: that also says which data a rank gets."""
     if getattr(config.exchange, "consensus_every", config.consensus_every) != config.consensus_every:
         options = copy(config.exchange)  # a built-in strategy reads the interval from its options
         object.__setattr__(options, "consensus_every", config.consensus_every)
         config = config.with_exchange(options)
     module = import_module(f"structlearn.hpc.exchange.{config.exchange.strategy_module}")
     strategy: Exchange = module.build_strategy(config, comm, model, optimizer, pause_schedule)
+    if isinstance(strategy, CorrectedExchange):
+        strategy.add_correction(config, optimizer, knows_shares=knows_shares)
     return strategy
 
 

@@ -136,6 +136,11 @@ class ShardedLocalSgd(ShardedExchange):
         self.buffers = SharedBuffers(self.shard_comm, self.model)  # between the groups, the inner strategy shares them
         return self._build(self.model)
 
+    def after_backward(self) -> None:
+        """Let the inner strategy correct the shards of the gradients."""
+        self._inner.loss_scale = self.loss_scale
+        self._inner.after_backward()
+
     def share_buffers(self, step: int, *, has_trained: bool = True) -> None:
         """Match the buffers within the group after every step, and between the groups when they exchange."""
         super().share_buffers(step, has_trained=has_trained)

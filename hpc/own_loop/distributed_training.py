@@ -34,6 +34,7 @@ from structlearn.hpc.own_loop.replica import (
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.facts import Context
 from structlearn.methods.method import Method, Setting
+from structlearn.migrations.loop_state import upgrade_exchange_state
 from structlearn.sparse.weight_scores import Batches
 from structlearn.torch_utils.averaging_rules import averaged_tensors, is_averaged
 from structlearn.torch_utils.example_inputs import Example
@@ -360,7 +361,7 @@ class DistributedTraining(Training):
             super().load_state_dict(state, partial=partial)
             return
         self._state.check_fits(state, partial=partial)
-        saved = state.get("exchange", {"step": 0})
+        saved = upgrade_exchange_state(state.get("exchange", {"step": 0}))
         with self._loop.meeting("load_state_dict"), self._guard.communicating():
             group.close()
             super().load_state_dict(state, partial=partial)

@@ -38,6 +38,8 @@ from typing import Any, Final, Protocol
 from structlearn.hpc.comm.communicator import Communicator, PendingMax
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.compressed.corrected_exchange import CorrectedExchange
+from structlearn.hpc.exchange.compressed.correction import GradientCorrection
 from structlearn.hpc.exchange.messages.progress_thread import POLL_S, Transport
 from structlearn.hpc.exchange.strategy import ExchangeCounters
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
@@ -225,6 +227,10 @@ class RankGroup:
     def _transport(self) -> Transport | None:
         return self._exchange.transport if isinstance(self._exchange, AsynchronousExchange) else None
 
+    @property
+    def _correction(self) -> GradientCorrection | None:
+        return self._exchange.correction if isinstance(self._exchange, CorrectedExchange) else None
+
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, in a meeting."""
         return {"steps": self.steps, "idle_steps": self._idle_steps, "strategy": self.exchange.state_dict()}
@@ -250,6 +256,10 @@ class RankGroup:
 
     def exchange_gradients(self) -> None:
         """Call it whenever gradients are ready, before any method reads them."""
+        if self._correction is not None:  # it needs no vote, since its rounds follow the steps
+            with self._guard.communicating():
+                self.exchange.after_backward()
+            return
         if self._exchange is None or not self.exchange.changes_gradients:
             return
         with self._guard.communicating():
@@ -379,7 +389,10 @@ class RankGroup:
     def _idle_until_pause(self) -> None:
         """Take part in the exchange without training, until the ranks pause."""
         while self._is_lockstep:
-            activity = self._start_vote(_WAITS).wait()
+            vote = self._start_vote(_WAITS)
+            if self._correction is not None:  # a rank that trains waits for this round before it votes
+                self._correction.receive()
+            activity = vote.wait()
             if activity == _WAITS:
                 return
             if self.exchange.replicated and self._call in {UPDATE, LOAD}:

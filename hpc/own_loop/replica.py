@@ -149,7 +149,7 @@ class Replica(UserLoop):
         if self._selected is None or self._selected[0] is not comm:
             self._selected = comm, select_backend(config, comm, next(model.parameters()).device)
         self._modes = {norm: self._modes.get(norm, True) for norm in tracking_batch_norms(model).values()}
-        exchange = build_exchange(config, self._selected[1], model, optimizer, schedule)
+        exchange = build_exchange(config, self._selected[1], model, optimizer, schedule, knows_shares=False)
         self.core.connect(ExchangeReplicas(exchange))
         return exchange
 

@@ -15,6 +15,7 @@ _NAMES: Final = {
 }
 """The exchanges whose options this module puts into words. Any other is shown with its name and its options."""
 _UNSHOWN_OPTIONS: Final = ("name", "consensus_every", "progress")
+_CORRECTIONS: Final = {None: "", True: ", corrected for skew", False: ", not corrected for skew"}
 _FORMATS: Final = {"float32": "uncompressed", "bf16": "bfloat16", "sign": "1-bit sign compression"}
 
 
@@ -32,7 +33,8 @@ def describe_exchange(options: Mapping[str, Any], ranks: int) -> str:
             f"{key}={value}" for key, value in options.items() if key not in _UNSHOWN_OPTIONS and value is not None
         ]
         return f"{name} ({', '.join(shown)})" if shown else name
-    return f"{name} {_describe_frequency(options)}, {_describe_compression(options)}{_describe_balance(options)}"
+    additions = _describe_balance(options) + _CORRECTIONS[options.get("correction")]
+    return f"{name} {_describe_frequency(options)}, {_describe_compression(options)}{additions}"
 
 
 def respell_exchanges(text: str) -> str:

@@ -14,6 +14,7 @@ from structlearn.methods.method import Method
 from structlearn.methods.options import Count, PathText, Positive, section
 
 Compression = Literal["none", "bf16", "int8", "sign"]
+Correction = Annotated[Annotated[bool, Strict()] | None, IfNull(rule="on if the ranks' data differ")]
 
 
 def _has_outer_step(given: Mapping[str, Any]) -> bool:
@@ -38,6 +39,11 @@ class ExchangeOptions(MethodFacts):
         return type(self).__name__
 
     @property
+    def corrects_skew(self) -> bool:
+        """Whether it corrects the gradients if the ranks' data differ."""
+        return False
+
+    @property
     def has_dedicated_server(self) -> bool:
         """Whether rank 0 is a parameter server that does not train."""
         return False
@@ -58,11 +64,12 @@ class AsynchronousOptions(ExchangeOptions):
 class ExchangeMethod(ExchangeOptions, Method):
     """Base class of the methods by which ranks share their weights. :mod:`structlearn.hpc.exchange` implements them.
 
-    A subclass may declare `momentum` and `compress` as options.
+    A subclass may declare `momentum`, `compress` and `correction` as options.
     """
 
     momentum: Literal["keep", "mix", "reset"] = "keep"
     compress: Compression | Literal["int4"] = "none"
+    correction: bool | None = None
     with_compression: ClassVar[dict[str, tuple[object, ...]]] = {"momentum": ("keep",)}
     """The options that `compress` restricts, with the values that it allows."""
     frequency_options: ClassVar[tuple[str, ...]] = ()
@@ -131,8 +138,21 @@ class ExchangeMethod(ExchangeOptions, Method):
         """Whether it changes the weights, but leaves alone an average of them that the optimizer holds."""
         return self.compress != "none"
 
+    @property
+    def corrects_skew(self) -> bool:
+        """Whether it corrects the gradients if the ranks' data differ. The published algorithms do not."""
+        return self.compress != "none" and self.correction is not False
+
+    @property
+    def period(self) -> int:
+        """About how many steps lie between two exchanges of the weights."""
+        return 1
+
     def own_problems(self, context: Context) -> OptionProblems:
-        """Refuse the options that have no meaning with `compress`."""
+        """Refuse the options that have no meaning with `compress`, or without it."""
+        if self.correction and self.compress == "none":
+            compress = context.setting(self, "compress", "sign")
+            yield "correction", f"only the compressed exchanges have it; give {compress}, or leave it out"
         for option, allowed in self.with_compression.items():
             value = getattr(self, option)
             if self.compress != "none" and value not in allowed:
@@ -214,6 +234,11 @@ class local_sgd(ExchangeMethod):
     """Learning rate of the outer step, which applies the ranks' mean change. DiLoCo (Douillard et al. 2023) has 0.7."""
     outer_momentum: Annotated[float, Strict(), Field(ge=0, lt=1)] = 0.0
     """Nesterov momentum of the outer step. DiLoCo has 0.9, with a `tau` in the hundreds."""
+    correction: Correction = None
+    """With `compress`, whether each rank's gradient is corrected for data that differ between the ranks. null: in a
+    run, with a `data.partition` other than `random`; in your loop, once the gradients show a skew; never with an outer
+    step.
+    """
 
     frequency_options = ("tau", "rate")
     without_compression = "uncompressed local SGD, whose ranks wait for each average"
@@ -239,6 +264,16 @@ class local_sgd(ExchangeMethod):
     def has_anchor(self) -> bool:
         """Whether changes are compressed, or applied by an outer step."""
         return super().has_anchor or self.has_outer_step
+
+    @property
+    def corrects_skew(self) -> bool:
+        """Whether it corrects the gradients if the ranks' data differ. DiLoCo stays as published, unless asked."""
+        return super().corrects_skew and (bool(self.correction) or not self.has_outer_step)
+
+    @property
+    def period(self) -> int:
+        """About how many steps lie between two averagings."""
+        return self.tau or round(1 / (self.rate or 1))
 
     def own_problems(self, context: Context) -> OptionProblems:
         """Also require exactly one of `tau` and `rate`, and `compress` for a `delay`."""
@@ -323,6 +358,10 @@ class gossip(ExchangeMethod, AsynchronousOptions):
     """Swap differences of the trained weights with fixed neighbors, in 16, 8 or 1 bit each, with error feedback. A rank
     has up to four neighbors, or two with `peers: ring`.
     """
+    correction: Correction = None
+    """With `compress`, whether each rank's gradient is corrected for data that differ between the ranks. null: in a
+    run, with a `data.partition` other than `random`; in your loop, once the gradients show a skew.
+    """
 
     frequency_options = ("rho",)
     without_compression = "GoSGD (the exchange gosgd), whose ranks push their whole weights"
@@ -337,6 +376,11 @@ class gossip(ExchangeMethod, AsynchronousOptions):
     def strategy_module(self) -> str:
         """The module that implements these options."""
         return "gossip" if self.compress == "none" else "compressed.gossip"
+
+    @property
+    def period(self) -> int:
+        """About how many steps lie between two messages of a rank."""
+        return round(1 / self.rho)
 
     def own_problems(self, context: Context) -> OptionProblems:
         """Also require a `matrix` exactly if `peers` needs one."""
@@ -411,6 +455,10 @@ class async_mean(ExchangeMethod, AsynchronousOptions):
     consensus_every: Count | None = 100
     """Steps between two estimates of the distance between the ranks' models; null: never. In a configuration, prefer
     `record.consensus_every`, which holds for all exchanges.
+    """
+    correction: Correction = None
+    """Whether each rank's gradient is corrected for data that differ between the ranks. null: in a run, with a
+    `data.partition` other than `random`; in your loop, once the gradients show a skew.
     """
 
     survives_rank_loss = True

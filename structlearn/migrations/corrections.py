@@ -115,8 +115,33 @@ def _has_cutmix(run: BegunRun) -> bool:
 def _uses_other_samples(run: BegunRun) -> bool:
     """Only a new run can have these facts, since a begun one keeps its columns and its split."""
     facts = {"keeps_copies_together", "leaves_out_read_overlap", "has_augmented_test", "leaves_out_row_numbers"}
+    facts.add("keeps_groups_together")
     follows_teacher = _has_teacher(run) and not run.config["model"].get("weights")
     return not facts.isdisjoint(run.data) or (follows_teacher and run.data["split"]["seed"] != run.config["seed"])
+
+
+def _fills_shares_in_turn(run: BegunRun) -> bool:
+    """Only a new run does, since a begun one keeps its shares."""
+    partition = run.config["data"].get("partition") or {}
+    return bool(partition.get("name") == "dirichlet" and run.config["defaults_version"] >= 16)
+
+
+def _corrects_skew(run: BegunRun) -> bool:
+    exchange, partition = run.config["exchange"], run.config["data"].get("partition") or {"name": "random"}
+    is_compressed = exchange["name"] in {"persyn", "gossip", "async_mean"} and exchange["compress"] != "none"
+    has_outer_step = exchange.get("outer_lr", 1) != 1 or exchange.get("outer_momentum")
+    is_default = is_compressed and not has_outer_step and exchange.get("correction") is not False
+    return bool(is_default and run.ranks > 1 and partition["name"] != "random")
+
+
+def _may_have_other_errors(run: BegunRun) -> bool:
+    names = {section["name"] for section in run.config.get("metrics", ())}
+    return "mape" in names or ("rmse" in names and _has_custom_data(run))
+
+
+def _keeps_partly_labelled_rows(run: BegunRun) -> bool:
+    """Only a new run does, since a begun one keeps its rows."""
+    return "has_missing_targets" in run.data and run.config["data"].get("unlabelled") == "drop"
 
 
 CORRECTIONS: Final = (
@@ -151,8 +176,12 @@ CORRECTIONS: Final = (
     ),
     Correction(16, "now lets any buffers that training changes follow rank 0", _may_share_buffers),
     Correction(16, "now gives regularizers the right gradients under any activation checkpointing", _may_recompute),
+    Correction(16, "now takes mape in any unit, and the rmse of a field over all its points", _may_have_other_errors),
+    Correction(16, "now keeps the rows that lack only some targets", _keeps_partly_labelled_rows, is_certain=True),
     Correction(16, "now has one rule for the rates of auto, which may change some of them", _has_auto, is_certain=True),
     Correction(16, "now keeps what betrays the held-out samples out of training", _uses_other_samples, is_certain=True),
+    Correction(16, "now skews the shares of dirichlet as its source does", _fills_shares_in_turn, is_certain=True),
+    Correction(16, "now corrects each rank's gradient for the skew of its share", _corrects_skew, is_certain=True),
 )
 
 

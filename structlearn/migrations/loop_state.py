@@ -13,3 +13,11 @@ def upgrade_loop_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """
     options = {"units": ["channels"], "attention": [], "dropout_rate": 0.5}
     return {"best": -math.inf, "has_stepped": True, **options, **state}
+
+
+def upgrade_exchange_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entry `exchange` with today's text of its options, which have gained `correction` at their end."""
+    options = state.get("options", "")
+    if options.startswith(("local_sgd(", "gossip(", "async_mean(")) and ", correction=" not in options:
+        return {**state, "options": f"{options.removesuffix(')')}, correction=None)"}
+    return dict(state)

@@ -10,7 +10,7 @@ from torch import nn
 
 import structlearn
 from structlearn import methods, scala
-from structlearn.migrations.loop_state import upgrade_loop_state
+from structlearn.migrations.loop_state import upgrade_exchange_state, upgrade_loop_state
 
 CLASSES = 200
 generator = torch.Generator().manual_seed(0)
@@ -77,3 +77,13 @@ def test_an_unadapted_training_reaches_its_target_and_learns_on():
     train(run, 60)
     assert run.pruner.next_cut is None
     assert nn.functional.cross_entropy(logits(run), Y) < before
+
+
+def test_the_options_of_an_exchange_from_before_the_correction_are_those_of_today():
+    stored = "async_mean(name='async_mean', compress='int4', lookahead=2.0, progress='thread', consensus_every=100)"
+    assert upgrade_exchange_state({"options": stored})["options"] == repr(methods.async_mean())
+    for method in (methods.local_sgd(), methods.gossip()):
+        stored = repr(method).replace(", correction=None", "")
+        assert upgrade_exchange_state({"options": stored}) == {"options": repr(method)}
+    for state in ({"step": 3}, {"options": repr(methods.gossip(correction=False))}):
+        assert upgrade_exchange_state(state) == state

@@ -15,6 +15,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.compressed.corrected_exchange import CorrectedExchange
 from structlearn.hpc.exchange.compressed.mean_transport import Arrivals, MeanTransport
 from structlearn.hpc.exchange.compressed.rounds import AsyncMeanPass, OffsetFactors
 from structlearn.hpc.exchange.compressed.slice_owner import SliceOwner
@@ -49,7 +50,7 @@ class _Offer:
     steps: int
 
 
-class AsyncMeanStrategy(AsynchronousExchange):
+class AsyncMeanStrategy(CorrectedExchange, AsynchronousExchange):
     """Local steps, which the mean of all ranks' steps replaces as soon as that has arrived.
 
     A rank's weights are::
@@ -135,6 +136,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
         transport, weights = self._transport, self._weights
         assert transport is not None
         assert weights is not None
+        self._advance_correction(step)
         transport.note_step()
         self._unsent_steps += 1
         if self._offer is not None and not transport.has_offer_returned():
@@ -232,10 +234,11 @@ class AsyncMeanStrategy(AsynchronousExchange):
     def restructure(self, carry: CutTransform) -> None:
         """Divide the pruned weights into new slices, at the next :meth:`resume`."""
         super().restructure(carry)
-        self.reset_to_model()
+        self._weights, self._anchor = None, torch.empty(0)
 
     def reset_to_model(self) -> None:
         """Start the anchor from the ranks' mean, at the next :meth:`resume`."""
+        super().reset_to_model()
         self._weights, self._anchor = None, torch.empty(0)
 
     def state_after_rank_loss(

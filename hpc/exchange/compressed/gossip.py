@@ -21,6 +21,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.compressed.corrected_exchange import CorrectedExchange
 from structlearn.hpc.exchange.compressed.rounds import GossipPass, Outgoing, Rounds, Swap
 from structlearn.hpc.exchange.gossip_mixing import mixing_steps_of_distances
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
@@ -120,7 +121,7 @@ class _SwapTransport(GossipTransport):
         return max(super()._progress_messages(), self.idle_duty)
 
 
-class CompressedGossipStrategy(AsynchronousExchange):
+class CompressedGossipStrategy(CorrectedExchange, AsynchronousExchange):
     """Asynchronous pairwise averaging, compressed against a copy of the weights that both neighbors hold.
 
     Two neighbors i and j share an *anchor* a. A swap is two messages, an offer and its reply; two offers that cross
@@ -230,6 +231,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
         """Complete the swaps whose replies have arrived. Then send at most one message: a reply, or else an offer."""
         transport = self._transport
         assert transport is not None
+        self._advance_correction(step)
         self._step, self._credit = step, self._credit + self._rho
         if self._inline:
             transport.progress()  # what has arrived during this step
@@ -343,6 +345,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
 
     def reset_to_model(self) -> None:
         """Start the anchors from the new weights, at the next :meth:`resume`."""
+        super().reset_to_model()
         self._weights, self._anchors = None, {}
 
     def state_after_rank_loss(
