@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from structlearn.hpc.config.checks.partition_checks import has_uncorrected_skew
 from structlearn.hpc.config.default_optimizer import keys_that_choose_sgd
 from structlearn.hpc.config.default_sets import has_earlier_default, required_keys
 from structlearn.hpc.config.dotted_keys import flatten_keys
@@ -28,6 +29,13 @@ def missing_key_problems(config: Config, values: Mapping[str, Any], tuned: Itera
         yield (
             f"optimizer.name: it is missing, but what {options[0]} means depends on the optimizer; give sgd, adamw or "
             f"another name"
+        )
+    is_ablation = "exchange.correction" in given and getattr(config.exchange, "compress", "none") != "none"
+    if "optimizer.name" in missing and has_uncorrected_skew(config) and not (config.optimizer.is_sgd or is_ablation):
+        yield (
+            "optimizer.name: it is missing, but the default can fail on the skewed shares of data.partition, because "
+            "this exchange does not correct the gradients; give sgd, which suits any exchange, or another name, or "
+            "take local_sgd, gossip or async_mean with their defaults"
         )
     optimizer, may_be_old = config.optimizer, has_earlier_default("optimizer.rule", config.defaults_version)
     if isinstance(optimizer, Auto) and optimizer.rule != Auto().rule and not may_be_old:

@@ -10,9 +10,9 @@ from structlearn.hpc.config.sections.data_partition import (
     PARTITION_ARGUMENTS,
     CustomPartition,
     DirichletPartition,
-    RandomPartition,
+    may_be_skewed,
 )
-from structlearn.hpc.config.sections.exchange import count_workers
+from structlearn.hpc.config.sections.exchange import AutoExchange, NoExchange, count_workers
 from structlearn.hpc.run_folder import complete_checkpoints, read_status
 from structlearn.hpc.runtime.console import format_count
 
@@ -40,18 +40,23 @@ def partition_problems(config: Config) -> Iterator[str]:
                 yield f"data.partition.{name}: the run gives the function this argument; leave it out, or rename yours"
 
 
-def skewed_data_warnings(config: Config, ranks: int) -> Iterator[str]:
-    """Yield a warning if each rank takes its own steps of `auto` on a share that may be skewed.
+def has_uncorrected_skew(config: Config) -> bool:
+    """Return whether the ranks mix their own steps on shares that may be skewed, without a correction.
 
-    `auto` rescales a rank's gradient, so the mean of the ranks' steps need not follow the gradient of all samples.
+    An optimizer that rescales a rank's gradient then need not follow the gradient of all samples.
     """
-    partition, exchange = config.data.partition, config.exchange
-    may_be_skewed = partition is not None and not isinstance(partition, RandomPartition)
-    has_own_steps = count_workers(exchange, ranks) > 1 and not exchange.is_replicated
-    if may_be_skewed and has_own_steps and config.optimizer.name == "auto":
+    exchange = config.exchange
+    mixes_own_steps = not exchange.is_replicated and not isinstance(exchange, NoExchange | AutoExchange)
+    return may_be_skewed(config.data.partition) and mixes_own_steps and not exchange.corrects_skew
+
+
+def skewed_data_warnings(config: Config, ranks: int) -> Iterator[str]:
+    """Yield a warning if the user has asked for `auto` where :func:`has_uncorrected_skew`."""
+    if has_uncorrected_skew(config) and count_workers(config.exchange, ranks) > 1 and config.optimizer.name == "auto":
         yield (
-            "optimizer: auto can end far behind SGD if the ranks take their own steps on strongly skewed shares of "
-            "data.partition; compare with optimizer.name: sgd, or take exchange.name: sync"
+            "optimizer: auto can end far behind SGD on strongly skewed shares of data.partition, because this exchange "
+            "does not correct the gradients; compare with optimizer.name: sgd, or take sync, or local_sgd, gossip or "
+            "async_mean with their defaults"
         )
 
 

@@ -34,6 +34,23 @@ def partitioned(partition, data=None, **values):
     return resolve_config({"data": {**(data or {}), "partition": partition}, **values})
 
 
+@pytest.mark.parametrize(
+    ("partition", "values", "norm"),
+    [
+        (SKEWED, {"model": {"name": "resnet18"}}, "layer"),
+        ({"name": "random"}, {"model": {"name": "resnet18"}}, "layer"),
+        (None, {"model": {"name": "resnet18"}}, None),
+        (SKEWED, {"model": {"name": "cnn"}}, None),
+        (SKEWED, {"model": {"name": "resnet18", "norm": "batch"}}, "batch"),
+        (SKEWED, {"model": {"name": "mlp", "batch_norm": True}}, None),
+        (SKEWED, {"model": {"name": "resnet18"}, "pruning": {"name": "budget", "flops": 0.5}}, None),
+        (SKEWED, {"model": {"name": "resnet18"}, "defaults_version": 15}, None),
+    ],
+)
+def test_a_partition_replaces_only_a_batch_norm_that_nobody_has_asked_for(partition, values, norm):
+    assert partitioned(partition, {"name": "cifar10"}, **values).model.norm == norm
+
+
 def test_only_a_given_partition_enters_the_identity():
     assert not any("partition" in key for key in run_identity(resolve_config({})))
     partitions = [None, {"name": "random"}, SKEWED, SKEWED | {"alpha": 1}, {"name": "partition_code:by_author"}]
@@ -113,13 +130,14 @@ def test_a_partition_for_one_training_rank_gets_a_warning(exchange, ranks, warns
 @pytest.mark.parametrize(
     ("partition", "exchange", "optimizer", "ranks", "warns"),
     [
-        (SKEWED, "gossip", "auto", 4, True),
-        (SKEWED, "local_sgd", "auto", 2, True),
-        (SKEWED, "local_sgd", "auto", 1, False),
+        (SKEWED, "gosgd", "auto", 4, True),
+        (SKEWED, "gosgd", "auto", 1, False),
+        (SKEWED, "gossip", "auto", 4, False),
+        (SKEWED, "local_sgd", "auto", 2, False),
         (SKEWED, "sync", "auto", 4, False),
-        (SKEWED, "gossip", "sgd", 4, False),
-        ({"name": "random"}, "gossip", "auto", 4, False),
-        (None, "gossip", "auto", 4, False),
+        (SKEWED, "gosgd", "sgd", 4, False),
+        ({"name": "random"}, "gosgd", "auto", 4, False),
+        (None, "gosgd", "auto", 4, False),
     ],
 )
 def test_auto_warns_of_its_own_steps_on_skewed_shares(partition, exchange, optimizer, ranks, warns):

@@ -10,6 +10,8 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.file.defaults import save_defaults_version
 from structlearn.jobs.sweep.file.expansion import expand_sweep, load_sweep_source
 
+SKEWED = {"partition": {"name": "dirichlet", "alpha": 0.1}}
+
 
 def missing(values, version=None):
     return [problem.partition(":")[0] for problem in missing_key_problems(resolve_config(values, version), values)]
@@ -26,6 +28,15 @@ def missing(values, version=None):
         ({"pruning": {"name": "bn_lasso"}}, ["pruning.target"]),
         ({"pruning": {"name": "bn_lasso", "target": {"flops": 0.5}}}, []),
         ({"pruning": {"name": "scalp"}}, []),
+        ({"data": SKEWED, "exchange": {"name": "gosgd"}}, ["optimizer.name"]),
+        ({"data": SKEWED, "exchange": {"name": "downpour", "tau": 2}}, ["optimizer.name"]),
+        ({"data": SKEWED, "exchange": {"name": "mine:Exchange"}}, ["optimizer.name"]),
+        ({"data": SKEWED, "exchange": {"name": "gosgd"}, "optimizer": {"name": "auto"}}, []),
+        ({"data": {"partition": {"name": "random"}}, "exchange": {"name": "gosgd"}}, []),
+        ({"data": SKEWED, "exchange": {"name": "gossip"}}, []),
+        ({"data": SKEWED, "exchange": {"name": "gossip", "correction": False}}, []),
+        ({"data": SKEWED, "exchange": {"name": "auto"}}, []),
+        ({"data": SKEWED}, []),
     ],
 )
 def test_only_a_new_run_needs_the_keys(values, keys):
