@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from structlearn.hpc.config.checks.model_checks import adds_batch_norms
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import CustomModel
+from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
 from structlearn.hpc.methods.sharded_analysis import has_long_sequences, shorten_sequences
@@ -19,6 +20,7 @@ from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.example_inputs import arguments_to_device
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import find_logits
+from structlearn.torch_utils.state_tree import METADATA_ENTRY, without_unstorable_metadata
 
 _CLASS_ADVICE: Final = (
     ". To number the classes from 0, set data.encode_targets: true, and for quantities data.task: regression"
@@ -117,15 +119,26 @@ def example_output(model: nn.Module, example: Tensor) -> Tensor | None:
 
 
 def _check_state_storable(config: Config, model: nn.Module) -> None:
-    """Raise ConfigError if the first checkpoint would fail on a network's state."""
+    """Raise ConfigError if the first checkpoint would fail on a network's state, or would not load."""
+    state = model.state_dict()
     try:
-        flatten_storable({name: value for name, value in model.state_dict().items() if not nn.parameter.is_lazy(value)})
+        flatten_storable({name: value for name, value in state.items() if not nn.parameter.is_lazy(value)})
     except TypeError as error:
         raise ConfigError(
             f"model.name: {config.model.name}: {error}; a state_dict may hold dense and sparse tensors that are not "
             f"quantized, numbers, text, None, and lists, tuples and dicts of these: convert the value, or leave it out "
             f"(a buffer: persistent=False)"
         ) from error
+    stored = without_unstorable_metadata(state)
+    if stored is not state:
+        try:
+            model.load_state_dict(stored)
+        except Exception as error:
+            raise ConfigError(
+                f"model.name: {config.model.name}: its state_dict has an entry {METADATA_ENTRY} that no checkpoint can "
+                f"hold, and it does not load without that ({describe_user_error(error)}); put only tensors, numbers "
+                f"and text there, or let load_state_dict do without it"
+            ) from error
 
 
 def _trial_outputs(model: nn.Module, inputs: Tensor) -> Iterator[Any]:

@@ -13,7 +13,13 @@ from structlearn.hpc.files.checkpoints.snapshot import view_state
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for, shard_like
-from structlearn.torch_utils.state_tree import flatten_state, materialize, unflatten_state, view_key
+from structlearn.torch_utils.state_tree import (
+    flatten_state,
+    materialize,
+    unflatten_state,
+    view_key,
+    without_unstorable_metadata,
+)
 
 
 def split_state_dict(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
@@ -67,7 +73,7 @@ def gather_to_host(
         full = full_tensor(parameter)
         if keeps:
             gathered[id(parameter)] = copy(full)
-    state = model.state_dict(keep_vars=True) if keeps else {}
+    state = without_unstorable_metadata(model.state_dict(keep_vars=True)) if keeps else {}
     others = copy_to_host({name: value for name, value in state.items() if id(value) not in gathered})
     return {name: others[name] if name in others else gathered[id(value)] for name, value in state.items()}
 

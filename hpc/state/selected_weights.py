@@ -15,7 +15,7 @@ from structlearn.hpc.files.checkpoints.repeats import tensor_digest
 from structlearn.hpc.methods.torch_state import copy_to_host, gather_to_host, host_copy, is_dense
 from structlearn.hpc.state.components import Components
 from structlearn.rebuild.pruned_shape import tied_names
-from structlearn.torch_utils.state_tree import materialize
+from structlearn.torch_utils.state_tree import materialize, without_unstorable_metadata
 
 MIN_BYTES: Final = 64 << 20
 """The copy of a smaller model stays in memory."""
@@ -63,7 +63,7 @@ def copy_weights(components: Components, unchanged: Mapping[str, Tensor], *, kee
     with _copier(components) as copy:
         if is_sharded:
             return gather_to_host(components.model, copy, keeps=True)
-        weights = components.model.state_dict()
+        weights = without_unstorable_metadata(components.model.state_dict())
         changed = {name: value for name, value in weights.items() if name not in unchanged}
         return {**weights, **unchanged, **copy_to_host(changed, copy)}
 

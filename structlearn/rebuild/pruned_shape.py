@@ -21,6 +21,7 @@ from structlearn.structure.size_attributes import AttributePlace, integer_attrib
 from structlearn.structure.surgery import replace_data
 from structlearn.structure.uncut_sizes import read_attribute, record_uncut_sizes, uncut_sizes
 from structlearn.torch_utils.attention import resize_attention
+from structlearn.torch_utils.state_tree import without_unstorable_metadata
 
 MAX_BLOCK_OUTPUTS: Final = 64
 
@@ -164,7 +165,7 @@ def placeholder_tensors(model: nn.Module, sizes: Mapping[str, list[int]]) -> dic
 
 
 def _check_tensors(model: nn.Module, shape: PrunedShape, state: Mapping[str, Any]) -> None:
-    tensors, required = all_tensors(model), model.state_dict().keys()
+    tensors, required = all_tensors(model), without_unstorable_metadata(model.state_dict()).keys()
     if missing := [name for name in required if name not in state]:
         raise ValueError(f"it has {missing[0]}, which was not saved")
     if unknown := [name for name in state if name not in tensors and name not in required]:

@@ -29,6 +29,7 @@ from structlearn.structure.size_attributes import integer_attributes
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.example_inputs import Example, place_example
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.state_tree import without_unstorable_metadata
 
 METADATA_KEY: Final = "structlearn_cuts"
 """Names the cuts in the metadata of a state dict. An entry of its own would not load into copies of the model."""
@@ -73,7 +74,7 @@ def load_pruned_state(
         if name in tensors or first in tensors:
             tensors.setdefault(first, tensors.get(name))
             tensors.setdefault(name, tensors[first])
-    missing = [name for name in model.state_dict() if name not in tensors]
+    missing = [name for name in without_unstorable_metadata(model.state_dict()) if name not in tensors]
     if missing:
         raise ValueError(f"it has {missing[0]}, which was not saved")
     if all(tensors[name].shape == own[name].shape for name in own.keys() & tensors.keys()):

@@ -26,6 +26,8 @@ from typing import Any, Final
 
 import torch
 
+METADATA_ENTRY: Final = "_metadata"
+"""The entry of a state dict that describes a model. neuraloperator puts its constructor's arguments there."""
 _PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str})
 _SPARSE_PARTS: Final = {
     "sparse_coo": ("_indices", "_values"),
@@ -40,11 +42,23 @@ _SPARSE_PARTS: Final = {
 def flatten_state(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
     """Split a nested state into its skeleton (JSON) and its tensors by path (``model/0.weight``).
 
+    A model's description that cannot be stored is left out (:func:`without_unstorable_metadata`).
+
     Raises:
         TypeError: the state holds something that a checkpoint cannot hold; names its path.
     """
     tensors: dict[str, torch.Tensor] = {}
     return _build_skeleton(state, (), tensors), tensors
+
+
+def without_unstorable_metadata(state: dict[Any, Any]) -> dict[Any, Any]:
+    """Return a state dict without its `METADATA_ENTRY` if that holds a function or the like; otherwise itself."""
+    if METADATA_ENTRY in state:
+        try:
+            flatten_state(state[METADATA_ENTRY])
+        except TypeError:
+            return {key: value for key, value in state.items() if key != METADATA_ENTRY}
+    return state
 
 
 def _build_skeleton(value: Any, path: tuple[str, ...], tensors: dict[str, torch.Tensor]) -> Any:
@@ -54,6 +68,7 @@ def _build_skeleton(value: Any, path: tuple[str, ...], tensors: dict[str, torch.
     if isinstance(value, torch.Tensor):
         return _tensor_skeleton(value.detach() if value.requires_grad else value, path, tensors)
     if isinstance(value, dict):
+        value = without_unstorable_metadata(value)
         for key in value:
             if type(key) not in {str, int}:
                 raise TypeError(f"state {'/'.join(path)}: a key is {key!r}, but keys are text or integers")

@@ -34,6 +34,7 @@ from structlearn.models import MODELS
 from structlearn.models.layer_matching import LayerMatching
 from structlearn.models.torchvision_weights import COUNT, from_published
 from structlearn.rebuild.transformers_models import is_transformers_model
+from structlearn.torch_utils.state_tree import without_unstorable_metadata
 
 METADATA_KEY: Final = "structlearn"
 """Metadata key in each export format: JSON with what is needed to use the model (pt2: with the suffix .json)."""
@@ -226,7 +227,7 @@ def load_matching_layers(
     matching = LayerMatching(model, weights[0])
     saved_names = {matching.name(key): key for variant in weights for key in variant}
     weights = matching.rename(weights[0]), matching.rename(weights[1])
-    state, extra = model.state_dict(), weights[0]
+    state, extra = without_unstorable_metadata(model.state_dict()), weights[0]
     current, trained, merged = map(_without_extra_state, (state, *weights))
     merged = _merge_added_norms(current, merged)
     if name in MODELS:
@@ -401,11 +402,11 @@ def _read_run_weights(given: str, on_code_change: Callable[[str], None]) -> Pret
         finished = load_finished_run(Path(given), on_code_change)
     except RunError as error:
         raise ConfigError(f"model.weights: {error}") from error
-    trained = finished.model.state_dict()
+    trained = without_unstorable_metadata(finished.model.state_dict())
     is_custom_task = finished.config.task is not None
     if isinstance(finished.example, Tensor) and (not is_custom_task or finished.config.model.name in MODELS):
         merge_batch_norms(finished.model, finished.example)
-    merged = finished.model.state_dict()
+    merged = without_unstorable_metadata(finished.model.state_dict())
     is_standardized = is_custom_task or (_take_scaler(trained) and _take_scaler(merged))
     scaler = finished.scaler if is_standardized else None  # more exact than the buffers
     section = asdict(finished.config.model)

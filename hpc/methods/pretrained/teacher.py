@@ -31,6 +31,7 @@ from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import find_logits
 from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, seed_generators
 from structlearn.torch_utils.seeding import seed_for
+from structlearn.torch_utils.state_tree import without_unstorable_metadata
 
 Affine = tuple[Tensor, Tensor]
 """A scale and a shift."""
@@ -82,7 +83,8 @@ def distillation_methods(config: Config, dataset: DataSet, comm: Communicator) -
                 teacher = _from_function(key, given, dataset, config.seed)
             else:
                 teacher = _from_run(key, given, dataset)
-        others = find_differing_ranks(comm, state_checksum(teacher.state_dict().values()), "compare the teachers")
+        state = without_unstorable_metadata(teacher.state_dict())
+        others = find_differing_ranks(comm, state_checksum(state.values()), "compare the teachers")
         if others:
             raise ConfigError(
                 f"{key}: {given} gives other weights on rank(s) {others} than on rank 0; make the copies on their "

@@ -33,6 +33,7 @@ from structlearn.landscape.slices import detached_tensors
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.restore_state import preserve_weights, seed_generators
 from structlearn.torch_utils.seeding import make_generator
+from structlearn.torch_utils.state_tree import without_unstorable_metadata
 from structlearn.training import plain
 
 _MATCHING_DATA_KEYS: Final = ("task", "input_shape", "outputs", "labels", "columns", STEPS_KEY)
@@ -201,7 +202,7 @@ def _physical_memory() -> int:
 def _state_digest(network: nn.Module) -> str:
     """Return a checksum of a network's state. Take it before folding, which rounds differently on each device."""
     digest = hashlib.blake2b(digest_size=8)
-    for values in network.state_dict().values():
+    for values in without_unstorable_metadata(network.state_dict()).values():
         for _, array in view_state(values).arrays:
             digest.update(array.data)
     return digest.hexdigest()
