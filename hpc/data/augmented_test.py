@@ -12,6 +12,17 @@ from structlearn.hpc.data.dataset import RawDataset
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.split_facts import AUGMENTED_TEST_KEY, AUGMENTED_TEST_NOTE
 from structlearn.hpc.data.split_overlap import share_dataset
+from structlearn.hpc.runtime.errors import ConfigError
+
+
+def refuse_augmented_sets(source: RawDataset, prior: PriorTraining) -> None:
+    """Raise ConfigError if a named test set of a new run is cut from the training Dataset, and that augments."""
+    for name, part in source.test_sets.items():
+        if not prior.resumed and share_dataset(source.train, part) and part.draws_at_random():
+            raise ConfigError(
+                f"data: {name!r} is cut from the Dataset of 'train', which augments at random, so its scores would be "
+                f"too low; cut it from one without the augmentation"
+            )
 
 
 def without_augmented_test(

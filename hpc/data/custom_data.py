@@ -26,12 +26,14 @@ from structlearn.hpc.data.custom.arrays import (
     check_parts_match,
     column_names,
     is_array,
+    is_array_pair,
     select_columns,
     to_array,
     to_input_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes
 from structlearn.hpc.data.custom.hdf5_gaps import check_hdf5_complete
+from structlearn.hpc.data.custom.named_sets import are_named_sets, name_sets
 from structlearn.hpc.data.custom.stored_arrays import convert_rows, is_stored, slow_storage_notes
 from structlearn.hpc.data.custom.target_encoding import (
     SOFT_LABELS_NOTE,
@@ -47,6 +49,7 @@ from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.reading.dataset_epochs import rewind_epochs
 from structlearn.hpc.data.reading.lazy_rows import Rows, map_rows, row_blocks
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
+from structlearn.hpc.data.sample_groups import with_declared_groups
 from structlearn.hpc.data.trees.columns import Columns, hold_column, is_columns
 from structlearn.hpc.data.trees.pair_samples import NotAPairError
 from structlearn.hpc.data.trees.plain_pairs import as_pairs, with_tensors
@@ -89,6 +92,7 @@ def read_custom_data(
     if prior.evaluated and config.task == "auto" and config.convert_targets:
         config = replace(config, task=prior.evaluated["task"])
     source = _read_parts(config, parts, name, seed, prior, limits)
+    source = with_declared_groups(source, parts["train"], config, prior)
     notes = tuple(note for note in source.notes if note != SOFT_LABELS_NOTE or config.task == "auto")
     details = {**source.details, **conversions_of(config, limits).metadata()}
     return replace(source, notes=notes + slow_storage_notes(parts)[:1], details=details)
@@ -126,7 +130,7 @@ def _read_parts(
 
 
 def _named_parts(result: Any, name: str) -> dict[PartName, Any]:
-    """Return the function's result as a dict with canonical part names."""
+    """Return the function's result as a dict with canonical part names. Each named test set is a part."""
     if result is None:
         raise ConfigError(f"{name} returned nothing (None); {RETURN_ADVICE}")
     if not isinstance(result, Mapping) or (PART_NAMES.keys().isdisjoint(result) and _is_table(result)):
@@ -140,6 +144,8 @@ def _named_parts(result: Any, name: str) -> dict[PartName, Any]:
         raise ConfigError(f"{name} returned two parts for validation ({', '.join(result)}); leave one out")
     if "train" not in parts:
         raise ConfigError(f"{name} returned no samples to train on; {RETURN_ADVICE}")
+    if are_named_sets(parts.get("test"), parts["train"]):
+        parts |= name_sets(parts.pop("test"), name)
     return parts
 
 
@@ -174,11 +180,6 @@ def tree_dataset(result: Any, name: str, part: PartName, float_type: torch.dtype
     if not len(result):
         raise ConfigError(f"{name} returned no samples for {part!r}; give some, or leave it out")
     return result
-
-
-def is_array_pair(result: Any) -> bool:
-    """Return whether a part is an array of inputs and one of targets."""
-    return isinstance(result, tuple | list) and len(result) == 2 and all(map(is_array, result))
 
 
 def read_arrays(
@@ -236,7 +237,8 @@ def _encode_arrays(
         scans = {part: _scan_targets(encoding, targets[part], found[part], what[part]) for part in parts}
         sizes = {part: encoding.check(targets[part][:1], what[part]).shape[1:] for part in parts}
         for part, size in sizes.items():
-            if task == "segmentation" and size != sizes["train"]:
+            has_same_inputs = found[part].shape[1:] == found["train"].shape[1:]
+            if task == "segmentation" and size != sizes["train"] and has_same_inputs:
                 raise ConfigError(
                     f"{name} returned masks of {size} for {part!r}, but {sizes['train']} for 'train'; make them alike"
                 )
@@ -244,8 +246,8 @@ def _encode_arrays(
         encoding = encoding.fit(scans, names, name, prior)
         encoded = {part: convert_rows(targets[part], partial(_encode_targets, encoding), what[part]) for part in parts}
     samples = {part: TensorSamples(found[part], encoded[part]) for part in found}
-    train, valid, test = samples["train"], samples.get("valid"), samples.get("test")
-    return RawDataset(train, valid, test, encoding.labels, task, encoding.notes, encoding.details)
+    source = RawDataset(samples["train"], None, None, encoding.labels, task, encoding.notes, encoding.details)
+    return source.with_parts(samples)
 
 
 def _scan_targets(encoding: TargetEncoding, targets: Array, inputs: Rows, what: str) -> TargetScan:
@@ -328,7 +330,7 @@ def pair_or_dataset(result: Any, returned: str, part: PartName) -> Any:
 
 
 def _check_arrays(found: Mapping[PartName, Rows], targets: Mapping[PartName, Any], name: str) -> None:
-    """Check that parts have samples, as many targets as inputs, and samples of one shape and type."""
+    """Check that parts have samples, as many targets as inputs, and inputs with the same axes and type."""
     for part, values in found.items():
         if len(values) != len(targets[part]):
             raise ConfigError(

@@ -9,9 +9,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, default_collate
 
 from structlearn.hpc.config.python_values import convert_argument
-from structlearn.hpc.data.custom.arrays import is_array
+from structlearn.hpc.data.custom.arrays import is_array, is_array_pair
 from structlearn.hpc.data.custom.stored_arrays import is_stored
-from structlearn.hpc.data.custom_data import PART_NAMES, is_array_pair
+from structlearn.hpc.data.custom_data import PART_NAMES
 from structlearn.hpc.data.reading.dataset_epochs import rewind_epochs
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.sample_identity import MAX_READINGS
@@ -37,10 +37,7 @@ def name_data(section: dict[str, Any]) -> Callable[..., Any]:
     if "collate" not in section:
         for key, collate in _collate_keys(given if isinstance(given, Mapping) else {"train": given}).items():
             section.setdefault(key, convert_argument(f"data.{key}", collate))
-    if isinstance(given, Mapping):
-        data = {key: _without_loader(part) for key, part in given.items()}
-    else:
-        data = _without_loader(given)
+    data = _without_loader(dict(given) if isinstance(given, Mapping) else given)
     rewind_epochs(_training_part(data))
     # Reports take runs with equal configurations for repetitions. A resumed run compares its samples more closely.
     section.update(name=DATA_NAME, checksum=_checksum(data))
@@ -55,7 +52,15 @@ def _collate_keys(parts: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of ``data`` by which each DataLoader keeps its collate function.
 
     A part without a loader is `auto`: it follows training or, if that draws or mixes, the other evaluated part.
+
+    Raises:
+        ConfigError: the loaders of several test sets have different functions.
     """
+    sets = parts["test"].values() if isinstance(parts.get("test"), Mapping) else ()
+    if loaders := [each for each in sets if isinstance(each, DataLoader)]:
+        if any(each.collate_fn != loaders[0].collate_fn for each in loaders):
+            raise ConfigError("data: the DataLoaders of the test sets differ in their collate_fn; give all the same")
+        parts = {**parts, "test": loaders[0]}
     found = {
         PART_NAMES[key]: "stack" if part.collate_fn is default_collate else part.collate_fn
         for key, part in parts.items()
@@ -105,6 +110,8 @@ def _training_part(data: Any) -> Any:
 
 def _without_loader(part: Any) -> Any:
     """Return a DataLoader's dataset. Raises ConfigError if the loader does not simply go through all of it."""
+    if isinstance(part, dict):  # of splits, test sets or columns
+        return {key: _without_loader(each) for key, each in part.items()}
     if not isinstance(part, DataLoader):
         return part
     sampler: Any = part.sampler

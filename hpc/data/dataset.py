@@ -4,7 +4,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Final, Literal, NamedTuple, Self
+from typing import Any, Final, Literal, NamedTuple, NewType, Self
 
 import numpy as np
 import torch
@@ -22,13 +22,26 @@ from structlearn.methods.facts import Task as Task  # noqa: PLC0414 - imported f
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, split_batch
 
-PartName = Literal["train", "valid", "test"]
+SET_PREFIX: Final = "test/"
+SetPart = NewType("SetPart", str)
+"""The part that holds one of several named test sets: `SET_PREFIX` and its name."""
+PartName = Literal["train", "valid", "test"] | SetPart
 
 MAX_SURVEYED_TARGETS: Final = 1 << 24
 """A part of a large corpus with more targets is represented by an eighth of this number."""
 
 UNKNOWN_FINGERPRINT: Final = "unknown"
 """The fingerprint of samples that cannot be compared. It matches every other."""
+
+
+def split_of(part: PartName) -> PartName:
+    """Return the split that a part is read like: `test` for a named test set, and else the part itself."""
+    return "test" if part.startswith(SET_PREFIX) else part
+
+
+def only_named_sets[T](parts: Mapping[PartName, T]) -> dict[PartName, T]:
+    """Return the parts that are named test sets."""
+    return {name: part for name, part in parts.items() if name.startswith(SET_PREFIX)}
 
 
 @dataclass(frozen=True, eq=False)
@@ -180,6 +193,8 @@ class RawDataset:
         chosen: what the reader has found for keys of the section ``data`` that may be null.
         keys: the hashes of the samples of ``train``, ``valid`` and ``test``, if the user's code was run to find them.
         originals: for each sample of ``train``, the index of its first copy; None if no sample is a copy.
+        groups: for each sample of ``train``, the number of its group, which a split keeps together; None: no groups.
+        test_sets: the named test sets, which take the place of ``test``.
     """
 
     train: Samples
@@ -194,6 +209,19 @@ class RawDataset:
     chosen: Mapping[str, Any] = field(default_factory=dict)
     keys: Keys | None = None
     originals: Indices | None = None
+    groups: Indices | None = None
+    test_sets: Mapping[PartName, Samples] = field(default_factory=dict)
+
+    def given_parts(self) -> dict[PartName, Samples]:
+        """Return the published parts, and the named test sets."""
+        parts: dict[PartName, Samples | None] = {"train": self.train, "valid": self.valid, "test": self.test}
+        return {**{name: part for name, part in parts.items() if part is not None}, **self.test_sets}
+
+    def with_parts(self, changed: Mapping[PartName, Samples]) -> Self:
+        """Return the dataset with other samples in some of its `given_parts`."""
+        parts = {**self.given_parts(), **changed}
+        valid, test = parts.get("valid"), parts.get("test")
+        return replace(self, train=parts["train"], valid=valid, test=test, test_sets=only_named_sets(parts))
 
 
 @dataclass(frozen=True, eq=False)
@@ -231,6 +259,8 @@ class DataSet:
             the training samples is empty if the loader seeds their generator.
         fixed_fingerprint: the fingerprint of custom data, which is taken only once; else empty.
         keys: ``RawDataset.keys``, which spare the history a second pass.
+        test_sets: the named test sets. They are no part of the `split`, and `test` is then empty.
+        reshaped: those of "valid" and "test" whose samples have another shape than the training samples.
     """
 
     name: str
@@ -258,6 +288,8 @@ class DataSet:
     own_draws: Mapping[str, str] = field(default_factory=dict)
     fixed_fingerprint: str = ""
     keys: Keys | None = None
+    test_sets: Mapping[PartName, Samples] = field(default_factory=dict)
+    reshaped: tuple[PartName, ...] = ()
 
     @property
     def example(self) -> Batch:
@@ -281,6 +313,10 @@ class DataSet:
     def parts(self) -> dict[PartName, Samples]:
         """Return the samples of each part."""
         return {"train": self.train, "valid": self.valid, "test": self.test}
+
+    def unlike_parts(self) -> dict[PartName, Samples]:
+        """Return the held-out samples that a model need not take just because it takes the training samples."""
+        return {**{name: self.parts()[name] for name in self.reshaped}, **self.test_sets}
 
     def with_scaling(self, mean: Tensor, std: Tensor) -> Self:
         """Return the dataset with another mean and standard deviation. A whitening is not fitted again."""
@@ -327,7 +363,7 @@ class DataSet:
             targets = part.known_targets()
             if self.task == "regression":
                 trained = self.train.known_targets()
-                if targets is not None and trained is not None:
+                if targets is not None and trained is not None and targets.shape[1:] == trained.shape[1:]:
                     found[name] = constant_baseline.mean_predictor_scores(targets, trained)
             elif self.task == "multilabel":
                 if targets is not None:
@@ -341,7 +377,7 @@ class DataSet:
         if self.fixed_fingerprint:
             return self.fixed_fingerprint
         digest = 0
-        for part in self.parts().values():
+        for part in (*self.parts().values(), *self.test_sets.values()):
             digest = part.update_checksum(digest)
         return f"{digest:08x}-{self.content}" if self.content else f"{digest:08x}"
 

@@ -47,11 +47,13 @@ from structlearn.hpc.config.sections.data import (
 )
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd, used_normalize
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.data.augmented_test import without_augmented_test
+from structlearn.hpc.data.augmented_test import refuse_augmented_sets, without_augmented_test
 from structlearn.hpc.data.channels_first import move_table_channels
 from structlearn.hpc.data.conversions import Conversions
-from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.field_layout import FieldLayout
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, ImageSteps, fit_zca, load_zca
+from structlearn.hpc.data.other_shapes import check_input_shape, check_target_shape, pair_shapes
 from structlearn.hpc.data.overlap_refusal import refuse_overlap
 from structlearn.hpc.data.plain_notes import byte_notes
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedData, PriorTraining
@@ -60,7 +62,13 @@ from structlearn.hpc.data.sample_identity import with_checksums
 from structlearn.hpc.data.split_overlap import mark_shared_samples
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
 from structlearn.hpc.data.text_overlap import check_text_overlap
-from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset, unknown_history_warning
+from structlearn.hpc.data.train_test_split import (
+    Partition,
+    draw_subset,
+    split_dataset,
+    unknown_history_warning,
+    without_trained_samples,
+)
 from structlearn.hpc.data.trees.batcher import sole_input
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits, split_stream
@@ -116,16 +124,18 @@ def load_dataset(
     source, partition = _split(source, config, seed, prior, comm, limits)
     build = _tree_dataset if source.train.is_tree else _pair_dataset
     published = tuple(name for name, part in (("valid", source.valid), ("test", source.test)) if part is not None)
-    dataset = replace(build(source, partition, config, pretrained), chosen=source.chosen, published=published)
-    dataset = replace(dataset, keys=source.keys)
+    published += ("test",) * bool(source.test_sets)
+    layout = FieldLayout.from_config(config, source.details, prior)
+    dataset = replace(build(source, partition, config, pretrained, layout), chosen=source.chosen, published=published)
+    dataset = replace(dataset, keys=source.keys, test_sets=source.test_sets)
     if isinstance(config, CustomData):
-        dataset = with_checksums(dataset)
+        dataset = with_checksums(_with_other_shapes(dataset))
     if pretrained is not None:
         if not prior.resumed:
             _refuse_unknown_split(dataset, config, pretrained)
         dataset = _with_earlier_training(dataset, pretrained)
     dataset = _with_preprocessing(dataset, ImageSteps.from_config(config), prior, comm)
-    if not len(dataset.valid) and not len(dataset.test):
+    if not len(dataset.valid) and not len(dataset.test) and not dataset.test_sets:
         return replace(dataset, notes=(*dataset.notes, _NO_SCORE_NOTE))
     return dataset
 
@@ -141,6 +151,11 @@ def _split(
     """Split samples so that none is both trained on and scored. Also return them with what that has shown."""
     if prior.resumed:  # the run keeps the splits that it began with
         config = replace(config, overlap="allow")
+    if source.test_sets:
+        assert isinstance(config, CustomData)
+        config = replace(config, test=0.0)
+        refuse_augmented_sets(source, prior)
+        source = without_trained_samples(source, config, prior)
     if source.train.is_stream:
         assert isinstance(config, CustomData)
         return split_stream(source, config, seed, prior, limits)
@@ -151,6 +166,23 @@ def _split(
     if isinstance(config, CustomData):
         source, config = without_augmented_test(source, config, prior, comm)
     return source, split_dataset(source, config, seed, prior)
+
+
+def _with_other_shapes(dataset: DataSet) -> DataSet:
+    """Note which given splits have another shape than training. Raises ConfigError if the statistics do not apply."""
+    given = {name: part for name, part in dataset.parts().items() if name in dataset.published}
+    given.update(dataset.test_sets)
+    if not given or (trained := pair_shapes(dataset.train)) is None:
+        return dataset
+    reshaped = list[PartName]()
+    for name, part in given.items():
+        if (shapes := pair_shapes(part)) is None or shapes == trained:
+            continue
+        check_input_shape(shapes[0], trained[0], dataset.mean, f"data: the inputs of {name!r}")
+        check_target_shape(shapes[1], dataset.scaler, f"data: the targets of {name!r}")
+        if name not in dataset.test_sets:
+            reshaped.append(name)
+    return replace(dataset, reshaped=tuple(reshaped))
 
 
 def _refuse_unknown_split(dataset: DataSet, config: DataConfig, pretrained: PretrainedData) -> None:
@@ -208,7 +240,7 @@ def _with_preprocessing(
 
 
 def _pair_dataset(
-    source: RawDataset, partition: Partition, config: DataConfig, pretrained: PretrainedData | None
+    source: RawDataset, partition: Partition, config: DataConfig, pretrained: PretrainedData | None, layout: FieldLayout
 ) -> DataSet:
     """Return the dataset of samples whose batches are inputs of one shape, and their targets."""
     scaler: TargetScaler | None = None
@@ -235,17 +267,18 @@ def _pair_dataset(
         inputs, targets = train.read_examples(
             STATISTICS_SAMPLES if measures else 1 if conversions.inputs else TRIAL_SAMPLES
         )
-        scaler = TargetScaler.fit(targets) if standardize else None
+        layout = layout.for_samples(inputs, targets)
+        details = {**details, **layout.metadata()}
+        scaler = layout.fit_scaler(targets) if standardize else None
         shape = tuple(inputs.shape[1:])
         if isinstance(config, InMemoryImages):
             check_padding(config, *shape[1:])
         measured = mean, std = torch.zeros(()), torch.ones(())
         scales = _scales_inputs(config, conversions, pretrained)
         if scales:
-            mean, std = _input_mean_std(inputs, config)
-            measured = (
-                mean_std(inputs) if pretrained and inputs.dtype != torch.int64 and not mean.dim() else (mean, std)
-            )
+            measured = mean, std = _input_mean_std(inputs, config, layout)
+            if pretrained and inputs.dtype != torch.int64 and not mean.dim():
+                measured = mean_std(inputs, layout.input_axis)
         else:
             notes += byte_notes(inputs)
         kind = _input_type(inputs, is_scaled=scales)
@@ -268,7 +301,7 @@ def _pair_dataset(
 
 
 def _tree_dataset(
-    source: RawDataset, partition: Partition, config: DataConfig, pretrained: PretrainedData | None
+    source: RawDataset, partition: Partition, config: DataConfig, pretrained: PretrainedData | None, layout: FieldLayout
 ) -> DataSet:
     """Return the dataset of samples whose batches are trees. Raises ConfigError if ``normalize`` does not apply."""
     train, valid, test = partition.parts
@@ -283,6 +316,7 @@ def _tree_dataset(
             f"data.normalize: it scales one tensor of inputs that are not tokens, but a batch of {config.name} is "
             f"{describe_tree(example)}; leave it out, and scale the inputs in the dataset or in data.collate"
         )
+    layout = layout.for_samples(inputs, split_batch(example)[1])
     conversions, is_pair = train.batcher.conversions, train.batcher.is_pair
     scales = config.normalize != "none" or (is_pair and _scales_inputs(config, conversions, pretrained))
     notes += byte_notes(inputs) if inputs is not None and is_pair and not scales else ()
@@ -294,15 +328,16 @@ def _tree_dataset(
         alike = [each for each in some if each.shape[1:] == some[0].shape[1:]]
         if len(alike) < len(some) and config.normalize == "channel":
             raise ConfigError("data.normalize: channel needs inputs of one size; give numbers: {mean: ..., std: ...}")
-        mean, std = _input_mean_std(examples := torch.cat(alike), config)
+        mean, std = _input_mean_std(examples := torch.cat(alike), config, layout)
         if pretrained is not None and examples.dim() > 1:
-            mean, std, scaling_notes = pretrained.input_scaling(config, (mean, std), mean_std(examples), [])
+            measured = mean_std(examples, layout.input_axis)
+            mean, std, scaling_notes = pretrained.input_scaling(config, (mean, std), measured, [])
             notes += scaling_notes
         example = map_tensors(lambda each: (each - mean) / std if each is inputs else each, example)
     scaler = None
     if source.task == "regression" and conversions.targets:
         if config.standardize_targets and config.encode_targets:
-            scaler = _fit_scaler([split_batch(batch)[1] for batch in some_batches()])
+            scaler = _fit_scaler([split_batch(batch)[1] for batch in some_batches()], layout)
         if pretrained is not None:
             scaler = pretrained.target_scaling(scaler, source.labels)
         if config.standardize_targets and scaler is None:
@@ -310,7 +345,7 @@ def _tree_dataset(
         example = with_targets(example, loss_targets(split_batch(example)[1], scaler, conversions.target_type))
     return DataSet(
         config.name, source.task, train, valid, test, () if inputs is None else tuple(inputs.shape[1:]),
-        len(source.labels), mean, std, source.labels, input_type, notes, source.details,
+        len(source.labels), mean, std, source.labels, input_type, notes, {**source.details, **layout.metadata()},
         scaler, split=partition.split, example_batch=example,
     )  # fmt: skip
 
@@ -327,12 +362,12 @@ def _input_type(inputs: Rows, *, is_scaled: bool) -> str:
     return str(inputs.dtype).removeprefix("torch.") if is_kept else "float32"
 
 
-def _fit_scaler(batches: list[Tensor]) -> TargetScaler | None:
+def _fit_scaler(batches: list[Tensor], layout: FieldLayout) -> TargetScaler | None:
     """Return the scaler of batches of targets; None if they differ in size, and so may be padded."""
     if len({targets.shape[1:] for targets in batches}) > 1:
         return None
     targets = torch.cat(batches)
-    return TargetScaler.fit(targets[:, None] if targets.dim() == 1 else targets)
+    return layout.fit_scaler(targets[:, None] if targets.dim() == 1 else targets)
 
 
 def read_dataset(  # noqa: PLR0911 - one for each kind of data
@@ -447,7 +482,7 @@ def white_value(config: DataConfig) -> int:
     return DIGITS_WHITE if isinstance(config, Digits) else 255
 
 
-def _input_mean_std(inputs: Rows, config: DataConfig) -> tuple[Tensor, Tensor]:
+def _input_mean_std(inputs: Rows, config: DataConfig, layout: FieldLayout) -> tuple[Tensor, Tensor]:
     """Return the mean and standard deviation that normalize the inputs; 0 and 1 if they are not normalized.
 
     Custom uint8 inputs are taken for pixels and divided by 255, because few models learn on values from 0 to 255.
@@ -462,10 +497,10 @@ def _input_mean_std(inputs: Rows, config: DataConfig) -> tuple[Tensor, Tensor]:
     if normalize not in {"channel", "none"}:
         numbers = normalize if isinstance(normalize, MeanStd) else IMAGENET_MEAN_STD
         white = white_value(config) if isinstance(config, Digits) or inputs.dtype == torch.uint8 else 1
-        return configured_mean_std(numbers, tuple(inputs.shape[1:]), white)
+        return configured_mean_std(numbers, tuple(inputs.shape[1:]), white, layout.input_axis)
     if normalize == "none" and config.facts.inputs == "images":
         shape = (inputs.shape[1], 1, 1)
         return torch.zeros(shape), torch.ones(shape)
     if normalize == "none":
         return torch.zeros(()), torch.tensor(255.0 if inputs.dtype == torch.uint8 else 1.0)
-    return mean_std(inputs)
+    return layout.measure_inputs(inputs)

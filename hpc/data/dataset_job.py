@@ -52,10 +52,10 @@ def with_worker_jobs(source: RawDataset, config: CustomData, seed: int) -> RawDa
         )
     parts = {
         name: replace(part, make_job=partial(_make_job, config, seed))
-        for name, part in (("train", source.train), ("valid", source.valid), ("test", source.test))
+        for name, part in source.given_parts().items()
         if isinstance(part, TreeSamples) and part.stream is None  # a stream for evaluation is in memory by now
     }
-    return replace(source, **parts)  # type: ignore[arg-type]
+    return source.with_parts(parts)
 
 
 def _make_job(config: CustomData, seed: int, samples: TreeSamples) -> WorkerJob:

@@ -21,6 +21,7 @@ from structlearn.hpc.data.custom import arrays
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.image_preprocessing import sample_shape
 from structlearn.hpc.data.input_conversion import input_converter
+from structlearn.hpc.data.other_shapes import check_given_inputs
 from structlearn.hpc.data.tables import csv_parquet_reader
 from structlearn.hpc.data.tables.column_encoding import Column
 from structlearn.hpc.data.tables.column_roles import TableSchema
@@ -54,7 +55,7 @@ def read_prediction_inputs(
         encoding: that of a table, for a section without this key; None: UTF-8.
 
     Raises:
-        ConfigError: the path does not exist, or the samples have the wrong shape.
+        ConfigError: the path does not exist, or the samples have a shape that no such model can take.
         RunError: a file is damaged.
     """
     known, names = TableSchema.from_metadata(metadata), metadata.get("input_names", ())
@@ -118,7 +119,9 @@ def _without_targets(given: Any, shape: tuple[int, ...]) -> Any:
     if isinstance(given, Dataset) and isinstance(given, Sized) and len(given):
         first = given[0]
         found = tuple(np.shape(first[0])) if isinstance(first, tuple) else None
-        if found == shape or (found and channels_first_shape(found) == shape):
+        if found is not None and (
+            len(found) == len(shape) or (found and len(channels_first_shape(found)) == len(shape))
+        ):
             return [given[index][0] for index in range(len(given))]
     return given
 
@@ -142,15 +145,11 @@ def _tensor_inputs(values: Any, what: str, config: DataConfig, metadata: dict[st
         is_scalar = given.shape[1:] in {(), (1,)} and wanted in {(), (1,)}  # a table has a column for it
         inputs = array_to_tensor(given.reshape(len(given), *wanted) if is_scalar else given, torch.float64)
     channels = choose_channels(inputs.shape[1:], getattr(config, "move_channels", None), metadata)
-    if channels.moves and channels_first_shape(inputs.shape[1:]) == wanted:
+    if channels.moves:
         inputs = to_channels_first(inputs)
         for note in channels.notes:
             print_notice(note)
-    if tuple(inputs.shape[1:]) != wanted:
-        raise ConfigError(
-            f"{what} are {tuple(inputs.shape)}, but the network takes (samples, {', '.join(map(str, wanted))}); give "
-            f"all inputs that it was trained on, and no targets"
-        )
+    check_given_inputs(tuple(inputs.shape[1:]), config, metadata, what)
     if not len(inputs):
         raise ConfigError(f"{what} are none; give one or more")
     inputs = input_converter(inputs, config, metadata, what)(inputs)

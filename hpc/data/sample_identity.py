@@ -46,7 +46,8 @@ EQUAL_DRAWS_WARNING: Final = (
 def with_checksums(dataset: DataSet) -> DataSet:
     """Return custom data with their checksums, and a fixed fingerprint without the entries that vary."""
     dataset = replace(dataset, fixed_fingerprint=dataset.fingerprint())  # another reading may meet a rare augmentation
-    if all(part.in_memory and getattr(part, "stream", None) is None for part in dataset.parts().values()):
+    parts = (*dataset.parts().values(), *dataset.test_sets.values())
+    if all(part.in_memory and getattr(part, "stream", None) is None for part in parts):
         return dataset
     readings = {name: list(islice(part.checksum_readings(), 2)) for name, part in _checked_parts(dataset).items()}
     checksums = {name: dict(sorted(each[0].items() & each[-1].items())) for name, each in readings.items()}
@@ -73,7 +74,8 @@ def with_checksums(dataset: DataSet) -> DataSet:
 def _checked_parts(dataset: DataSet) -> dict[str, Samples]:
     """Return the parts that have checksums. Those of a stream cover what is held out from it."""
     own = {"train", *dataset.published}
-    return {name: part for name, part in dataset.parts().items() if name in own or not dataset.train.is_stream}
+    parts = [(name, part) for name, part in dataset.parts().items() if name in own or not dataset.train.is_stream]
+    return dict([*parts, *dataset.test_sets.items()])
 
 
 @dataclass(frozen=True)

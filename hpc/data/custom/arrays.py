@@ -23,6 +23,10 @@ from structlearn.hpc.runtime.errors import ConfigError
 Array = npt.NDArray[Any]
 KEPT_INTEGER_DTYPES: Final = (torch.uint8, torch.int64)
 """Integer dtypes that are not converted to float32: pixels and tokens."""
+COMPLEX_ADVICE: Final = (
+    "built-in models and losses take real numbers; give the real and imaginary parts as two fields, as "
+    "torch.view_as_real does, or use a model and a loss of your own, and leave out data.task"
+)
 SAME_SIZE_ADVICE: Final = "pad or cut them to one, or set data.collate: pad"
 
 
@@ -34,6 +38,11 @@ def is_array(value: Any) -> bool:
     if isinstance(value, list):
         return not value or isinstance(value[0], int | float | str) or is_array(value[0])
     return isinstance(value, Tensor) or hasattr(value, "__array__")
+
+
+def is_array_pair(result: Any) -> bool:
+    """Return whether a part is an array of inputs and one of targets."""
+    return isinstance(result, tuple | list) and len(result) == 2 and all(map(is_array, result))
 
 
 def to_array(values: Any, what: str) -> Array:
@@ -53,6 +62,8 @@ def to_array(values: Any, what: str) -> Array:
         raise ConfigError(f"{what} have samples of different sizes ({error}); {SAME_SIZE_ADVICE}") from None
     if converted.dtype.kind == "O" and converted.ndim:
         converted = _to_string_array(converted, what)
+    if converted.dtype.kind == "c":
+        raise ConfigError(f"{what} are of type {converted.dtype}, but {COMPLEX_ADVICE}")
     if converted.dtype.kind not in "biufU" or not converted.ndim:
         got = f"of type {converted.dtype}" if converted.ndim else f"a single {type(values).__name__}"
         raise ConfigError(
@@ -176,12 +187,12 @@ def as_tokens(inputs: Rows) -> Rows:
 
 
 def check_parts_match(found: Mapping[PartName, Rows], name: str) -> None:
-    """Raise ConfigError if the inputs of a part differ from the training inputs in shape or dtype."""
+    """Raise ConfigError if the inputs of a part differ from the training inputs in their axes or dtype."""
     first = found["train"]
     for part, values in found.items():
-        if values.shape[1:] != first.shape[1:] or values.dtype != first.dtype:
+        if values.ndim != first.ndim or values.dtype != first.dtype:
             ours, theirs = (f"{str(each.dtype)[6:]} {tuple(each.shape[1:])}" for each in (values, first))
-            pad = ", or set data.collate: pad" if values.dtype == first.dtype and values.ndim == first.ndim else ""
             raise ConfigError(
-                f"{name} returned samples of {ours} for {part!r}, but {theirs} for 'train'; make them alike{pad}"
+                f"{name} returned samples of {ours} for {part!r}, but {theirs} for 'train'; give them one type, and "
+                f"the same axes"
             )

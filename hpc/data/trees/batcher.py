@@ -12,7 +12,7 @@ from structlearn.hpc.data.channels_first import to_channels_first
 from structlearn.hpc.data.conversions import CONVERT_ALL, Conversions
 from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy, to_input_tensor
 from structlearn.hpc.data.custom.target_encoding import TargetEncoding, are_soft_labels
-from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.dataset import PartName, split_of
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.collate import CollateError, finish_collated, stack_samples
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -113,7 +113,7 @@ class Batcher:
 
     def for_part(self, part: PartName) -> Self:
         """Return the batcher with the collate function of a part."""
-        return replace(self, collate=self.evaluation_collates.get(part, self.collate))
+        return replace(self, collate=self.evaluation_collates.get(split_of(part), self.collate))
 
     def choose_collate(self, *, training: bool) -> Collate:
         """Return the function for the batches of training steps, or for others."""
@@ -179,6 +179,7 @@ class Batcher:
         if self.conversions.inputs or encoding.is_strict or encoding.class_values is not None:
             return batch
         may_differ = encoding.task == "segmentation" or (given.dtype, given.shape) != (targets.dtype, targets.shape)
+        may_differ |= encoding.task == "multilabel" and bool(given.isnan().any())
         return {**batch, COLLATED_TARGETS: given} if may_differ and isinstance(batch, dict) else batch
 
     def _has_soft_labels(self, targets: Array | None) -> bool:

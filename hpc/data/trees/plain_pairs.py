@@ -54,8 +54,8 @@ class PlainTensorSamples(TensorSamples):
 
 def with_tensors(source: RawDataset, tensors: dict[PartName, tuple[Rows, Rows]]) -> RawDataset:
     """Return a dataset that was read from inputs and targets for each part, with these in the place of its parts."""
-    parts = {name: PlainTensorSamples(*pair, classes=getattr(source, name).strata) for name, pair in tensors.items()}
-    return replace(source, **parts)  # type: ignore[arg-type]
+    read = source.given_parts()
+    return source.with_parts({name: PlainTensorSamples(*tensors[name], classes=read[name].strata) for name in read})
 
 
 def as_pairs(source: RawDataset) -> RawDataset:
@@ -68,8 +68,8 @@ def as_pairs(source: RawDataset) -> RawDataset:
     size = batches[0][1].numel()
     parts = {
         name: PairSamples(part.dataset, part.part, part.batcher, part.indices, part.classes, target_size=size)
-        for name, part in (("train", source.train), ("valid", source.valid), ("test", source.test))
+        for name, part in source.given_parts().items()
         if isinstance(part, TreeSamples)
     }
     details = {**source.details, **describe_inputs(torch.cat([inputs.flatten() for inputs, _ in batches]))}
-    return replace(source, details=details, **parts)  # type: ignore[arg-type]
+    return replace(source, details=details).with_parts(parts)

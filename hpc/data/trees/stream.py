@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from structlearn.hpc.config.user_code import describe_user_error
-from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.dataset import PartName, split_of
 from structlearn.hpc.data.lazy_samples import Samples
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.reading.thread_rng import ThreadLocalRng
@@ -129,7 +129,7 @@ class StreamPass:
         self._samples: Iterator[Any] | None = None
         self._ended = False
         self._loaded: Any = None
-        key = ("train", "valid", "test").index(stream.part)
+        key = ("train", "valid", "test").index(split_of(stream.part))
         self._torch_rng = ThreadLocalRng(seed_for(stream.batcher.seed, "data", key, number))
         self._states = _rng_states()
 

@@ -129,7 +129,7 @@ def split_stream(
         stream = replace(stream, fixed_epoch=0)
         second = _hash_start(stream, 1)
     own: dict[PartName, Samples | None] = {"valid": source.valid if config.validation else None, "test": source.test}
-    given = {name: part for name, part in own.items() if isinstance(part, TreeSamples)}
+    given = {name: part for name, part in {**own, **source.test_sets}.items() if isinstance(part, TreeSamples)}
     guarded = guard_stream(stream, given, SCANNED_SAMPLES, config)
     stream = guarded.stream
     held = _HeldOut({}, frozenset(), frozenset(), 0, None, ())

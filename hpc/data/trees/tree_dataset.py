@@ -129,15 +129,15 @@ def read_trees(
             parts[part] = replace(opened, batcher=batcher.for_part(part), classes=classes.numpy())
         else:
             parts[part] = replace(opened, batcher=batcher.for_part(part))
-    train, valid, test = parts["train"], parts.get("valid"), parts.get("test")
-    assert not isinstance(valid, UserStream)
-    assert not isinstance(test, UserStream)
+    train = parts["train"]
+    by_index = {part: each for part, each in parts.items() if isinstance(each, TreeSamples)}  # only training may not be
     samples = StreamSamples(train, 1) if isinstance(train, UserStream) else train  # the split finds its length
     notes += encoding.notes + (_SOFT_SCORES_NOTE,) * (
         config.convert_targets and _have_soft_labels(trials["train"], encoding.task)
     )
     details = {**encoding.details, **of_collate, **({SOFT_LABELS_KEY: True} if batcher.soft_classes else {})}
-    return channels.recorded_in(RawDataset(samples, valid, test, encoding.labels, encoding.task, notes, details))
+    source = RawDataset(samples, None, None, encoding.labels, encoding.task, notes, details)
+    return channels.recorded_in(source.with_parts(by_index))
 
 
 def read_pairs(
@@ -203,8 +203,8 @@ def read_pairs(
         encoding = encoding.fit(scans, names if len(set(names)) == len(names) else (), name, prior)
         parts = {part: samples.with_scan(scans[part]) for part, samples in _with_encoding(parts, encoding).items()}
     details = {**describe_inputs(torch.cat([values.flatten() for values, _ in first])), **encoding.details}
-    valid, test = parts.get("valid"), parts.get("test")
-    return channels.recorded_in(RawDataset(parts["train"], valid, test, encoding.labels, task, encoding.notes, details))
+    source = RawDataset(parts["train"], None, None, encoding.labels, task, encoding.notes, details)
+    return channels.recorded_in(source.with_parts(parts))
 
 
 def _seeds_own_generators(config: CustomData) -> bool:
