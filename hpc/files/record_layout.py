@@ -98,7 +98,8 @@ ATTRIBUTES: Final = {
     "split_sizes": Field(
         str,
         "JSON: the samples in `train`, `valid` and `test`; null for a stream. `valid_scored` and `test_scored` are "
-        "there if `evaluation.samples` limits them. Scripts and older records lack it.",
+        "there if `evaluation.samples` limits them, and `test/NAME` for each named test set. Scripts and older "
+        "records lack it.",
     ),
     "scored_samples": Field(
         str,
@@ -205,7 +206,9 @@ TABLES: Final = {
             "valid_accuracy": Field(float, "Accuracy on the validation samples, from 0 to 1."),
             "test_loss": Field(float, "Mean loss on the test samples."),
             "test_accuracy": Field(float, "Accuracy on the test samples."),
-            "parameters": Field(int, "Number of parameters, trained or not, including variational deviations."),
+            "parameters": Field(
+                int, "Number of parameters, trained or not, including variational deviations. A complex one counts two."
+            ),
             "lr": Field(float, "Learning rate of the first parameter group in the last step; `auto`'s chosen one."),
             "valid_top5_accuracy": Field(float, "Top-5 accuracy, with more than 5 classes. Older records lack it."),
             "test_top5_accuracy": Field(float, "The same on the test samples."),
@@ -260,7 +263,10 @@ TABLES: Final = {
         "Losses are cross-entropy in nats (per token in a sequence), or the mean squared error in the targets' own "
         "units, even if training standardizes them. Several targets are averaged, so the largest in scale dominates."
         "\n\n`torch.utils.flop_counter` counts the FLOPs of matrix products, convolutions and attention; a "
-        "multiply-add is two. Masked weights and all of Alrao's heads count. A run that prunes to a size counts FLOPs "
+        "multiply-add is two, and eight in a product of complex matrices. An FFT of N points is 5 N log2(N), or half "
+        "of that for a real signal. Derivatives that the forward pass takes count too. With a task, the count is that "
+        "of its first call of the model. "
+        "Masked weights and all of Alrao's heads count. A run that prunes to a size counts FLOPs "
         "and parameters as its budget does: one head, no switches and no deviations. The count is made at the start "
         "and after cuts, on a copy in evaluation mode without your forward hooks. For dicts and streams it uses the "
         "first two training samples, so their length matters."

@@ -25,13 +25,18 @@ def read_stored_results(run_dir: Path) -> dict[int, dict[str, float | None]]:
 
 
 def with_stored_results(run_dir: Path, summary: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a run's status or summary, in which stored scores replace those of the record once it is done."""
+    """Return a run's status or summary, in which stored scores replace those of the record once it is done.
+
+    The scores of its named test sets are added.
+    """
     stored = read_stored_results(run_dir) if summary.get("state") == "done" else {}
     if not stored:
         return dict(summary)
+    endings = tuple(f"_on_{name}" for name in summary.get("named_sets", ()))
 
     def update(model: Mapping[str, Any]) -> dict[str, Any]:
         epoch = model.get("answer_epoch") or model.get("epoch") or model.get("epochs", 0)
-        return {name: stored.get(epoch, {}).get(name, value) for name, value in model.items()}
+        scores = stored.get(epoch, {}).items()
+        return {**model, **{name: value for name, value in scores if name in model or name.endswith(endings)}}
 
     return update(summary) | ({"sizes": list(map(update, summary["sizes"]))} if "sizes" in summary else {})

@@ -17,6 +17,7 @@ import torch
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.required_keys import check_required_keys
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.in_process.object_config import ObjectRun, resolve_objects
 from structlearn.hpc.locks.fence import confirm_ownership
@@ -52,7 +53,8 @@ def train_objects(values: dict[str, Any], progress: str, check_start: Callable[[
             if not check_start(run.config):
                 return run_dir
             check_required_keys(run.config, values)
-            if run.config.evaluation.samples:  # the run may load its own model, to score the whole splits
+            # The run may load its own model, to score the whole splits or named test sets.
+            if run.config.evaluation.samples or isinstance(run.config.data, CustomData):
                 remember_objects(run_dir, run.objects)
             with _preserve_torch_settings(run.config), _deferring_signals() as stop:
                 _train(run, stop, progress)

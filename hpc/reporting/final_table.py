@@ -2,6 +2,7 @@
 
 import json
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
@@ -22,8 +23,6 @@ from structlearn.hpc.runtime.console import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from rich.table import Table
 
 _END_REASONS: Final = {
@@ -38,6 +37,9 @@ _FAILED: Final = {"chance": ", but no better than chance"}
 _PHASES: Final = {"pruning": "pruning", "fine_tuning": "fine-tuning"}
 _PHASES_WHEN_DONE: Final = {"pruning": "pruning until the end"}
 _MAX_LISTED_RANKS: Final = 8
+_PERCENT_KEYS: Final = ("test_accuracy", "test_top5_accuracy")
+_HIDDEN_SCORES: Final = ("test_top5_accuracy", "test_task_loss")
+"""The stored scores that a summary has only where they say something."""
 
 
 def print_final_report(summary: dict[str, Any], config: Config, *, progress: str, as_json: bool) -> None:
@@ -117,7 +119,7 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False, custom
         "test accuracy, top 5": _format_percent(summary.get("test_top5_accuracy")),
         "test accuracy by rank": _format_rank_accuracies(summary.get("rank_accuracies", [])),
         "test loss": format_loss(summary["test_loss"]) if shows_loss else None,
-        **{key.replace("_", " ", 1): None if value is None else format_metric(value) for key, value in metrics.items()},
+        **dict(_metric_rows(metrics, summary, custom_loss=custom_loss)),
         "record": str(run_dir / RECORD_FILE),
     }
     table = Table(box=box.SIMPLE, show_header=False, pad_edge=False)
@@ -125,6 +127,20 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False, custom
         if value is not None:
             table.add_row(name, value)
     return table
+
+
+def _metric_rows(
+    metrics: dict[str, Any], summary: dict[str, Any], *, custom_loss: bool
+) -> Iterator[tuple[str, str | None]]:
+    """Yield the name and the text of each metric. A named test set shows the scores that a test split would."""
+    for key, value in metrics.items():
+        name = next((each for each in summary.get("named_sets", ()) if key.endswith(f"_on_{each}")), "")
+        own = key.removesuffix(f"_on_{name}") if name else key
+        is_replaced = own == "test_loss" and not custom_loss and metrics.get(f"test_rmse_on_{name}") is not None
+        if value is None or (name and (is_replaced or (own in _HIDDEN_SCORES and own not in summary))):
+            continue
+        text = _format_percent(value) if own in _PERCENT_KEYS else format_metric(value)
+        yield own.replace("_", " ", 1) + f" on {name}" * bool(name), text
 
 
 def build_sizes_table(summary: dict[str, Any], *, by_steps: bool = False, custom_loss: bool = False) -> "Table":
@@ -145,6 +161,13 @@ def build_sizes_table(summary: dict[str, Any], *, by_steps: bool = False, custom
     }
     if not custom_loss and any(row.get("test_rmse") is not None for row in summary["sizes"]):
         forms["test_loss"] = ("test mse", format_loss)
+    for name in summary.get("named_sets", ()):  # one score each, or the table would be too wide
+        keys = (
+            f"{key}_on_{name}" for key in ("test_accuracy", "test_loss" if custom_loss else "test_rmse", "test_loss")
+        )
+        if key := next((key for key in keys if summary.get(key) is not None), ""):
+            heading, write = forms[key.removesuffix(f"_on_{name}")]
+            forms[key] = (f"{heading} on {name}", write)
     if monitor := summary.get("monitor"):
         forms.setdefault(monitor, (monitor.replace("_", " ", 1), format_metric))
     shown = {key: form for key, form in forms.items() if any(row.get(key) is not None for row in summary["sizes"])}

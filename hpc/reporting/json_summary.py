@@ -23,6 +23,7 @@ These are present only if they apply:
 | `answer_epoch` | the selected model is not that of the last epoch |
 | `monitor`, `valid_NAME`, `test_NAME` | with a monitor or metrics, such as the `rmse` and `r2` of a regression |
 | `valid_top5_accuracy`, `test_top5_accuracy` | with more than 20 classes |
+| `named_sets`, `test_NAME_on_SET` | with named test sets: their names, and each one's scores once the run is done |
 | `rank_accuracies` | the last model of each rank was tested, too |
 | `rank_steps` | the exchange is asynchronous, so that each rank takes its own number of steps |
 | `phase` | with structured pruning: `pruning` or `fine_tuning`, in the last epoch |
@@ -42,6 +43,7 @@ from typing import Any, Final
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.config.sections.pruning import budget_sizes
+from structlearn.hpc.data.dataset import SET_PREFIX
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.live_scores import finite_or_none, live_scores
@@ -89,6 +91,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         "flops": _count_or_none(size["flops"]),
         **({"weights": sum(sparse.weights.values()), "weights_kept": sparse.kept} if len(sparse) else {}),
         **_scores(components, selected),
+        **({"named_sets": [name.removeprefix(SET_PREFIX) for name in sets]} if (sets := components.test_sets) else {}),
         **({"answer_epoch": epoch} if (epoch := selected.get("epoch", 0)) < progress.epoch else {}),
         **({"sizes": _summarize_sizes(components, state.record)} if len(state.record["sizes"]) else {}),
         **({"rank_accuracies": [finite_or_none(accuracy) for accuracy in single]} if single else {}),

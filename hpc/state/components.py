@@ -1,6 +1,6 @@
 """The components of a run: the objects that the training loop, recovery and reporting work with."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -14,6 +14,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.data import BatchLoader
 from structlearn.hpc.data.calibration_batch import FixedBatches
+from structlearn.hpc.data.dataset import PartName, Samples
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
@@ -93,6 +94,8 @@ class Components:
     """A message for the user on how many samples each split has."""
     split_counts: dict[str, int] = field(default_factory=dict)
     """These numbers by split, before ``evaluation.samples`` limits them. A training stream has none."""
+    test_sets: Mapping[PartName, Samples] = field(default_factory=dict)
+    """The named test sets, on which the selected model is scored at the end."""
     partition: RunPartition = field(default_factory=RunPartition)
     given: Config | None = None
     """The configuration as it was given; None: it is ``config``."""

@@ -50,7 +50,7 @@ def prepare_metrics(
     part: _Part = "valid" if sizes["valid"] else "test"
     if config.monitor and part != "valid":
         raise ConfigError(f"monitor: {config.monitor.name} needs validation samples; set data.validation above 0")
-    if config.metrics and not sizes[part]:
+    if config.metrics and not sizes[part] and not dataset.test_sets:
         raise ConfigError("metrics: the run has no validation or test samples; set data.validation above 0")
     if config.task is not None and any(each.is_from_loss for each in metrics.all_entries):
         _check_has_tokens(loader.first_batch())

@@ -22,7 +22,7 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.sections.metrics import MetricConfig
 from structlearn.hpc.config.user_paths import expand_user_path
-from structlearn.hpc.data.dataset import PartName, TensorSamples
+from structlearn.hpc.data.dataset import PartName, TensorSamples, split_of
 from structlearn.hpc.data.image_preprocessing import sample_shape
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
@@ -183,7 +183,7 @@ class Ensemble:
             yield network
 
     def shared_samples(self, data: Mapping[str, Any] | None, names: Collection[PartName]) -> SharedSamples:
-        """Find the samples of these splits that may be scored, and say if any are left out.
+        """Find the samples of these splits and their test sets that may be scored, and say if any are left out.
 
         Raises:
             ConfigError: there are none.
@@ -192,7 +192,7 @@ class Ensemble:
         shared: dict[PartName, Indices] = {}
         carry = True
         for number, network in enumerate(self.load_each()):
-            splits = [each for each in splits_to_score(network, data, quiet=number > 0) if each.name in names]
+            splits = [each for each in splits_to_score(network, data, quiet=number > 0) if split_of(each.name) in names]
             unseen = {each.name: each.positions[~_trained_on(each)] for each in splits}
             carry = carry and all(split.config.carries_state for split in splits)
             if not number:
@@ -275,8 +275,8 @@ def _first_difference(ours: Any, theirs: Any) -> str:
 def _trained_on(split: ScoredSplit) -> np.ndarray[Any, np.dtype[np.bool_]]:
     """Return a mask of the samples that the member was trained on; of held-out ones, before its run began."""
     history = split.network.history
-    if split.is_held_out:
-        roles = np.zeros(len(split.positions)) if history is None else history.roles[split.positions]
+    if split.is_held_out:  # the history has no roles for a named test set, which lacks such samples
+        roles = np.zeros(len(split.positions)) if history is None or split.test_set else history.roles[split.positions]
         return np.equal(roles, SampleRole.TRAIN)
     if history is not None and not history.identifies_samples:
         keys = sample_keys(split.samples)  # many inputs are equal, so only their order shows the run's own data

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 from os import PathLike
 from pathlib import Path
@@ -19,6 +19,7 @@ from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.channels_first import choose_channels
 from structlearn.hpc.data.dataset import Samples, TensorSamples
+from structlearn.hpc.data.other_shapes import check_target_shape
 from structlearn.hpc.data.prediction_inputs import read_prediction_inputs
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import TargetScaler
@@ -80,6 +81,7 @@ class Predictor:
         match self.task.kind:
             case "regression":
                 if self.scaler is not None:
+                    check_target_shape(outputs.shape[1:], self.scaler, "the outputs for these inputs")
                     outputs = outputs * self.scaler.std + self.scaler.mean
                 targets = targets if targets is None or exact_targets is None else exact_targets
                 found = {"prediction": outputs, "target": targets}
@@ -189,6 +191,8 @@ def predict(
     refused. For a model trained on images of more than 8 bits, arrays other than uint8 are scaled like those images. A
     run without `data.convert_inputs` scales no pixels: its model gets the given values, in the type of training.
 
+    Arrays may have other sizes than in training, such as a finer grid, if the model takes them.
+
     Args:
         run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.
         inputs: an array with a row for each sample, as in the run's data, a Dataset, or a pandas data frame; or a path:
@@ -262,7 +266,8 @@ def predict_batches(
     if inputs is None:
         dataset = network.original_data("name inputs")
         if not len(dataset.test):
-            raise ConfigError("the run has no test samples; name inputs")
+            found = f"several test sets ({', '.join(dataset.test_sets)})" if dataset.test_sets else "no test samples"
+            raise ConfigError(f"the run has {found}; name inputs")
         inputs = _TestSamples(dataset.test, np.arange(len(dataset.test)))
         if network.config.data.carries_state:
             print_notice(
@@ -297,6 +302,8 @@ def _predict_ensemble(
     """Run the members one after the other, and return the predictions of their mean."""
     runs = Ensemble(members, size)
     shared = runs.shared_samples({"encoding": encoding} if encoding else None, ["test"]) if inputs is None else None
+    if shared is not None and "test" not in shared.positions:
+        raise ConfigError(f"the runs have several test sets ({', '.join(shared.positions)}); name inputs")
     with ExitStack() as stack:
         mean = stack.enter_context(OutputMean())
         for network in runs.load_each():
@@ -330,6 +337,12 @@ def _predict_model(
     else:
         samples, names = read_prediction_inputs(inputs, config, network.about, encoding)
     task, labels = network.prediction_task(), network.about["labels"]
+    other_shape = None if samples is None else network.other_shape(samples)
+
+    def reporting_errors() -> AbstractContextManager[None]:
+        if other_shape is not None:
+            return network.trying_shape(other_shape, "the inputs")
+        return network.reporting_errors("the inputs") if finished.has_trial_batch else nullcontext()
 
     def batches(model: ForwardFn) -> Iterator[Arrays]:
         predictor = Predictor(model, task, labels, network.scaler, probabilities)
@@ -339,7 +352,7 @@ def _predict_model(
             exact = None
             if isinstance(samples, TensorSamples):
                 exact = samples.targets[start : start + len(batch[0])]
-            with network.reporting_errors("the inputs") if finished.has_trial_batch else nullcontext():
+            with reporting_errors():
                 found = predictor.columns(batch, with_targets=with_targets, exact_targets=exact)
             rows = slice(start, start := start + len(next(iter(found.values()))))
             yield {"sample": names[rows], **found}

@@ -74,8 +74,9 @@ class RunEvaluator:
         finished.objects.update(self._current_metrics)
         splits = without_training_samples(splits_to_score(model, self.data))
         scores = score_splits(splits)
-        was_limited = not self.has_other_data and any(has_more_samples(model, scores, split.name) for split in splits)
-        if self.metrics or self.has_other_data or self._last_epoch or was_limited:
+        was_limited = not self.has_other_data and any(map(has_more_samples, splits))
+        has_sets = any(split.test_set for split in splits)
+        if self.metrics or self.has_other_data or self._last_epoch or was_limited or has_sets:
             self._store(model, splits, scores, was_limited=was_limited)
         is_final = not finished.is_earlier_size and not self._last_epoch
         latency = record_latency(
@@ -90,10 +91,9 @@ class RunEvaluator:
         if not self.has_other_data:
             changed = {recorded_name(metric) for metric in self.metrics if metric not in own}
             self._redefined |= changed.intersection(map(recorded_name, own))
-        checksums = {str(split.name): split.checksum() for split in splits}
         code = find_score_code(model.config, model.metric_origins, self._current_code)
         try:
-            names = store_scores(model, scores, self._data_name, checksums, code)
+            names = store_scores(splits, scores, self._data_name, code)
             if was_limited:  # a run's sizes must stay comparable
                 names += score_other_models(model.run_dir)
         except OSError as error:

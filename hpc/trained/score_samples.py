@@ -30,7 +30,7 @@ def evaluate(
     Other data are normalized like the run's, and their columns and classes are matched by name. Images get the run's
     size and crop, also under another `name`. The validation and test splits are scored; without such splits, all
     samples count as the test split. Samples that the model was trained on are left out, unless `data` has
-    {"overlap": "allow"}.
+    {"overlap": "allow"}. Arrays may have other sizes than in training, such as a finer grid, if the model takes them.
 
     Args:
         run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.
@@ -43,9 +43,9 @@ def evaluate(
     Returns:
         `test_loss`, `test_accuracy`, `test_top5_accuracy` and `test_samples`, and the same for `valid`. Metrics that do
         not apply, such as the accuracy of a regression, are None. With a custom loss, `test_task_loss` is the
-        cross-entropy or the mean squared error. Metrics are `test_NAME` and `valid_NAME`. An ensemble
-        is scored on samples that no member was trained on. It adds `members`, the scores of each on these samples, and
-        `members_mean`.
+        cross-entropy or the mean squared error. Metrics are `test_NAME` and `valid_NAME`. The keys of a named test set
+        end in its name, as in `test_loss_on_fine`. An ensemble is scored on samples that no member was trained on. It
+        adds `members`, the scores of each on these samples, and `members_mean`.
 
     Raises:
         RunError: the run has not ended, or its data have changed.

@@ -1,7 +1,7 @@
 """The samples that a trained model is scored on, the run's held-out ones or other data, and its scores on them."""
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
@@ -21,9 +21,10 @@ from structlearn.hpc.config.sections.named_unions import section_names, section_
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.data.conversions import CONVERT_ALL, Conversions
 from structlearn.hpc.data.data_object import name_data
-from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.dataset import SET_PREFIX, DataSet, PartName, RawDataset, Samples, TensorSamples, split_of
 from structlearn.hpc.data.image_preprocessing import ImageSteps, sample_shape
 from structlearn.hpc.data.input_conversion import input_converter, trained_input_range
+from structlearn.hpc.data.other_shapes import check_given_inputs, check_target_shape, pair_shapes
 from structlearn.hpc.data.reading.lazy_rows import map_rows
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.scored_samples import scored_samples_checksum
@@ -53,7 +54,7 @@ class ScoredSplit:
 
     Attributes:
         network: the model.
-        name: `valid` or `test`.
+        name: `valid`, `test`, or the part of a named test set.
         samples: the samples, encoded as in its training.
         config: the section ``data`` that names them.
         positions: the index of each sample in the data, which does not depend on the seed.
@@ -68,6 +69,25 @@ class ScoredSplit:
     positions: Indices
     is_held_out: bool
     classes: Tensor | None = None
+
+    @property
+    def test_set(self) -> str:
+        """The name of the test set; empty for `valid` and `test`."""
+        return self.name.removeprefix(SET_PREFIX) if self.name.startswith(SET_PREFIX) else ""
+
+    def column(self, metric: str) -> str:
+        """Return the key of a score on these samples, such as `test_loss` or `test_loss_on_fine`."""
+        return f"{split_of(self.name)}_{metric}{self._suffix}"
+
+    def own_scores(self, scores: Mapping[str, Any]) -> dict[str, Any]:
+        """Return those of a model's scores that are on these samples, by metric."""
+        prefix, suffix = f"{split_of(self.name)}_", self._suffix
+        own = (key for key in scores if key.startswith(prefix) and key.endswith(suffix))
+        return {key.removeprefix(prefix).removesuffix(suffix): scores[key] for key in own}
+
+    @property
+    def _suffix(self) -> str:
+        return f"_on_{self.test_set}" if self.test_set else ""
 
     def at(self, positions: Indices) -> ScoredSplit:
         """Return the samples at some of the `positions`."""
@@ -108,13 +128,15 @@ class ScoredSplit:
         numbers = {"samples": len(self.samples), **score.by_name()}
         if network.config.loss is None:  # it is the loss itself
             del numbers["task_loss"]
-        return {f"{self.name}_{key}": value if math.isfinite(value) else None for key, value in numbers.items()}
+        return {self.column(key): value if math.isfinite(value) else None for key, value in numbers.items()}
 
     @contextmanager
     def _evaluating(self) -> Iterator[None]:
         network = self.network
         with using_objects(network.finished.objects), ExitStack() as stack:
-            if isinstance(self.config, CustomData) or network.finished.has_trial_batch:
+            if (shape := network.other_shape(self.samples)) is not None:
+                stack.enter_context(network.trying_shape(shape, f"data: the samples of {self.name!r}"))
+            elif isinstance(self.config, CustomData) or network.finished.has_trial_batch:
                 stack.enter_context(network.reporting_errors(f"the {self.name} samples"))
             if network.finished.has_trial_batch:  # a VAE draws in evaluation, too
                 stack.enter_context(seeded_global_rngs(seed_for(network.config.seed, "forward")))
@@ -157,11 +179,12 @@ def splits_to_score(
                 "data: these samples vary at random, and have the number and the targets of the run's own. They are "
                 "taken for those, so only the held-out ones are scored; to score all, give them as the split test"
             )
-        return [
+        splits = [
             ScoredSplit(network, name, part, config, np.asarray(positions), is_held_out=True)
             for (name, part), positions in zip(run_data.parts().items(), run_data.split.indices, strict=True)
             if part and name != "train"
         ]
+        return splits + [named_test_set(network, name, part, config) for name, part in run_data.test_sets.items()]
     if not data:
         raise RunError(
             f"data: the samples of {config.name} are not those that the run was trained on, so its test samples are "
@@ -174,11 +197,10 @@ def splits_to_score(
         print_notice(note)
     if isinstance(config, ImageFolders) and not quiet and not _knows_pixel_range(network):
         print_notice("data: the model gets pixels from 0 to 255, but the scale of its training arrays is not known")
-    published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
-    parts = {name: part for name, part in published.items() if part} or {
+    parts = {name: part for name, part in source.given_parts().items() if part and name != "train"} or {
         "test": _all_samples(source, network).scored_as("test")
     }
-    numbers = _output_indices(source, parts.values(), config, network.about)
+    numbers = _output_indices(source, parts.values(), config, network)
     parts = {name: _convert_samples(part, name, network, source, numbers) for name, part in parts.items()}
     in_order = source.task == "regression" or numbers.tolist() == list(range(len(numbers)))
     classes = None if in_order else numbers.to(network.device)
@@ -186,6 +208,11 @@ def splits_to_score(
         ScoredSplit(network, name, part, config, np.arange(len(part)), is_held_out=False, classes=classes)
         for name, part in parts.items()
     ]
+
+
+def named_test_set(network: TrainedModel, name: PartName, samples: Samples, config: DataConfig) -> ScoredSplit:
+    """Return one of the run's own named test sets."""
+    return ScoredSplit(network, name, samples, config, np.arange(len(samples)), is_held_out=True)
 
 
 def _named_objects(network: TrainedModel, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -276,13 +303,14 @@ def _has_same_encoding(run_data: DataSet, about: Mapping[str, Any]) -> bool:
 
 
 def _output_indices(
-    source: RawDataset, scored: Iterable[Samples], config: DataConfig, about: Mapping[str, Any]
+    source: RawDataset, scored: Collection[Samples], config: DataConfig, network: TrainedModel
 ) -> Tensor:
     """Return the model's index for each class of other data; without classes, the target column for each output.
 
     Raises:
         ConfigError: the task differs, or the model does not know a class of the `scored` samples.
     """
+    about = network.about
     known: list[str] = about["labels"]
     if not Conversions.from_metadata(source.details).targets and not _have_names(source.labels, known):
         return torch.arange(len(source.labels))
@@ -299,6 +327,8 @@ def _output_indices(
     if source.train.is_tree and (is_numbered or source.task == "custom"):
         return torch.arange(len(source.labels))  # the model may have outputs beyond those that training has seen
     if source.task == "regression":
+        if is_numbered and not _have_names(known) and any(map(network.other_shape, (source.train, *scored))):
+            return torch.arange(len(source.labels))  # they number the points of a grid
         if len(source.labels) != len(known) or (source.labels != tuple(known) and not getattr(config, "target", None)):
             raise ConfigError(
                 f"data.target: the targets are {', '.join(source.labels)}, but the model predicts "
@@ -342,18 +372,17 @@ def _convert_samples(part: Samples, name: str, network: TrainedModel, source: Ra
     """Return samples of other data, converted to the dtype and target order used in training.
 
     Raises:
-        ConfigError: their shape differs.
+        ConfigError: they have a shape that no such model can take.
     """
     about, what = network.about, f"data: the inputs of {name!r}"
+    if shapes := pair_shapes(part):
+        check_given_inputs(shapes[0], network.config.data, about, what)
+        check_target_shape(shapes[1], network.scaler, f"data: the targets of {name!r}")
     if not isinstance(part, TensorSamples):
         return part.with_converted_inputs(lambda examples: input_converter(examples, network.config.data, about, what))
-    if tuple(part.inputs.shape[1:]) != sample_shape(about):
-        raise ConfigError(
-            f"data: a sample is {tuple(part.inputs.shape[1:])}, but the network takes {sample_shape(about)}; "
-            f"make them alike"
-        )
     inputs = map_rows(input_converter(part.inputs, network.config.data, about, what), part.inputs)
-    if source.task == "regression" and Conversions.from_metadata(source.details).targets:
+    is_reordered = numbers.tolist() != list(range(len(numbers)))
+    if source.task == "regression" and Conversions.from_metadata(source.details).targets and is_reordered:
         return TensorSamples(inputs, map_rows(lambda targets: targets[..., numbers], part.targets))
     return replace(part, inputs=inputs)
 

@@ -33,7 +33,7 @@ class ScoringProgress:
 
     Attributes:
         must_stop: asked before each batch but the first of a job, so that every job makes progress.
-        models: the number of models whose scores are stored.
+        models: the number of models whose scores are stored. A model counts again for each named test set.
         scores: the next model's scores on the splits that are complete.
         batches: the number of scored batches of the next split.
         tensors: their sums, the states of their metrics, and the hidden states that follow them.
@@ -70,6 +70,10 @@ class ScoringProgress:
         path.parent.mkdir(exist_ok=True)
         with open_atomically(path) as file:
             file.write(safetensors.torch.save(flat, {key: facts}))
+
+    def begin_next_model(self) -> None:
+        """Count the present model, and forget its scores, complete or not."""
+        self.models, self.scores, self.batches, self.tensors = self.models + 1, {}, 0, {}
 
     def evaluate(self, model: ForwardFn, batches: Iterable[Batch], task: Task, what: str, metrics: MetricSet) -> Score:
         """Score the rest of a split, and return the score of all its batches. Raises ScoringStoppedError."""

@@ -5,17 +5,18 @@ Searches read only the record, so these scores choose neither an epoch nor a win
 ## Stored scores
 
 `structlearn evaluate` writes `scores.json` into the run's folder if it is given metrics, other data or `--answer last`.
+A run with named test sets writes their scores there at its end, and `evaluate` writes them again.
 If `evaluation.samples` has limited the record's scores, the file gets those on the whole splits, from `evaluate` or
 from the run itself. They replace the record's in tables and in `status`, but not in curves or for trials.
 Under `scores`, it lists an object for each score of each evaluated model.
 
 | key | meaning |
 |---|---|
-| `name` | such as `test_f1`; on other data such as `test_accuracy_on_sketch` |
+| `name` | such as `test_f1`; on other data or a named test set such as `test_accuracy_on_sketch` |
 | `value` | the score; null if it is not finite |
 | `mode` | `min` or `max` for the better values; empty if that is unknown |
 | `epoch`, `seconds` | the model's row of `/epochs`; a score counts only while the record has that row |
-| `data`, `data_keys` | of other data, their name and a checksum of the keys that gave them; else empty |
+| `data`, `data_keys` | of other data or a named test set, the name and a checksum of what gave them; else empty |
 | `definition` | a checksum of those keys and of the metric's options |
 | `trained_on` | how many of the scored samples are known to be training samples |
 | `samples`, `samples_checksum` | the number of scored samples, and their checksum as in the record's `scored_samples` |
@@ -45,7 +46,7 @@ from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import RECORD_FILE, SCORES_FILE, SCORES_LOCK
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.metrics.score_code import ScoreCode
-from structlearn.hpc.trained.trained_model import TrainedModel
+from structlearn.hpc.trained.scored_splits import ScoredSplit
 from structlearn.migrations.stored_scores import upgrade_scores
 
 _LOCK_PATIENCE_S: Final = 30.0
@@ -117,19 +118,16 @@ def _calls_data_function(keys: Mapping[str, Any], run_dirs: Sequence[Path]) -> b
 
 
 def store_scores(
-    model: TrainedModel,
-    scores: Mapping[str, Any],
-    data: DataName,
-    checksums: Mapping[str, str],
-    code: Mapping[str, ScoreCode],
+    splits: Sequence[ScoredSplit], scores: Mapping[str, Any], data: DataName, code: Mapping[str, ScoreCode]
 ) -> list[str]:
-    """Store the results of `score_model` that the record lacks or has of a subset. Return their names.
+    """Store those scores of one model on its splits that the record lacks or has of a subset. Return their names.
 
-    `checksums` has that of each scored split, and `code` is the result of `find_score_code`. Raises OSError.
+    `code` is the result of `find_score_code`. Raises OSError.
     """
-    added = _new_entries(model, scores, data, checksums, code)
+    added = [entry for split in splits for entry in _new_entries(split, scores, data, code)]
     if not added:
         return []
+    model = splits[0].network
     lock = model.run_dir / SCORES_LOCK
     lock.parent.mkdir(exist_ok=True)
     with Lease(lock, os.O_NOFOLLOW) as lease:  # several test sets may be scored at the same time
@@ -140,29 +138,29 @@ def store_scores(
     return [score.name for score in added]
 
 
-def has_more_samples(model: TrainedModel, scores: Mapping[str, Any], part: str) -> bool:
-    """Return whether the results of `score_model` on a run's own split are of more samples than its record's."""
-    limit = model.config.evaluation.samples
-    return limit is not None and scores.get(f"{part}_samples", 0) > limit
+def has_more_samples(split: ScoredSplit) -> bool:
+    """Return whether a run's own split has more samples than its record has scores of."""
+    limit = split.network.config.evaluation.samples
+    return limit is not None and len(split.samples) > limit and not split.test_set
 
 
 def _new_entries(
-    model: TrainedModel,
-    scores: Mapping[str, Any],
-    data: DataName,
-    checksums: Mapping[str, str],
-    code: Mapping[str, ScoreCode],
+    split: ScoredSplit, scores: Mapping[str, Any], data: DataName, code: Mapping[str, ScoreCode]
 ) -> list[StoredScore]:
+    model = split.network
     row, entries = model.finished.recorded, list[StoredScore]()
     if not row:
         return entries
     recorded = _read_row(model.run_dir, int(row["epoch"])) or row
     sections = {recorded_name(metric): _metric_keys(metric) for metric in model.config.metrics}
     own = {recorded_name(metric): _metric_keys(metric) for metric in model.finished.config.metrics}
-    for column, value in scores.items():
-        part, _, metric = column.partition("_")
+    source, checksum = data, split.checksum()
+    if split.test_set and not data.name:  # other data must not get the name of this set
+        source = DataName(split.test_set, hash_identity({"test_set": split.test_set}))
+    for metric, value in split.own_scores(scores).items():
+        column = split.column(metric)
         is_recorded = not data.name and not math.isnan(recorded.get(column, math.nan))
-        if is_recorded and has_more_samples(model, scores, part):
+        if is_recorded and has_more_samples(split):
             is_recorded = sections.get(metric) != own.get(metric)  # the name then means another score
         applies = value is not None or metric in model.metric_modes
         if is_recorded or not applies or metric == "samples":
@@ -174,12 +172,12 @@ def _new_entries(
                 mode=model.metric_modes.get(metric) or mode_by_name(metric) or "",
                 epoch=int(row["epoch"]),
                 seconds=row["seconds"],
-                data=data.name,
-                data_keys=data.checksum,
+                data=source.name,
+                data_keys=source.checksum,
                 definition=hash_identity({"metric": sections.get(metric), "data": data.checksum}),
-                trained_on=model.scored_training_samples.get(part, 0),
-                samples=scores[f"{part}_samples"],
-                samples_checksum=checksums[part],
+                trained_on=model.scored_training_samples.get(split.name, 0),
+                samples=len(split.samples),
+                samples_checksum=checksum,
                 code=code.get(metric),
             )
         )

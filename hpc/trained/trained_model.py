@@ -1,7 +1,7 @@
 """A run's trained model, loaded for inference: on a GPU if there is one."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -27,7 +27,9 @@ from structlearn.hpc.data.conversions import Conversions
 from structlearn.hpc.data.corrected_reading import CORRECTED_READING, check_names_decoded_alike, describe_misfit
 from structlearn.hpc.data.custom.class_names import KEPT_CLASSES_KEY
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
+from structlearn.hpc.data.field_layout import TARGET_AXIS_KEY
 from structlearn.hpc.data.image_preprocessing import ImagePreprocessing, sample_shape
+from structlearn.hpc.data.other_shapes import Shape, pair_shapes, trying_model
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.split_facts import COPIES_KEY
 from structlearn.hpc.data.standardization import TargetScaler
@@ -174,8 +176,9 @@ class TrainedModel:
         return None
 
     def _build_task(self, config: Config, batch: Batch | None) -> Task:
-        deviation, finished = None if self.scaler is None else self.scaler.std, self.finished
-        about = TaskData(self.about["task"], self.about["outputs"], deviation, None if batch is None else lambda: batch)
+        finished, get_batch = self.finished, None if batch is None else lambda: batch
+        about = TaskData(self.about["task"], self.about["outputs"], self.scaler, get_batch)
+        about = about._replace(field_axis=self.about.get(TARGET_AXIS_KEY))
         about = about._replace(has_soft_labels=SOFT_LABELS_KEY in self.about, loss_facts=self.loss_facts)
         with using_objects(finished.objects):
             task = build_task(config, about, self.model, finished.call, finished.regularizers)
@@ -186,6 +189,15 @@ class TrainedModel:
     def to_device(self, batch: Batch) -> Batch:
         """Return a batch on the model's device."""
         return map_tensors(lambda each: each.to(self.device), batch)
+
+    def other_shape(self, samples: Samples) -> Shape | None:
+        """Return the shape of the first sample's inputs, if they are one array and training had another."""
+        shapes = pair_shapes(samples)
+        return shapes[0] if shapes and shapes[0] != sample_shape(self.about) else None
+
+    def trying_shape(self, shape: Shape, what: str) -> AbstractContextManager[None]:
+        """Turn errors on samples of another shape into a ConfigError. Only the model can tell if it takes them."""
+        return trying_model(f"{what}, which have the shape {shape} where training had {sample_shape(self.about)},")
 
     @contextmanager
     def reporting_errors(self, what: str) -> Iterator[None]:
@@ -284,7 +296,7 @@ class TrainedModel:
         """Yield batches of samples in order, normalized as in training.
 
         Args:
-            samples: any samples of the same form as the training samples.
+            samples: any samples of the form of the training samples. Their size may differ.
             config: the section ``data`` that names them.
             scaler: standardizes their targets; None: leave them unchanged.
         """
@@ -295,13 +307,16 @@ class TrainedModel:
         preprocessing = self.finished.preprocessing
         if preprocessing is not None:  # it follows the loader, which may be that of any kind of data
             mean, std = torch.zeros_like(mean), torch.ones_like(std)
+        other_shape = self.other_shape(samples)
         dataset = DataSet(
-            config.name, about["task"], samples, samples, samples, sample_shape(about), about["outputs"],
+            config.name, about["task"], samples, samples, samples, other_shape or sample_shape(about), about["outputs"],
             mean, std, tuple(about["labels"]), about["input_type"], details=self.conversions.metadata(), scaler=scaler,
         )  # fmt: skip
         config = replace(config, batch_size=min(config.batch_size, len(samples)), placement="host")
         loader = self.loader(dataset, config)
-        batches = loader.evaluation_batches("test", whole=True, batch_size=self.evaluation_batch_size)
+        # Larger samples may need the run's batch size to fit into memory.
+        size = self.config.evaluation.batch_size if other_shape else self.evaluation_batch_size
+        batches = loader.evaluation_batches("test", whole=True, batch_size=size)
         if preprocessing is None:
             return batches
         return map(partial(_preprocess_batch, preprocessing.to(self.device)), batches)

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from rich import box
 from rich.console import Console
@@ -14,7 +14,7 @@ from rich.table import Table
 from structlearn.hpc.code_copy.activation import group_by_trained_code, using_trained_code
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.overrides import parse_overrides
-from structlearn.hpc.config.sections.metrics import metric_scores
+from structlearn.hpc.config.sections.metrics import RESERVED_NAMES
 from structlearn.hpc.run_folder import has_finished, is_resumable
 from structlearn.hpc.runtime.console import (
     SafeOutput,
@@ -27,18 +27,16 @@ from structlearn.hpc.runtime.console import (
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.selected_runs import select_runs
 from structlearn.jobs.commands.trained_run import (
-    SPLIT_NAMES,
     check_ensemble_options,
     check_run_and_packages,
     format_inference_time,
+    scores_by_split,
 )
 from structlearn.jobs.sweep.state.evaluated_metrics import note_evaluated
 from structlearn.jobs.sweep.state.sweep_folder import METADATA_DIR, RUNS_FILE, PlannedRun, SweepFolder
 
 if TYPE_CHECKING:
     from structlearn.hpc.trained.run_evaluator import RunEvaluator
-
-_SPLITS: Final = {split: SPLIT_NAMES[split] for split in ("valid", "test")}
 
 
 def evaluate_command(
@@ -237,14 +235,14 @@ def _print_table(table: Table) -> None:
 def _format_scores(found: dict[str, Any]) -> str:
     """Return one line with the accuracy (or else the loss) and the metrics of each split, and the inference time."""
     words = []
-    for part, name in _SPLITS.items():
-        if (accuracy := found.get(f"{part}_accuracy")) is not None:
+    for name, scores in scores_by_split(found).items():
+        if (accuracy := scores.get("accuracy")) is not None:
             words.append(f"{name} {accuracy:.2%}")
-        elif (loss := found.get(f"{part}_loss")) is not None:
+        elif (loss := scores.get("loss")) is not None:
             words.append(f"{name} loss {loss:.4g}")
-        for key, value in metric_scores(found).items():
-            if key.startswith(f"{part}_") and value is not None:
-                words.append(f"{key.partition('_')[2]} {format_metric(value)}")
+        for key, value in scores.items():
+            if key not in RESERVED_NAMES and value is not None:
+                words.append(f"{key} {format_metric(value)}")
     return "  ".join([*words, f"{found['inference']['ms']:7.3f} ms" if found["inference"] else "not timed"])
 
 
@@ -256,14 +254,13 @@ def scores_table(found: dict[str, Any], models: Mapping[str, Mapping[str, Any]] 
         "accuracy": "{:.2%}".format,
         "top5_accuracy": "{:.2%}".format,
     }
-    forms |= {key.partition("_")[2]: format_metric for key in metric_scores(found) if not key.endswith("_samples")}
-    shown = {
-        key: form for key, form in forms.items() if any(found.get(f"{part}_{key}") is not None for part in _SPLITS)
-    }
+    splits = scores_by_split(found)
+    forms |= {key: format_metric for scores in splits.values() for key in scores if key not in RESERVED_NAMES}
+    shown = {key: form for key, form in forms.items() if any(each.get(key) is not None for each in splits.values())}
     table = Table("", *(key.replace("top5_accuracy", "top 5") for key in shown), box=box.SIMPLE, pad_edge=False)
-    for part, name in _SPLITS.items():
-        for model, scores in (models or {"": found}).items() if f"{part}_samples" in found else ():
-            cells = [(form, scores.get(f"{part}_{key}")) for key, form in shown.items()]
+    for name in splits:
+        for model, scores in (models or {"": found}).items():
+            cells = [(form, scores_by_split(scores)[name].get(key)) for key, form in shown.items()]
             table.add_row(
                 f"{name}, {model}" if model else name,
                 *("" if value is None else form(value) for form, value in cells),

@@ -8,10 +8,10 @@ from typing import Any, Final, Literal
 
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.trained_run import (
-    SPLIT_NAMES,
     check_run_and_packages,
     format_inference_time,
     format_table,
+    scores_by_split,
 )
 
 ExportFormat = Literal["pt2", "onnx", "safetensors", "transformers"]
@@ -88,23 +88,21 @@ def _export_transformers(run_dir: Path, out: Path, size: str | None) -> str:
 
 
 def _export_int8(run_dir: Path, out: Path, size: str | None) -> str:
-    from structlearn.hpc.config.sections.metrics import metric_scores
+    from structlearn.hpc.config.sections.metrics import RESERVED_NAMES
     from structlearn.hpc.trained.int8_export import export_int8
 
     done, samples, device, files = export_int8(run_dir, out, size)
     before, after = files["float"], files["int8"]
-    forms = {
-        f"{part}_{key}": (f"{name} {key}", form)
-        for part, name in SPLIT_NAMES.items()
-        for key, form in (("accuracy", ".2%"), ("loss", ".4g"))
-    }
-    for part, _, metric in (key.partition("_") for key in metric_scores(before) if not key.endswith("_samples")):
-        forms[f"{part}_{metric}"] = (f"{SPLIT_NAMES[part]} {metric}", ".4g")
-    forms |= {"bytes": ("bytes", ","), "ms": ("ms for one sample", "g"), "batch_ms": (f"ms for {after['batch']}", "g")}
+    compared, of_int8 = list[tuple[str, str, Any, Any]](), scores_by_split(after)
+    for split, scores in scores_by_split(before).items():
+        forms = {"accuracy": ".2%", "loss": ".4g"} | {key: ".4g" for key in scores if key not in RESERVED_NAMES}
+        compared += [(f"{split} {key}", form, scores.get(key), of_int8[split].get(key)) for key, form in forms.items()]
+    costs = {"bytes": ("bytes", ","), "ms": ("ms for one sample", "g"), "batch_ms": (f"ms for {after['batch']}", "g")}
+    compared += [(name, form, before.get(key), after.get(key)) for key, (name, form) in costs.items()]
     rows = [
-        [name, *("not finite" if each[key] is None else format(each[key], form) for each in (before, after))]
-        for key, (name, form) in forms.items()
-        if before.get(key) is not None
+        [name, format(old, form), "not finite" if new is None else format(new, form)]
+        for name, form, old, new in compared
+        if old is not None
     ]
     return "\n".join(
         [
@@ -120,13 +118,13 @@ def _export_int8(run_dir: Path, out: Path, size: str | None) -> str:
 
 def int8_warnings(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
     """Yield a sentence for each respect in which the quantized file is worse than the float one."""
-    for part, name in SPLIT_NAMES.items():
-        accuracy, loss = before.get(f"{part}_accuracy"), before.get(f"{part}_loss")
-        if loss is not None and after[f"{part}_loss"] is None:
+    for name, scores in scores_by_split(before).items():
+        accuracy, loss, of_int8 = scores.get("accuracy"), scores.get("loss"), scores_by_split(after)[name]
+        if loss is not None and of_int8["loss"] is None:
             yield f"the {name} loss of int8 is not finite; use the float file"
-        elif accuracy is not None and (lost := accuracy - after[f"{part}_accuracy"]) > 0:
-            yield f"int8 loses {100 * lost:.2g} points of {name} accuracy, on {before[f'{part}_samples']:,} samples"
-        elif loss and (rise := (after[f"{part}_loss"] - loss) / abs(loss)) > LOSS_RISE:
+        elif accuracy is not None and (lost := accuracy - of_int8["accuracy"]) > 0:
+            yield f"int8 loses {100 * lost:.2g} points of {name} accuracy, on {scores['samples']:,} samples"
+        elif loss and (rise := (of_int8["loss"] - loss) / abs(loss)) > LOSS_RISE:
             yield f"int8 raises the {name} loss by {rise:.1%}"
     for key, what in (("ms", "one sample"), ("batch_ms", f"{before['batch']} samples")):
         if before[key] and after[key] > before[key]:

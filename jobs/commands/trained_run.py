@@ -1,6 +1,7 @@
 """Shared by the commands that use a trained model: checks before torch is imported, and wording of the output."""
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
@@ -8,6 +9,18 @@ from typing import Any, Final
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 SPLIT_NAMES: Final = {"train": "training", "valid": "validation", "test": "test"}
+
+
+def scores_by_split(found: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return the scores of `evaluate` by metric, under the name of each split or named test set that it has scored."""
+    splits = {}
+    for key in found:
+        if match := re.fullmatch(r"(valid|test)_samples(_on_(\w+))?", key):
+            prefix, suffix = f"{match[1]}_", match[2] or ""
+            own = [name for name in found if name.startswith(prefix) and name.endswith(suffix)]
+            label = f"test on {match[3]}" if suffix else SPLIT_NAMES[match[1]]
+            splits[label] = {name.removeprefix(prefix).removesuffix(suffix): found[name] for name in own}
+    return splits
 
 
 def check_run_and_packages(run_dir: Path, command: str, extra: str, *packages: str) -> None:

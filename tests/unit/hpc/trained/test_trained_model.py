@@ -301,7 +301,7 @@ def test_a_sequence_has_a_column_for_each_place_and_no_csv_for_more(run_of, tmp_
         ("classes", "nowhere", "there is no such file or folder"),
         ("classes", "photos", r"takes samples of the form \(3,\)"),
         ("photos", "text", "there are no images"),
-        ("classes", X[:, :2], r"are \(300, 2\), but the network takes \(samples, 3\)"),
+        ("classes", X[:, :2], r"have the shape \(2,\), but those of training \(3,\)"),
         ("classes", X[:0], "are none"),
         ("text", np.full((2, 9), 0.5), "have fractions"),
     ],
