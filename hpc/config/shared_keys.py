@@ -27,6 +27,8 @@ SHARED_KEYS: Final[dict[type, tuple[str, ...]]] = {
         "partition",
         "convert_inputs",
         "convert_targets",
+        "channel_axis",
+        "test_seed",
     ),
     Loss: ("align",),
     CustomOptimizer: ("closure", "create_graph"),

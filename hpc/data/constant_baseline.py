@@ -41,6 +41,9 @@ def label_frequency_scores(targets: Tensor) -> dict[str, Any]:
 
 
 def mean_predictor_scores(targets: Tensor, training: Tensor) -> dict[str, Any]:
-    """Return the number of samples, and the mean squared error of predicting the mean of the training targets."""
-    distances = (targets - training.mean(0)).square_()
-    return {"samples": len(targets), "loss": distances.mean(dtype=torch.float64).item()}
+    """Return the number of samples, and the mean squared error of predicting the mean of the training targets.
+
+    Missing targets (nan) do not count. The squares are taken in float64, which holds them in any unit.
+    """
+    distances = (targets - training.nanmean(0)).double().square_()
+    return {"samples": len(targets), "loss": distances.nanmean().nan_to_num().item()}

@@ -36,7 +36,9 @@ replaces them only if none has changed.
 | `encoding` | how its columns become inputs: `values` of categories, `minus` to subtract first, `fill` for gaps |
 | `table` | the column names, targets and decimal mark of its file |
 | `targets` | of a regression: the `mean` and `std` by which training standardized them |
-| `split` | how the samples were split: `samples`, `seed`, `data_seed`, and whether the split is `inherited` |
+| `target_axis` | present with `data.channel_axis`: the axis of the targets' fields, or `none` |
+| `has_missing_targets` | present if rows of the table lack some of their targets |
+| `split` | how the samples were split: `samples`, `seed`, `data_seed`, any `test_seed`, and whether the split is `inherited` |
 | `order` | for each order of the samples, the pass and the number of its samples at which training ended |
 | `constant` | the score of the best constant prediction |
 

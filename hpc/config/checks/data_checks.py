@@ -13,7 +13,7 @@ from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import check_padding, split_sizes, steps_per_epoch
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages, TokenFiles
-from structlearn.hpc.config.sections.data_common import MeanStd, channel_problems
+from structlearn.hpc.config.sections.data_common import MeanStd, channel_problems, used_normalize
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.model import (
     AlexNet,
@@ -38,6 +38,9 @@ def unused_data_key_problems(config: Config) -> Iterator[str]:
     data, task = config.data, config.data.facts.task
     if getattr(data, "standardize_targets", False) and task not in {"regression", "auto"}:
         yield f"data.standardize_targets: true is for a regression, but data.task is {task}; leave it out"
+    has_classes = task not in {"regression", "auto", "custom"}
+    if getattr(data, "channel_axis", None) is not None and has_classes and used_normalize(data) == "none":
+        yield f"data.channel_axis: it is for data.normalize or a regression, but data.task is {task}; leave it out"
     if data.carries_state and not isinstance(config.model, Lstm):
         yield f"data.carry: true is for the state of model.name: lstm, but it is {config.model.name}; leave it out"
 

@@ -12,11 +12,13 @@ from structlearn.arguments.root_names import name_root
 from structlearn.arguments.used_values import OFF, IfNull
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data_common import (
+    ChannelAxis,
     ColumnName,
     DataFacts,
     DataSection,
     MoveChannels,
     Normalize,
+    SeedOfTest,
     TextEncoding,
     as_text,
     image_facts,
@@ -65,6 +67,8 @@ class Digits(InMemoryImages):
     """1,797 handwritten digits of 8 x 8 pixels, embedded in scikit-learn; a fifth is the test set."""
 
     name: Literal["digits"] = "digits"
+    test_seed: SeedOfTest = None
+    """The seed that draws the test split, as for `tabular`; null: the run's."""
 
     @property
     def facts(self) -> DataFacts:
@@ -224,6 +228,10 @@ class Columns:
     two of its classes differ only in spelling, such as `a` and `A`."""
     keep: tuple[ColumnName, ...] = ()
     """Names of columns that are inputs although they number the rows, such as the step of a time series."""
+    group: Annotated[ColumnName | None, IfNull(reason="each row is split on its own")] = None
+    """Name of a column, such as the patient, whose rows with equal values stay in one split. It is no input. The
+    fractions `validation` and `test` then count groups. Only the training file needs it; an .npz file cannot have it.
+    """
 
 
 @section
@@ -273,16 +281,20 @@ class Tabular(DataSection):
     is no part of a run's identity. `evaluate` and `predict` use the run's, unless you give them `--data.encoding`."""
     task: Literal["classification", "regression", "multilabel"] = "classification"
     """`classification`: the distinct values of the target are the classes; `regression`: predict the values of the
-    targets; `multilabel`: each target column is a label (1 or 0, true or false, yes or no; -100: unknown)."""
+    targets; `multilabel`: each target column is a label (1 or 0, true or false, yes or no; empty or -100: unknown)."""
     target: Annotated[Text | tuple[ColumnName, ...] | None, BeforeValidator(as_text)] = None
     """Name of the target column, or several for regression and multilabel; null: the last column (npz: its array y).
     Columns without names are numbered from 0."""
     unlabelled: Literal["refuse", "drop"] = "refuse"
-    """Rows without a target. `refuse`: an error that names the line; `drop`: leave them out."""
+    """Rows without any target. `refuse`: an error that names the line; `drop`: leave them out. A row that has only some
+    of several targets is used, and its empty cells count in neither loss, metrics nor statistics."""
     test: Fraction = 0.2
     """Fraction of the rows held out for the test when `root` is a single file."""
+    test_seed: SeedOfTest = None
+    """The seed that draws these rows; null: the run's. Runs with the same number have the same test split, while their
+    own seeds still draw the validation split. A study that chooses by results sets it: see `sweep.test_seed`."""
     columns: Columns = Columns()
-    """Columns to leave out, to keep, or to treat as categories."""
+    """Columns to leave out, to keep, to treat as categories, or to group the rows by."""
     new_categories: Literal["refuse", "allow"] = "refuse"
     """What happens if a column of categories has several values in another file, and none is among those of the
     training, as with `M` and `F` after `male` and `female`. `allow`: they count as unseen, as new towns should.
@@ -305,6 +317,9 @@ class Tabular(DataSection):
     """As for custom data: whether the images of an .npz file are stored as (height, width, channels) or (height,
     width), and the model gets them as (channels, height, width). For the built-in image models, and those of
     torchvision and timm, the default is `auto`, which decides by their shape."""
+    channel_axis: ChannelAxis = None
+    """As for custom data: the axis of a sample in an .npz file that has its fields, each of which is standardized by
+    itself. Without it, samples are refused if fields of very different scales would share one."""
 
     @property
     def facts(self) -> DataFacts:
@@ -352,8 +367,22 @@ class CustomData(CustomSection, DataSection):
     can also occur by chance. So they are tolerated in up to 5 % of the held-out samples, and in more if the training
     samples have duplicates among themselves.
 
+    **Named test sets.** `test` may be a dict of such parts, as in `{"fine": ..., "viscous": ...}`. The selected model
+    is scored on all samples of each at the end, as `test_loss_on_fine` and so on, and the run has no other test score.
+    Other characters than letters and digits in a name become `_`. A dict is one split if it shares a key with a
+    training sample, or if it has only arrays and a training sample is not just one array.
+
+    **Other sizes.** Held-out samples need the axes of the training samples, and any sizes that the model takes, such as
+    a finer grid. That is tried before the first step. An axis that is scaled by its own statistics must keep its size.
+
+    **Groups.** If a map-style data set has the attribute `groups`, with a number or a text for each sample, samples
+    with equal ids stay in one split. That holds behind `Subset` and `ConcatDataset` too, where equal ids of different
+    members are one group. `validation` and `test` then count groups, stratified by the rarest class of each. A sample
+    is left out if a held-out group has a copy of it. Your own splits are not compared by their groups.
+
     **Augmentation.** If the test samples would come from the training samples' Dataset or stream, and that draws at
-    random, the run has no test score, and says so. For one, return a `test` split without the augmentation.
+    random, the run has no test score, and says so. For one, return a `test` split without the augmentation. A named
+    test set from that Dataset is refused.
 
     **Random numbers.** The generators of torch, numpy and Python, and those that a map-style data set or a collate
     function owns, are seeded for each sample and batch. `torch.manual_seed` in such code acts on its own numbers, and
@@ -445,15 +474,30 @@ class CustomData(CustomSection, DataSection):
     below 40 (or 255) of the images' size. One logit with binary cross-entropy always needs `multilabel`.
     A `classification` may have soft labels, (B, K), from the samples or from `collate`. Training takes them, and scores
     take the most probable class. If the samples have them, name the task.
-    Except in a regression, targets of -100 count in neither loss nor metrics.
+    Except in a regression, targets of -100 count in neither loss nor metrics. Nor does NaN, where a sample of a
+    regression or of `multilabel` has several targets. Ranks and `accumulate` weigh batches by their known targets. For
+    pairs from a Dataset or a large file they do so only if a target is missing in 128 evenly spaced samples.
     Segmentation logits that are coarser than the masks by a whole factor are upsampled bilinearly.
     """
     normalize: Normalize = "none"
     """`none`: leave the values as they are, except as `convert_inputs` says. `channel`: standardize by the training
-    samples, per column (samples with one axis), per channel (the first of three or more axes), or over all values (two
-    axes). `imagenet`: by ImageNet's numbers, for pixels that are uint8 or from 0 to 1. Or the numbers, such as `{mean:
-    0.5, std: 0.5}`, in the samples' units unless these are uint8. The inputs must be one tensor. Under `model.weights`,
-    pairs are scaled as in the training of those weights."""
+    samples, for each column, channel or field; see `channel_axis`. `imagenet`: by ImageNet's numbers, for pixels that
+    are uint8 or from 0 to 1. Or the numbers, such as `{mean: 0.5, std: 0.5}`, in the samples' units unless these are
+    uint8. The inputs must be one tensor. Under `model.weights`, pairs are scaled as in the training of those weights.
+    """
+    channel_axis: ChannelAxis = None
+    """The axis of a sample that has its fields or channels, in inputs and targets: 0 for (fields, x, y), and -1 for
+    (x, y, fields). `none`: a sample is one field. Each field gets its own mean and deviation under `normalize` and
+    `standardize_targets`, and its own error in `relative_l2` and `rmse`. The key scales and moves nothing by itself.
+
+    Targets that have the inputs' shape without that axis are one field. Inputs that `move_channels` has moved have
+    their channels first. With any number, samples of one axis are scaled per column.
+
+    null: statistics are per column (samples with one axis), over all values (two axes), or per channel (the first of
+    three or more axes). A new run is refused if that may mix fields in floats that do not end in a square: if they
+    look like fields by their shape, as (3, 64) and (64, 64, 3) do, and are no pixels; or if the first or last axis has
+    an entry that would vary by less than 0.01 after the scaling.
+    """
     move_channels: MoveChannels = None
     """Whether images that are stored as (height, width, channels), or as (height, width), reach the model as (channels,
     height, width). The inputs must be one tensor. Targets are not changed, and PIL images need no move.
@@ -470,6 +514,11 @@ class CustomData(CustomSection, DataSection):
     """
     test: Fraction = 0.2
     """Fraction of the samples held out for the test if the function returns no test split."""
+    test_seed: SeedOfTest = None
+    """The seed that draws the test split, as for `tabular`; null: the run's. Your code may draw or order the samples
+    itself, so this also replaces `seed` for the random numbers of the function, of its data sets and of `collate`.
+    Runs with the same number therefore have the same augmentations. Of a stream, they also have the same order and the
+    same validation split."""
     standardize_targets: Flag = False
     """As for `tabular`: train a regression on targets with mean 0 and standard deviation 1. The default is true only
     for a built-in model under the built-in loss. It needs `convert_targets`, whose default it makes true. Predictions

@@ -9,7 +9,7 @@ from pydantic import AfterValidator, BeforeValidator, Discriminator, Field, Stri
 
 from structlearn.arguments.used_values import IfNull
 from structlearn.hpc.config.sections.data_partition import PartitionConfig
-from structlearn.methods.options import Count, Flag, Fraction, Positive, Text, section
+from structlearn.methods.options import Count, Flag, Fraction, Natural, Positive, Text, section
 
 
 class DataFacts(NamedTuple):
@@ -127,6 +127,7 @@ def as_text(value: Any) -> Any:
 
 
 ColumnName = Annotated[Text, BeforeValidator(as_text)]
+SeedOfTest = Annotated[Natural | None, IfNull(rule="the run's seed")]
 
 
 def check_encoding(name: str) -> str:
@@ -195,6 +196,17 @@ def _check_move_channels(value: Any) -> Any:
 
 
 MoveChannels = Annotated[Flag | Literal["auto"] | None, BeforeValidator(_check_move_channels)]
+
+
+def _check_channel_axis(value: Any) -> Any:
+    if type(value) is not int and value not in ("none", None):
+        raise ValueError("write the number of a sample's axis, such as 0 for the first or -1 for the last, or none")
+    return value
+
+
+ChannelAxis = Annotated[
+    int | Literal["none"] | None, BeforeValidator(_check_channel_axis), IfNull(rule="by the number of axes")
+]
 
 IMAGENET_MEAN_STD: Final = MeanStd(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
 """Mean and standard deviation of ImageNet's channels."""
